@@ -103,7 +103,7 @@ def read_backup(source: str | int, spool_directory: str | None = None) -> Iterat
         StartError: The backup was written by a newer version of coordlib.
     """
     pieces = _checked_pieces(source, spool_directory)
-    next(pieces)
+    next(pieces)  # runs the verification
     return pieces
 
 
@@ -120,7 +120,8 @@ def _checked_pieces(source: str | int, spool_directory: str | None) -> Iterator[
                     import shutil
                     import tempfile
 
-                pipe, file = file, stack.enter_context(tempfile.TemporaryFile(dir=spool_directory))
+                pipe = file
+                file = stack.enter_context(tempfile.TemporaryFile(dir=spool_directory))
                 shutil.copyfileobj(pipe, file)
                 file.seek(0)
             start = file.tell()
@@ -134,6 +135,7 @@ def _checked_pieces(source: str | int, spool_directory: str | None) -> Iterator[
 
 
 def _pieces(file: IO[bytes], name: str) -> Iterator[bytes]:
+    """Yield the pieces of a backup. Its hash is only checked after the last one."""
     damaged = UsageError(f"{name} is damaged or incomplete: use another backup")
     digest = hashlib.sha256(_MAGIC)
 
@@ -144,10 +146,14 @@ def _pieces(file: IO[bytes], name: str) -> Iterator[bytes]:
         digest.update(data)
         return data
 
+    def read_number() -> int:
+        (number,) = _NUMBER.unpack(read(_NUMBER.size))
+        return int(number)
+
     if file.read(len(_MAGIC)) != _MAGIC:
         raise UsageError(f"{name} is not a backup: specify a file written by `coordlib backup`")
-    check_format(name, *_NUMBER.unpack(read(_NUMBER.size)))
-    while piece := read(*_NUMBER.unpack(read(_NUMBER.size))):
+    check_format(name, version=read_number())
+    while piece := read(size=read_number()):
         yield piece
-    if file.read(digest.digest_size + 1) != digest.digest():
+    if file.read(digest.digest_size + 1) != digest.digest():  # one more byte, to detect data after the hash
         raise damaged

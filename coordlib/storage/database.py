@@ -23,7 +23,7 @@ import sqlite3
 import struct
 from collections.abc import Mapping
 from contextlib import ExitStack, closing, suppress
-from typing import Final
+from typing import Any, Final
 from zlib import crc32
 
 from coordlib import system
@@ -81,7 +81,9 @@ class Database:
             except BlockingIOError as error:
                 raise StorageFailed(f"{self._path} cannot be used: another process has it open") from error
             except (sqlite3.Error, UnicodeDecodeError) as error:  # SQLite's message may quote damaged bytes
-                if getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF in _DAMAGE_CODES:
+                extended_code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
+                primary_code = extended_code & 0xFF
+                if primary_code in _DAMAGE_CODES:
                     raise self._damaged(str(error)) from error
                 raise StorageFailed(f"{self._path} cannot be used: {error}") from error
             except OSError as error:
@@ -92,13 +94,15 @@ class Database:
         return items
 
     def _connect(self, files: ExitStack) -> None:
+        """Lock and open the database and its counter file, and leave it to `files` to close them."""
         fs = PosixFileSystem()
-        wal = f"{self._path}-wal"
-        count = f"{self._path}-commits"
+        wal_path = f"{self._path}-wal"
+        count_path = f"{self._path}-commits"
         lock = files.enter_context(closing(system.SqliteLock(self._path)))
-        self._count_file = files.enter_context(closing(fs.open(count, create=not os.path.exists(count))))
-        if os.path.exists(wal):
-            with closing(fs.open(wal)) as file:
+        is_count_missing = not os.path.exists(count_path)
+        self._count_file = files.enter_context(closing(fs.open(count_path, create=is_count_missing)))
+        if os.path.exists(wal_path):  # rewrite it, for the reason in the module docstring
+            with closing(fs.open(wal_path)) as file:
                 for offset in range(0, file.size(), COPY_SIZE_BYTES):
                     file.pwrite(file.pread(COPY_SIZE_BYTES, offset), offset)
                 file.datasync()
@@ -109,22 +113,34 @@ class Database:
             self._connection.execute(f"PRAGMA {setting}")
 
     def _read(self) -> dict[bytes, bytes]:
-        run = self._connection.execute
-        (version,) = run("PRAGMA user_version").fetchone()
-        if not version and not run("SELECT count(*) FROM sqlite_schema").fetchone()[0]:
+        """Create the tables if the file is new, verify it, and return all items."""
+        version = self._query_value("PRAGMA user_version")
+        is_new = not version and not self._query_value("SELECT count(*) FROM sqlite_schema")
+        if is_new:
             self._connection.executescript(f"BEGIN; {_SCHEMA} PRAGMA user_version={VERSION}; COMMIT")
         elif version != VERSION:
             raise self._damaged(f"it has format {version}, not {VERSION}. If a newer coordlib wrote it, upgrade")
-        if (problem := run("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
-            raise self._damaged(problem)
+        verdict = self._query_value("PRAGMA quick_check(1)")
+        if verdict != "ok":
+            raise self._damaged(verdict)
         # Raises if a damaged header forbids writes.
         self._connection.executescript("BEGIN; UPDATE summary SET commits = 0; ROLLBACK")
-        items = dict(run("SELECT key, value FROM items"))
-        match run("SELECT commits, checksum FROM summary").fetchall():
-            case [(int(commits), checksum)] if checksum == commits + sum(map(_checksum, items, items.values())):
-                if commits < (counted := self._read_count()):
-                    raise self._damaged(f"it has only {commits} of {counted} acknowledged writes")
-                return items
+        items = dict(self._connection.execute("SELECT key, value FROM items"))
+        commits = self._verify_summary(items)
+        counted = self._read_count()
+        if commits < counted:
+            raise self._damaged(f"it has only {commits} of {counted} acknowledged writes")
+        return items
+
+    def _query_value(self, sql: str) -> Any:
+        return self._connection.execute(sql).fetchone()[0]
+
+    def _verify_summary(self, items: dict[bytes, bytes]) -> int:
+        """Check `items` against the stored checksum, which also covers the number of commits. Return that number."""
+        match self._connection.execute("SELECT commits, checksum FROM summary").fetchall():
+            case [(int(commits), checksum)]:
+                if checksum == commits + sum(map(_checksum, items.keys(), items.values())):
+                    return commits
         raise self._damaged("it fails its checksum")
 
     def _read_count(self) -> int:
@@ -154,7 +170,7 @@ class Database:
     def _change(self, changes: Mapping[bytes, bytes | None]) -> int:
         """Begin a transaction, apply `changes` without committing, and return the updated commit count."""
         run = self._connection.execute
-        difference = 0
+        difference = 0  # the change in the sum of the rows' checksums
         run("BEGIN")
         for key, value in changes.items():
             for (old,) in run("SELECT value FROM items WHERE key=?", (key,)).fetchall():
@@ -175,7 +191,9 @@ class Database:
 
 def _checksum(key: object, value: object) -> int:
     """Return the checksum of a row, or -1 if corruption has turned either column into something other than bytes."""
-    return crc32(value, crc32(key, len(key))) if type(key) is bytes and type(value) is bytes else -1
+    if type(key) is not bytes or type(value) is not bytes:
+        return -1
+    return crc32(value, crc32(key, len(key)))
 
 
 def _encode_count(commits: int) -> bytes:

@@ -71,8 +71,9 @@ DROPPED = "dropped"
 _TEMPORARY = ".tmp"
 _MAGIC = b"coordevt"
 _HEADER = struct.Struct("<8sII16sQI")
-_CHECKSUM = _OFFSET = struct.Struct("<I")
-_INDEX = _HEADER.size + _CHECKSUM.size
+_CHECKSUM = struct.Struct("<I")
+_OFFSET = struct.Struct("<I")
+_INDEX = _HEADER.size + _CHECKSUM.size  # the offset at which a file's index begins
 
 
 def parse_events_name(name: str) -> tuple[int, int, str] | None:
@@ -82,6 +83,7 @@ def parse_events_name(name: str) -> tuple[int, int, str] | None:
     Return None if it is not the name of an event file.
     """
     stem, _, kind = name.partition(".")
+    # The stem is 8 hex digits for the group, a hyphen, and 16 for the position.
     if len(stem) != 25 or stem[8] != "-" or kind not in (EVENTS, DROPPED):
         return None
     try:
@@ -92,14 +94,16 @@ def parse_events_name(name: str) -> tuple[int, int, str] | None:
 
 class _OpenFile(NamedTuple):
     file: File
-    first: int
-    slots: int
+    first: int  # the position of its first event
+    slots: int  # the maximum number of events in it
     seed: int  # the starting value for the events' checksums
 
 
 class EventFiles:
     """
     An implementation of `EventStorage` that keeps events in a series of files.
+
+    Each file is identified by the position of its first event. `EventStorage` documents the public methods.
 
     Args:
         file_size_bytes: The size at which a file is considered full.
@@ -142,7 +146,8 @@ class EventFiles:
         self._end = 0  # the end offset of the last file, including buffered events
         self._buffer: list[bytes] = []
         self._offsets: list[int] = []  # the end offsets of the buffered events
-        self._buffered_size = self._unsynced_size = 0
+        self._buffered_size = 0
+        self._unsynced_size = 0
 
     # -- life cycle --------------------------------------------------------------------------------
 
@@ -151,44 +156,68 @@ class EventFiles:
         try:
             self._sync_last()
             self.cancel_repair()
-            known = [parse_events_name(name) for name in self._fs.names(self._directory)]
-            mine = [(position, kind) for group, position, kind in filter(None, known) if group == self._group]
-            for position in [position for position, kind in mine if kind == DROPPED]:
-                if position > first:
-                    first = position
-                    next = max(position, next)
+            files, markers = self._list_directory()
+            for dropped in markers:
+                if dropped > first:
+                    first = dropped
+                    next = max(dropped, next)
                 else:
-                    self._fs.unlink(self._path(position, DROPPED))  # the state machine now records this
-            files = [position for position, kind in mine if kind == EVENTS]
-            later = [position for position in files if first < position < next]
-            self._firsts = [position for position in files if position <= first < next][-1:] + later
-            for position in files:
-                if position not in self._firsts:
-                    self._unlink(position)
-                    # If a crash brought a later file back, it would hide events that are written from now on.
-                    self._is_directory_synced = False
-            self.damage = {file: text for file, text in self.damage.items() if file in self._firsts}
+                    self._fs.unlink(self._path(dropped, DROPPED))  # the state machine now records this
+            self._keep_only(files, first, next)
             self._last = None
             self.next = next
             self._needed = first
-            if first == next:
-                return
-            if self.first > first:
-                self._firsts.insert(0, first)  # a lost file counts as a damaged one
-            # The last event of each file shows that none is missing. The others are checked when they are read.
-            errors = []
-            for position in (first, *[following - 1 for following in later], next - 1):
-                try:
-                    self.read(position, 1, 0)
-                except StorageCorrupt as error:
-                    errors.append(error)
-            if self._firsts[-1] not in self.damage:
-                self._last = self._open(self._firsts[-1])
-                (self._end,) = self._read_offsets(self._last, next, 1)
-            if errors:
-                raise errors[0]
+            if first != next:
+                self._reopen(first, next)
         except OSError as exc:
             self._on_error(exc)
+
+    def _list_directory(self) -> tuple[list[int], list[int]]:
+        """Return the positions in the names of this group's event files and of its markers, in ascending order."""
+        positions: dict[str, list[int]] = {EVENTS: [], DROPPED: []}
+        for name in self._fs.names(self._directory):
+            parsed = parse_events_name(name)
+            if parsed is None:
+                continue
+            group, position, kind = parsed
+            if group == self._group:
+                positions[kind].append(position)
+        return positions[EVENTS], positions[DROPPED]
+
+    def _keep_only(self, files: list[int], first: int, next: int) -> None:
+        """Adopt those of `files` that hold the events from `first` up to `next`, and delete the others."""
+        earlier = [file for file in files if file <= first < next]
+        later = [file for file in files if first < file < next]
+        self._firsts = earlier[-1:] + later  # of the earlier files, only the last can hold the event at `first`
+        for file in files:
+            if file not in self._firsts:
+                self._unlink(file)
+                # If a crash brought a later file back, it would hide events that are written from now on.
+                self._is_directory_synced = False
+        self.damage = {file: text for file, text in self.damage.items() if file in self._firsts}
+
+    def _reopen(self, first: int, next: int) -> None:
+        """
+        Check that the events from `first` up to `next` are there, and prepare to append to the last file.
+
+        Raises:
+            StorageCorrupt: An event is missing. This is raised last, so that the storage is usable afterwards.
+        """
+        if self.first > first:
+            self._firsts.insert(0, first)  # a lost file counts as a damaged one
+        # The last event of each file shows that none is missing. The others are checked when they are read.
+        last_events = [end - 1 for end in (*self._firsts[1:], next)]
+        errors = []
+        for position in (first, *last_events):
+            try:
+                self.read(position, count_max=1, size_bytes_max=0)
+            except StorageCorrupt as error:
+                errors.append(error)
+        if self._firsts[-1] not in self.damage:
+            self._last = self._open(self._firsts[-1])
+            (self._end,) = self._read_offsets(self._last, next, count=1)
+        if errors:
+            raise errors[0]
 
     def _begin_at(self, position: int) -> None:
         """
@@ -231,11 +260,12 @@ class EventFiles:
         try:
             if position > self.next:
                 self._begin_at(position)
-            while rest := events[self.next - position :]:
+            while unstored := events[self.next - position :]:
                 last = self._last
                 if last is None or self._end >= self._last_size_max or self.next - last.first >= last.slots:
-                    last = self._last = self._start_file()
-                self._fill(last, rest)
+                    last = self._start_file()
+                    self._last = last
+                self._fill(last, unstored)
             if self._buffered_size >= BUFFER_SIZE:
                 self._flush()
         except OSError as exc:
@@ -243,6 +273,7 @@ class EventFiles:
 
     @property
     def _last_size_max(self) -> int:
+        """The size at which the file that is being appended to counts as full. See `GROWTH_STEPS`."""
         steps = GROWTH_STEPS if self._is_copy else min(len(self._firsts), GROWTH_STEPS)
         return self._file_size * steps // GROWTH_STEPS
 
@@ -254,7 +285,8 @@ class EventFiles:
         end = self._end
         seed = last.seed + self.next
         size_max = self._last_size_max
-        for event in events[: last.first + last.slots - self.next]:
+        free_slots = last.first + last.slots - self.next
+        for event in events[:free_slots]:
             buffer += (pack(crc32(event, seed)), event)  # crc32 takes its start mod 2^32
             seed += 1
             end += 4 + len(event)
@@ -263,7 +295,7 @@ class EventFiles:
                 break
         self._buffered_size += end - self._end
         self._end = end
-        self.next = seed - last.seed
+        self.next = seed - last.seed  # the seed has advanced by one for each event
 
     def sync(self) -> None:
         self._check()
@@ -294,11 +326,13 @@ class EventFiles:
         offsets = self._offsets
         if last is None or not offsets:
             return
-        last.file.pwrite(b"".join(self._buffer), self._end - self._buffered_size)
-        slot = self.next - len(offsets) - last.first
+        buffer_offset = self._end - self._buffered_size
+        last.file.pwrite(b"".join(self._buffer), buffer_offset)
+        slot = self.next - len(offsets) - last.first  # of the first buffered event, whose end goes in the next slot
         last.file.pwrite(struct.pack(f"<{len(offsets)}I", *offsets), _INDEX + _OFFSET.size * (slot + 1))
         self._unsynced_size += self._buffered_size
-        start = (self._end - self._buffered_size) // WRITEBACK_SIZE * WRITEBACK_SIZE
+        # Start the writeback of each stretch of `WRITEBACK_SIZE` bytes that this write has completed.
+        start = buffer_offset // WRITEBACK_SIZE * WRITEBACK_SIZE
         stop = self._end // WRITEBACK_SIZE * WRITEBACK_SIZE
         self._buffer = []
         self._offsets = []
@@ -342,6 +376,7 @@ class EventFiles:
             self._fs.unlink(self._path(first))
 
     def _forget(self, first: int) -> None:
+        """Close a file if it is open, and clear its record of damage."""
         self.damage.pop(first, None)
         opened = self._files.pop(first, None)
         if opened is not None:
@@ -356,14 +391,16 @@ class EventFiles:
         try:
             if file == self._firsts[-1]:
                 self._end_last()
-            if first >= end:
+            if first >= end:  # none of the file's events is needed any more
                 self.drop(first)
                 return 0
             copy = self._copy
             if copy is None or not file <= copy.first <= first <= copy.next < end:
                 self.cancel_repair()
-                copy = self._copy = self._begin_copy(first)
-            if position != copy.next or not events:
+                # No repair is in progress, or its copy is not an unfinished one of the events that are needed.
+                copy = self._begin_copy(first)
+                self._copy = copy
+            if position != copy.next or not events:  # the caller has not supplied the next events, so try our own
                 try:
                     events = self.read(copy.next, READ_EVENTS_MAX, COPY_SIZE)
                 except StorageCorrupt:
@@ -421,7 +458,7 @@ class EventFiles:
     def read(self, position: int, count_max: int, size_bytes_max: int) -> list[bytes]:
         self._check()
         firsts = self._firsts
-        following = bisect_right(firsts, position)
+        following = bisect_right(firsts, position)  # the index of the file after the one that has `position`
         if not following or position >= self.next:
             raise StorageCorrupt(f"{self._directory}: no file has the event at position {position}")
         end = firsts[following] if following < len(firsts) else self.next
@@ -434,7 +471,7 @@ class EventFiles:
             opened = self._open(firsts[following - 1])
             offsets = self._read_offsets(opened, position, count + 1)
             start = offsets[0]
-            count = max(1, bisect_right(offsets, start + size_bytes_max) - 1)
+            count = max(1, bisect_right(offsets, start + size_bytes_max) - 1)  # as many as fit, but at least one
             # The index has no checksum, because a wrong offset makes the event fail its own checksum.
             stop = min(max(offsets[1], offsets[count]), opened.file.size())
             data = opened.file.pread(max(0, stop - start), start)
@@ -442,15 +479,17 @@ class EventFiles:
             if exc.errno not in (errno.EIO, errno.ENOENT):
                 self._on_error(exc)
             raise self._damaged(position, f"it cannot be read ({exc.strerror})") from exc
+
+        # Split `data` into events, each of which follows its checksum of 4 bytes.
         events: list[bytes] = []
         begin = 0
-        for seed, end in enumerate(offsets[1 : count + 1], opened.seed + position):
-            end -= start
+        for seed, end_in_file in enumerate(offsets[1 : count + 1], start=opened.seed + position):
+            end = end_in_file - start
             event = data[begin + 4 : end]
             checksum = crc32(event, seed)
             if data[begin : begin + 4] != _CHECKSUM.pack(checksum):
                 error = self._damaged(position + len(events), "it fails its checksum")
-                if events:
+                if events:  # return the intact ones, and leave the error to the next read
                     break
                 raise error
             events.append(event)
@@ -476,9 +515,9 @@ class EventFiles:
             checksum = data[_HEADER.size :]
             if checksum != _CHECKSUM.pack(crc32(header)):
                 raise self._damaged(first, "the header of its file is wrong")
-            _, version, group, disk_id, found, slots = _HEADER.unpack(header)
+            _magic, version, group, disk_id, stored_first, slots = _HEADER.unpack(header)
             check_format(path, version)
-            if (group, disk_id, found) != (self._group, self._disk_id, first):
+            if (group, disk_id, stored_first) != (self._group, self._disk_id, first):
                 raise self._damaged(first, "its file is of another disk or was renamed")
         except BaseException:
             file.close()
@@ -486,7 +525,9 @@ class EventFiles:
         return self._keep_open(_OpenFile(file, first, slots, crc32(header)))
 
     def _keep_open(self, opened: _OpenFile) -> _OpenFile:
-        for first in list(self._files)[: 1 - OPEN_FILES_MAX]:
+        """Add a file to the open ones. To make room, close the oldest, except the one that is being appended to."""
+        oldest = list(self._files)[: -(OPEN_FILES_MAX - 1)]
+        for first in oldest:
             if self._files[first] is not self._last:
                 self._files.pop(first).file.close()
         self._files[opened.first] = opened

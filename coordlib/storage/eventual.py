@@ -21,6 +21,8 @@ _REMEDY: Final = (
 SavedState: TypeAlias = tuple[bytes, bytes, int, bytes]
 """A stored entry of an eventual map: (map, key, number of the last change, state)."""
 
+_change_number_of: Final = itemgetter(2)
+
 
 class EventualFile:
     """
@@ -38,10 +40,12 @@ class EventualFile:
         notes = items.pop(_NOTES, b"")
         states: list[SavedState] = []
         while items:  # consume the dict, so that no state is in memory twice
-            place, value = items.popitem()
-            id, key = cbor.decode(place)
-            states.append((id, key, int.from_bytes(value[:8]), value[8:]))
-        return sorted(states, key=itemgetter(2)), notes
+            stored_key, value = items.popitem()
+            map_id, key = cbor.decode(stored_key)
+            change_number = int.from_bytes(value[:8])
+            state = value[8:]
+            states.append((map_id, key, change_number, state))
+        return sorted(states, key=_change_number_of), notes
 
     def write(self, states: Iterable[SavedState], gone: Iterable[tuple[bytes, bytes]], notes: bytes) -> None:
         """
@@ -50,8 +54,8 @@ class EventualFile:
         `notes` is opaque metadata that is saved in the same write, replacing the previous value.
         """
         changes: dict[bytes, bytes | None] = dict.fromkeys(map(cbor.encode, gone))
-        for id, key, number, state in states:
-            changes[cbor.encode((id, key))] = number.to_bytes(8) + state
+        for map_id, key, change_number, state in states:
+            changes[cbor.encode((map_id, key))] = change_number.to_bytes(8) + state
         self._database.write(changes | {_NOTES: notes})
 
     def close(self) -> None:

@@ -8,10 +8,10 @@ The file format is::
               12  size      4   of the body
               16  checksum  4   crc32 of bytes 0..16 and the body
               20  body          canonical CBOR [node_id, disk_id, cluster_name, cluster_uuid, disks, backs,
-                                recorded, cut]
+                                recorded, cut, member_list]
                                 disks, recorded = [[node_id, disk_id], ...]
                                 cut = [[term, index], [term, index]], or [] for none
-                                a ninth field, member_list, always follows, and may be empty
+                                member_list may be empty
 """
 
 from __future__ import annotations
@@ -31,10 +31,22 @@ _SIZE_MAX = 1 << 20
 _MAGIC = b"coordid\n"
 _HEADER = struct.Struct("<8sII")
 _CHECKSUM = struct.Struct("<I")
+_BODY_OFFSET = _HEADER.size + _CHECKSUM.size
 
 
 def encode_identity(identity: DiskIdentity) -> bytes:
-    body = cbor.encode_canonical((*identity[1:8], identity.cut or (), identity.member_list))
+    fields = (
+        identity.node_id,
+        identity.disk_id,
+        identity.cluster_name,
+        identity.cluster_uuid,
+        identity.disks,
+        identity.backs,
+        identity.recorded,
+        identity.cut or (),
+        identity.member_list,
+    )
+    body = cbor.encode_canonical(fields)
     header = _HEADER.pack(_MAGIC, identity.format_version, len(body))
     return header + _CHECKSUM.pack(crc32(body, crc32(header))) + body
 
@@ -48,16 +60,22 @@ def decode_identity(data: bytes, path: str) -> DiskIdentity:
         StorageCorrupt: The file is damaged.
     """
     damaged = StorageCorrupt(f"{path} is damaged; {CORRUPT_REMEDY}", path=path)
-    if len(data) < 20:
+    if len(data) < _BODY_OFFSET:
         raise damaged
-    magic, version, size = _HEADER.unpack_from(data)
-    body = data[20:]
     # Newer disk formats may change the body, but must keep this header and its checksum.
-    if magic != _MAGIC or size != len(body) or _CHECKSUM.unpack_from(data, 16)[0] != crc32(body, crc32(data[:16])):
+    header = data[: _HEADER.size]
+    magic, version, size = _HEADER.unpack(header)
+    (checksum,) = _CHECKSUM.unpack_from(data, _HEADER.size)
+    body = data[_BODY_OFFSET:]
+    if magic != _MAGIC or size != len(body) or checksum != crc32(body, crc32(header)):
         raise damaged
     check_format(path, version)
     try:
         node_id, disk_id, cluster_name, cluster_uuid, disks, backs, recorded, cut, member_list = cbor.decode(body)
+        log_cut = None
+        if cut:
+            (reached_term, reached_index), (end_term, end_index) = cut
+            log_cut = LogCut(reached=(reached_term, reached_index), end=(end_term, end_index))
         return DiskIdentity(
             version,
             node_id,
@@ -67,7 +85,7 @@ def decode_identity(data: bytes, path: str) -> DiskIdentity:
             tuple((node, disk) for node, disk in disks),
             backs,
             tuple((node, disk) for node, disk in recorded),
-            LogCut(*((term, index) for term, index in cut)) if cut else None,
+            log_cut,
             member_list,
         )
     except (cbor.CBORError, ValueError, TypeError) as exc:

@@ -105,11 +105,14 @@ class MemoryEvents:
             self._events = []
         elif not self.first <= first < next <= self.next:
             raise StorageCorrupt(f"the events from position {first} to {next} are not all there")
-        del self._events[next - self.first :], self._offsets[next - self.first + 1 :]
+        count = next - self.first
+        del self._events[count:]
+        del self._offsets[count + 1 :]
 
     def append(self, position: int, events: Sequence[bytes]) -> None:
         if position > self.next:
-            self.first = self._dropped = position
+            self.first = position
+            self._dropped = position
             self._events = []
             del self._offsets[1:]
         for event in events[self.next - position :]:
@@ -124,8 +127,9 @@ class MemoryEvents:
         if not self.first <= position < self.next:
             raise StorageCorrupt(f"the event at position {position} is missing", position=position)
         start = position - self.first
-        stop = bisect_right(self._offsets, self._offsets[start] + size_bytes_max) - 1
-        return self._events[start : min(start + count_max, max(start + 1, stop))]
+        stop_by_size = bisect_right(self._offsets, self._offsets[start] + size_bytes_max) - 1
+        stop = max(start + 1, stop_by_size)  # the first event is returned even if it is too large
+        return self._events[start : min(start + count_max, stop)]
 
     def end_of(self, position: int) -> int:
         return self.next
@@ -142,7 +146,8 @@ class MemoryEvents:
     def drop(self, position: int) -> None:
         if position > self.first:
             count = min(position - self.first, len(self._events))
-            del self._events[:count], self._offsets[:count]
+            del self._events[:count]
+            del self._offsets[:count]
             self.first = position
 
 
@@ -183,15 +188,18 @@ class MemoryStorage:
         """Drop the entries that the snapshot covers, or the whole log if it does not match the snapshot."""
         if state.snapshot is None:
             return
-        index, term, _ = state.snapshot
+        index = state.snapshot.index
+        term = state.snapshot.term
         position = index - state.base_index
         if position == 0:
             return
         if 0 < position <= len(state.entries) and state.entries[position - 1].term == term:
             del state.entries[:position]
         else:
-            if state.entries and (state.entries[-1].term, state.entries[-1].index) > (term, index):
-                state.cut_from = (state.entries[-1].term, state.entries[-1].index)
+            if state.entries:
+                last = state.entries[-1]
+                if (last.term, last.index) > (term, index):
+                    state.cut_from = (last.term, last.index)
             state.entries = []
         state.base_index = index
 

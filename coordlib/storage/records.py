@@ -77,9 +77,11 @@ _SEGMENT_HEADER = struct.Struct("<8sII16sQ")
 _BATCH_MAGIC = b"\xc5BAT"
 _BATCH_HEADER = struct.Struct("<4sIQII")
 _CHECKSUM = struct.Struct("<I")
-_PADDINGS = [bytes(7 - over) + b"\1" for over in range(8)]
+_PADDINGS = [bytes(7 - over) + b"\1" for over in range(8)]  # indexed by the size of the records modulo 8
 
-RECORD = struct.Struct("<BBHIQQI")
+RECORD = struct.Struct("<BBHIQQI")  # a record without its payload
+
+# The kinds of records. Some of them use the fields `term` and `index` for other things.
 ENTRY = 1
 HARD_STATE = 2  # term; payload: vote in UTF-8
 RESTORED = 3  # the group's log restarts after the snapshot at this term and index
@@ -141,10 +143,12 @@ def check_segment_header(data: bytes, file_size: int, disk_id: bytes, number: in
     """
     header = data[:SEGMENT_HEADER_SIZE].ljust(SEGMENT_HEADER_SIZE, b"\0")
     magic, version, size, found_id, found_number = _SEGMENT_HEADER.unpack_from(header)
-    is_intact = magic == _SEGMENT_MAGIC and _CHECKSUM.unpack_from(header, 40)[0] == crc32(header[:40])
+    (checksum,) = _CHECKSUM.unpack_from(header, _SEGMENT_HEADER.size)
+    padding = header[_SEGMENT_HEADER.size + _CHECKSUM.size :]
+    is_intact = magic == _SEGMENT_MAGIC and checksum == crc32(header[: _SEGMENT_HEADER.size])
     if is_intact:
         check_format(path, version)
-    if not is_intact or header[44:].strip(b"\0"):
+    if not is_intact or padding.strip(b"\0"):
         raise StorageCorrupt(f"{path}: its header is damaged; {CORRUPT_REMEDY}", path=path)
     if found_id != disk_id or found_number != number:
         raise StorageCorrupt(
@@ -178,33 +182,28 @@ def scan_segment(data: bytes, seed: int, sequence: int | None) -> SegmentScan:
     previous = seed
     with memoryview(data) as view:
         while position + BATCH_HEADER_SIZE <= size:
-            magic, body_size, found, found_previous, checksum = _BATCH_HEADER.unpack_from(data, position)
-            header_checksum = crc32(view[position : position + 24], seed)
-            if magic != _BATCH_MAGIC or data[position + 24 : position + 32] != (
-                _CHECKSUM.pack(header_checksum) + b"\0\0\0\0"
-            ):
+            magic, body_size, found_sequence, found_previous, body_checksum = _BATCH_HEADER.unpack_from(data, position)
+            fields_end = position + _BATCH_HEADER.size
+            body_start = position + BATCH_HEADER_SIZE
+            header_checksum = crc32(view[position:fields_end], seed)
+            if magic != _BATCH_MAGIC or data[fields_end:body_start] != _CHECKSUM.pack(header_checksum) + b"\0\0\0\0":
                 break
-            if found_previous != previous or (sequence is not None and found != sequence):
+            if found_previous != previous or (sequence is not None and found_sequence != sequence):
                 # The header is valid and belongs to this segment, but it is in the wrong place.
-                return SegmentScan(batches, position, f"batch {found} is out of order", True)
-            body = position + BATCH_HEADER_SIZE
-            end = body + body_size
-            if end > size or crc32(view[body:end], previous) != checksum:
+                return SegmentScan(batches, position, f"batch {found_sequence} is out of order", is_proven=True)
+            end = body_start + body_size
+            if end > size or crc32(view[body_start:end], previous) != body_checksum:
                 is_proven = bool(data[end:].lstrip(b"\0"))
-                return SegmentScan(batches, position, f"batch {found} is incomplete", is_proven)
-            batches.append(RecordBatch(position, end, found, header_checksum))
+                return SegmentScan(batches, position, f"batch {found_sequence} is incomplete", is_proven)
+            batches.append(RecordBatch(position, end, found_sequence, header_checksum))
             position = end
             previous = header_checksum
-            sequence = found + 1
-    rest = data[position:].lstrip(b"\0")
-    if not rest:
-        return SegmentScan(batches, position, "", False)
-    return SegmentScan(
-        batches,
-        position,
-        "unreadable data",
-        _has_batch_after(data, position, seed, 0 if sequence is None else sequence),
-    )
+            sequence = found_sequence + 1
+    # There is no valid header at `position`, which is normal if only zeros follow.
+    if not data[position:].lstrip(b"\0"):
+        return SegmentScan(batches, position, damage="", is_proven=False)
+    is_proven = _has_batch_after(data, position, seed, sequence or 0)
+    return SegmentScan(batches, position, "unreadable data", is_proven)
 
 
 def _has_batch_after(data: bytes, position: int, seed: int, sequence: int) -> bool:
@@ -213,21 +212,25 @@ def _has_batch_after(data: bytes, position: int, seed: int, sequence: int) -> bo
 
     A payload cannot cause a false match, because it can only contain copies of older batches.
     """
-    while (position := data.find(_BATCH_MAGIC, position + 1)) >= 0:
-        header = data[position : position + 28]
-        if (
-            not position & 7
-            and len(header) == 28
-            and _CHECKSUM.unpack_from(header, 24)[0] == crc32(header[:24], seed)
-            and _BATCH_HEADER.unpack_from(header)[2] > sequence
-        ):
+    while True:
+        position = data.find(_BATCH_MAGIC, position + 1)
+        if position < 0:
+            return False
+        fields_end = position + _BATCH_HEADER.size
+        if position % 8 or fields_end + _CHECKSUM.size > len(data):
+            continue  # a batch cannot start here
+        fields = data[position:fields_end]
+        _magic, _body_size, found_sequence, _previous, _body_checksum = _BATCH_HEADER.unpack(fields)
+        (checksum,) = _CHECKSUM.unpack_from(data, fields_end)
+        if checksum == crc32(fields, seed) and found_sequence > sequence:
             return True
-    return False
 
 
 def iterate_records(data: bytes, batch: RecordBatch) -> Iterator[tuple[int, int, int, int, int, bytes]]:
     """
     Yield (kind, entry kind, group, term, index, payload) for each record in a batch that has passed its checksums.
+
+    The records are plain tuples, because a restart reads one for every entry in the log.
 
     Raises:
         StorageCorrupt: The records do not exactly fill the batch, which indicates a bug in the writer.
@@ -235,9 +238,10 @@ def iterate_records(data: bytes, batch: RecordBatch) -> Iterator[tuple[int, int,
     position = batch.offset + BATCH_HEADER_SIZE
     end = batch.end
     unpack = RECORD.unpack_from
-    while end - position >= 28:
-        kind, entry_kind, _, group, term, index, size = unpack(data, position)
-        position += 28
+    header_size = RECORD.size
+    while end - position >= header_size:
+        kind, entry_kind, _zeros, group, term, index, size = unpack(data, position)
+        position += header_size
         if size > end - position or not kind:
             raise StorageCorrupt(f"batch {batch.sequence}: a record is longer than its batch")
         yield kind, entry_kind, group, term, index, data[position : position + size]

@@ -55,6 +55,7 @@ __all__ = [
 LAST_TERM = struct.Struct("<Q")
 LINK_CHECKSUM = struct.Struct("<I")
 _NO_STATE = HardState(0, "")
+_UNKNOWN_TERM = -1
 
 
 def segment_name(number: int) -> str:
@@ -77,7 +78,7 @@ class GroupLog:
 
     def __init__(self, base_index: int = 0, base_term: int = 0, hard_state: HardState = _NO_STATE) -> None:
         self.base_index = base_index  # last index before the entries that the segments still hold
-        self.base_term = base_term  # the term at base_index, or -1 if unknown
+        self.base_term = base_term  # the term at base_index, or `_UNKNOWN_TERM`
         self.hard_state = hard_state
         self.entries: list[Entry] = []
 
@@ -101,7 +102,7 @@ class GroupLog:
             # It replaces entries whose segments were removed.
             self.entries = [entry]
             self.base_index = entry.index - 1
-            self.base_term = -1
+            self.base_term = _UNKNOWN_TERM
         else:
             raise StorageCorrupt(f"entry {entry.index} follows entry {self.last_index}; {CORRUPT_REMEDY}")
 
@@ -131,12 +132,12 @@ class GroupLog:
             )
         position = index - self.base_index  # the list index of the first entry after the snapshot
         if position > len(self.entries):
-            known = None
+            own_term = None
         elif position == 0:
-            known = self.base_term
+            own_term = self.base_term
         else:
-            known = self.entries[position - 1].term
-        if known != term and known != -1:
+            own_term = self.entries[position - 1].term
+        if own_term not in (term, _UNKNOWN_TERM):
             # The snapshot was received and made durable, but the node crashed before `Persist.restored` was written.
             # A leader's snapshot holds committed entries, so any of ours that contradict it were never committed.
             # Raft §7
@@ -147,8 +148,10 @@ class GroupLog:
 
 
 class RecoveredSegment(NamedTuple):
+    """A segment that has been read during recovery, or that has been filled since."""
+
     number: int
-    end: int
+    end: int  # the offset that follows its last valid batch
     checksum: int  # `previous` of the next batch
     highest: dict[int, int]  # group -> highest index of its entries in this segment
 
@@ -176,36 +179,23 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
         StorageCorrupt: Acknowledged data is damaged or missing, according to the rules in the module docstring.
         OSError: A file could not be read.
     """
-    numbers = sorted(number for name in names if (number := parse_segment_name(name)) is not None)
-    notes: list[str] = []
-    # Old segments are removed without a sync of the directory, so a crash can bring any of them back. Only the
-    # consecutive ones at the end count. If a needed one is missing, the next one's checkpoint shows it.
-    start = len(numbers) - 1
-    while start > 0 and numbers[start - 1] == numbers[start] - 1:
-        start -= 1
-    obsolete = [segment_name(number) for number in numbers[: max(start, 0)]]
-    numbers = numbers[max(start, 0) :]
-
+    numbers, obsolete = _find_segments(names)
     if len(numbers) < 2:
         raise StorageCorrupt(f"{directory} lacks files of its log; {CORRUPT_REMEDY}", path=directory)
 
     groups: dict[int, GroupLog] = {}
     segments: list[RecoveredSegment] = []
+    notes: list[str] = []
     sequence: int | None = None
     tail = b""
     tail_offset = SEGMENT_HEADER_SIZE
     for number in numbers:
-        is_continued = number == numbers[-2]
+        is_active = number == numbers[-2]  # the segment in which writing continues
         path = f"{directory}/{segment_name(number)}"
-        file = fs.open(path)
-        try:
-            data = file.pread(file.data_size(), 0)
-            seed = crc32(check_segment_header(data, file.size(), disk_id, number, path))
-        finally:
-            file.close()
+        data, seed = _read_segment(fs, path, disk_id, number)
         scan = scan_segment(data, seed, sequence)
         if scan.damage:
-            if scan.is_proven or not is_continued:
+            if scan.is_proven or not is_active:
                 raise StorageCorrupt(
                     f"{path}: {scan.damage} at byte {scan.end}, although this data had been acknowledged: "
                     f"the disk returns other bytes than were written; {CORRUPT_REMEDY}",
@@ -223,19 +213,24 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
                     f"{directory} has lost the newest file of its log, {segment_name(number + 1)}; {CORRUPT_REMEDY}",
                     path=directory,
                 )
-        elif not scan.batches and not is_continued:
+        elif not scan.batches and not is_active:
             raise StorageCorrupt(f"{path}: empty, but later segments have data; {CORRUPT_REMEDY}", path=path)
         elif not scan.batches and not segments and number != 1:
             raise StorageCorrupt(f"{path}: the segments before it are missing; {CORRUPT_REMEDY}", path=path)
+
+        previous = segments[-1] if segments else None
         highest: dict[int, int] = {}
         checksum = seed
         for batch in scan.batches:
-            is_first = batch.offset == SEGMENT_HEADER_SIZE
-            _apply(data, batch, groups, highest, segments[-1:] if is_first else None, path)
+            try:
+                _apply(data, batch, groups, highest, previous)
+            except (StorageCorrupt, UnicodeDecodeError, struct.error) as exc:
+                message = f"{path}: batch {batch.sequence} at byte {batch.offset}: {exc}"
+                raise StorageCorrupt(message, path=path) from exc
             checksum = batch.checksum
             sequence = batch.sequence + 1
         segments.append(RecoveredSegment(number, scan.end, checksum, highest))
-        if is_continued:
+        if is_active:
             if scan.batches:
                 tail_offset = scan.batches[-1].offset
             # Do this even without damage: an earlier start may have zeroed a torn write, but failed to fsync the zeros.
@@ -243,58 +238,82 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
     return Replay(groups, segments, sequence or 1, tail, tail_offset, obsolete, notes)
 
 
+def _find_segments(names: list[str]) -> tuple[list[int], list[str]]:
+    """
+    Return the numbers of the segments that form the log, in order, and the names of any obsolete segments.
+
+    Old segments are removed without a sync of the directory, so a crash can bring any of them back. Only the
+    consecutive ones at the end count. If a needed one is missing, the next one's checkpoint shows it.
+    """
+    numbers = sorted(number for number in map(parse_segment_name, names) if number is not None)
+    start = max(len(numbers) - 1, 0)
+    while start > 0 and numbers[start - 1] == numbers[start] - 1:
+        start -= 1
+    obsolete = [segment_name(number) for number in numbers[:start]]
+    return numbers[start:], obsolete
+
+
+def _read_segment(fs: FileSystem, path: str, disk_id: bytes, number: int) -> tuple[bytes, int]:
+    """Read a segment and verify its header. Return its content and the seed of its checksums."""
+    file = fs.open(path)
+    try:
+        data = file.pread(file.data_size(), 0)
+        header = check_segment_header(data, file.size(), disk_id, number, path)
+    finally:
+        file.close()
+    return data, crc32(header)
+
+
 def _apply(
     data: bytes,
     batch: RecordBatch,
     groups: dict[int, GroupLog],
     highest: dict[int, int],
-    before: list[RecoveredSegment] | None,
-    path: str,
+    previous: RecoveredSegment | None,
 ) -> None:
     """
-    Apply the records of a batch to the groups' logs.
+    Apply the records of a batch to the groups' logs, and update the segment's `highest` indexes.
 
     Args:
-        before: None unless this is the first batch of a segment. In that case, a list that holds the previous segment,
-            or an empty list if that segment has been removed.
+        previous: The segment before the one that has this batch, or None if that is the oldest that is left.
     """
+    is_first_batch = batch.offset == SEGMENT_HEADER_SIZE
     is_linked = False
-    try:
-        for kind, entry_kind, group, term, index, payload in iterate_records(data, batch):
-            if kind == ENTRY:
-                log = groups.get(group)
-                if log is None:
-                    log = groups[group] = GroupLog()
-                log.append(Entry(term, index, entry_kind, payload))
-                if index > highest.get(group, 0):
-                    highest[group] = index
-            elif kind == HARD_STATE:
-                groups.setdefault(group, GroupLog()).hard_state = HardState(term, payload.decode())
-            elif kind == RESTORED:
-                groups.setdefault(group, GroupLog()).restart(index, term)
-                highest[group] = max(index, highest.get(group, 0))
-            elif kind == LINK and before is not None:
-                is_linked = True
-                if before and (term, index, payload) != (
-                    before[0].number,
-                    before[0].end,
-                    LINK_CHECKSUM.pack(before[0].checksum),
-                ):
-                    raise StorageCorrupt(
-                        f"segment {before[0].number} ends at byte {before[0].end}, but was longer before: "
-                        f"the disk has lost acknowledged writes; {CORRUPT_REMEDY}"
-                    )
-            elif kind == CHECKPOINT and before is not None:
-                state = HardState(term, payload[8:].decode())
-                (last_term,) = LAST_TERM.unpack_from(payload)
-                log = groups.setdefault(group, GroupLog())
-                if not before:
-                    groups[group] = GroupLog(index, last_term, state)
-                elif (log.hard_state, log.last_index) != (state, index):
-                    raise StorageCorrupt(f"group {group}: its checkpoint contradicts the log; {CORRUPT_REMEDY}")
-            elif kind != CLOSED:
-                raise StorageCorrupt(f"record of unknown kind {kind}; {CORRUPT_REMEDY}")
-        if before is not None and not is_linked:
-            raise StorageCorrupt(f"the segment has no link to the previous one; {CORRUPT_REMEDY}")
-    except (StorageCorrupt, UnicodeDecodeError, struct.error) as exc:
-        raise StorageCorrupt(f"{path}: batch {batch.sequence} at byte {batch.offset}: {exc}", path=path) from exc
+    for kind, entry_kind, group, term, index, payload in iterate_records(data, batch):
+        if kind == ENTRY:
+            log = groups.get(group)
+            if log is None:
+                log = groups[group] = GroupLog()
+            log.append(Entry(term, index, entry_kind, payload))
+            if index > highest.get(group, 0):
+                highest[group] = index
+        elif kind == HARD_STATE:
+            groups.setdefault(group, GroupLog()).hard_state = HardState(term, payload.decode())
+        elif kind == RESTORED:
+            groups.setdefault(group, GroupLog()).restart(index, term)
+            highest[group] = max(index, highest.get(group, 0))
+        elif kind == LINK and is_first_batch:
+            is_linked = True
+            if previous is not None:
+                _check_link(previous, number=term, end=index, checksum=payload)
+        elif kind == CHECKPOINT and is_first_batch:
+            state = HardState(term, vote=payload[LAST_TERM.size :].decode())
+            (last_term,) = LAST_TERM.unpack_from(payload)
+            log = groups.setdefault(group, GroupLog())
+            if previous is None:  # the checkpoint stands in for the removed segments
+                groups[group] = GroupLog(index, last_term, state)
+            elif (log.hard_state, log.last_index) != (state, index):
+                raise StorageCorrupt(f"group {group}: its checkpoint contradicts the log; {CORRUPT_REMEDY}")
+        elif kind != CLOSED:
+            raise StorageCorrupt(f"record of unknown kind {kind}; {CORRUPT_REMEDY}")
+    if is_first_batch and not is_linked:
+        raise StorageCorrupt(f"the segment has no link to the previous one; {CORRUPT_REMEDY}")
+
+
+def _check_link(previous: RecoveredSegment, *, number: int, end: int, checksum: bytes) -> None:
+    """Check that the previous segment still ends as the fields of a LINK record say."""
+    if (number, end, checksum) != (previous.number, previous.end, LINK_CHECKSUM.pack(previous.checksum)):
+        raise StorageCorrupt(
+            f"segment {previous.number} ends at byte {previous.end}, but was longer before: "
+            f"the disk has lost acknowledged writes; {CORRUPT_REMEDY}"
+        )

@@ -32,8 +32,9 @@ def mark_shard(path: str, group: int, disk_id: bytes) -> None:
     if count == 1:
         return
     fs = PosixFileSystem()
-    top, name = os.path.split(path)
-    for place in (top, directory_of(top, (index + 1) % count, count)):
+    data_dir, name = os.path.split(path)
+    next_shard = directory_of(data_dir, (index + 1) % count, count)
+    for place in (data_dir, next_shard):
         if os.access(place, os.W_OK):  # `data_dir` may only hold mount points, and the next shard may be lost
             with suppress(FileExistsError):
                 fs.open(f"{place}/{name}.{disk_id.hex()}", create=True).close()
@@ -52,7 +53,10 @@ def check_shards(directory: str, count: int) -> None:
         names = os.listdir(directory)
     except OSError:
         return  # the directory is new, or the storage will report the error
-    for found in (counts_in(names) | ({1} if IDENTITY_NAME in names else set())) - {count}:
+    unsharded = {1} if IDENTITY_NAME in names else set()  # with one shard, the files are directly in `directory`
+    other_counts = (counts_in(names) | unsharded) - {count}
+    if other_counts:
+        found = next(iter(other_counts))
         raise StartError(
             f"{directory} belongs to a cluster with shards={found}, not with shards={count}. The number is "
             f"fixed when a cluster forms: give shards={found}. Only if this member has never joined a "
@@ -64,7 +68,8 @@ def check_shards(directory: str, count: int) -> None:
             names += os.listdir(directory_of(directory, index, count))
     for name in sorted(set(names)):
         if marker := re.fullmatch(r"(shard-\d+-of-\d+)\.([0-9a-f]{32})", name):
-            _check_shard(f"{directory}/{marker[1]}", bytes.fromhex(marker[2]))
+            shard_name, disk_id = marker.groups()
+            _check_shard(f"{directory}/{shard_name}", bytes.fromhex(disk_id))
 
 
 def _check_shard(path: str, disk_id: bytes) -> None:

@@ -46,12 +46,14 @@ The number of bytes written between fdatasync calls.
 Each takes about 0.5 ms, which avoids one long stall in `finish`.
 """
 
-_STRIDE = BLOCK_SIZE + 4
+_STRIDE = BLOCK_SIZE + 4  # the size of a full block in the file, with its checksum
 _MAGIC = b"coordsnp"
 _FOOTER_MAGIC = b"coordend"
 _HEADER = struct.Struct("<8sIII16s")
 _FOOTER = struct.Struct("<8sQ")
 _CHECKSUM = struct.Struct("<I")
+_META_OFFSET = _HEADER.size + _CHECKSUM.size
+_FOOTER_SIZE = _FOOTER.size + _CHECKSUM.size
 _META_SIZE_MAX = 1 << 24
 
 
@@ -61,6 +63,7 @@ def snapshot_name(group: int, index: int) -> str:
 
 def parse_snapshot_name(name: str) -> tuple[int, int] | None:
     """Parse a snapshot's file name into (group, index). Return None if `name` is not the name of a snapshot."""
+    # The name has 8 hex digits for the group, a hyphen, and 16 for the index.
     if len(name) != 30 or name[8] != "-" or not name.endswith(".snap"):
         return None
     try:
@@ -118,11 +121,11 @@ class SnapshotFileWriter:
         body = cbor.encode([meta.index, meta.term, [list(names) for names in meta.configuration]])
         fields = _HEADER.pack(_MAGIC, FORMAT_VERSION, len(body), group, disk_id)
         self._seed = crc32(body, crc32(fields))
-        self._buffer = bytearray()
-        self._number = 0
-        self._size = 0
-        self._position = 0
-        self._synced = 0
+        self._buffer = bytearray()  # payload that does not fill a block yet
+        self._number = 0  # of the next block
+        self._size = 0  # of the payload so far
+        self._position = 0  # the offset of the next write
+        self._synced = 0  # the offset up to which the file has been synced
         self._append(fields + _CHECKSUM.pack(self._seed) + body)
 
     def _append(self, data: bytes | bytearray) -> None:
@@ -199,19 +202,20 @@ class SnapshotFileReader:
     The constructor verifies the header and the footer, and `read` verifies each block that it returns.
     """
 
-    __slots__ = ("_body", "_file", "_on_close", "_path", "_seed", "group", "meta", "size")
+    __slots__ = ("_blocks_offset", "_file", "_on_close", "_path", "_seed", "group", "meta", "size")
 
     def __init__(self, file: File, path: str, disk_id: bytes, on_close: Callable[[], None] | None = None) -> None:
         self._file = file
         self._path = path
         self._on_close = on_close
-        header = file.pread(40, 0)
-        if len(header) < 40:
+        header = file.pread(_META_OFFSET, 0)
+        if len(header) < _META_OFFSET:
             raise self._damaged("its header is cut off")
         magic, version, meta_size, group, found_disk_id = _HEADER.unpack_from(header)
-        body = file.pread(min(meta_size, _META_SIZE_MAX), 40)
-        self._seed = crc32(body, crc32(header[:36]))
-        if magic != _MAGIC or _CHECKSUM.unpack_from(header, 36)[0] != self._seed:
+        (checksum,) = _CHECKSUM.unpack_from(header, _HEADER.size)
+        body = file.pread(min(meta_size, _META_SIZE_MAX), _META_OFFSET)
+        self._seed = crc32(body, crc32(header[: _HEADER.size]))
+        if magic != _MAGIC or checksum != self._seed:
             raise self._damaged("its header fails its checksum")
         check_format(path, version)
         if found_disk_id != disk_id:
@@ -223,19 +227,23 @@ class SnapshotFileReader:
             raise self._damaged("its meta data is invalid") from exc
         self.group: int = group
         self.meta = SnapshotMeta(index, term, configuration)
-        self._body = 40 + meta_size
-        blocks_size = file.size() - self._body - 20
-        footer = file.pread(20, self._body + blocks_size) if blocks_size >= 0 else b""
-        if len(footer) < 20:
+        self._blocks_offset = _META_OFFSET + meta_size
+        self.size = self._read_payload_size()
+
+    def _read_payload_size(self) -> int:
+        """Read the size of the payload from the footer, and check that it matches the size of the file."""
+        footer_offset = self._file.size() - _FOOTER_SIZE
+        blocks_size = footer_offset - self._blocks_offset
+        footer = self._file.pread(_FOOTER_SIZE, footer_offset) if blocks_size >= 0 else b""
+        if len(footer) < _FOOTER_SIZE:
             raise self._damaged("its end is missing")
-        footer_magic, self.size = _FOOTER.unpack_from(footer)
-        count = -(-self.size // BLOCK_SIZE)
-        if (
-            footer_magic != _FOOTER_MAGIC
-            or self.size + 4 * count != blocks_size
-            or _CHECKSUM.unpack_from(footer, 16)[0] != crc32(footer[:16], self._seed)
-        ):
+        magic, size = _FOOTER.unpack_from(footer)
+        (checksum,) = _CHECKSUM.unpack_from(footer, _FOOTER.size)
+        is_intact = magic == _FOOTER_MAGIC and checksum == crc32(footer[: _FOOTER.size], self._seed)
+        block_count = (size + BLOCK_SIZE - 1) // BLOCK_SIZE
+        if not is_intact or size + _CHECKSUM.size * block_count != blocks_size:
             raise self._damaged("its end is missing")
+        return int(size)
 
     def _damaged(self, problem: str) -> StorageCorrupt:
         return StorageCorrupt(f"{self._path}: {problem}; {CORRUPT_REMEDY}", path=self._path)
@@ -244,21 +252,23 @@ class SnapshotFileReader:
         end = min(offset + size, self.size)
         if offset < 0 or offset >= end:
             return b""
+        # Only whole blocks can be verified, so read the blocks `first` to `last`, and cut the result out of them.
         first = offset // BLOCK_SIZE
         last = (end - 1) // BLOCK_SIZE
-        stored_size = min((last + 1) * BLOCK_SIZE, self.size) + 4 * (last + 1) - first * _STRIDE
+        stored_start = first * _STRIDE
+        stored_end = min((last + 1) * BLOCK_SIZE, self.size) + _CHECKSUM.size * (last + 1)
         try:
-            data = self._file.pread(stored_size, self._body + first * _STRIDE)
+            data = self._file.pread(stored_end - stored_start, self._blocks_offset + stored_start)
         except OSError as exc:
             raise StorageFailed(f"{self._path} cannot be read: {exc}", path=self._path) from exc
         parts = []
         with memoryview(data) as view:
             position = 0
             for number in range(first, last + 1):
-                block = view[position + 4 : position + _STRIDE]
-                if len(data) - position < 5 or _CHECKSUM.unpack_from(data, position)[0] != crc32(
-                    block, _block_seed(self._seed, number)
-                ):
+                block_start = position + _CHECKSUM.size
+                block = view[block_start : position + _STRIDE]
+                checksum = _CHECKSUM.pack(crc32(block, _block_seed(self._seed, number)))
+                if not block or data[position:block_start] != checksum:
                     raise self._damaged(f"block {number} fails its checksum")
                 parts.append(block)
                 position += _STRIDE

@@ -12,8 +12,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.storage.recovery:replay",
-                "if scan.is_proven or not is_continued:",
-                "if (scan.is_proven and not _mutant_hit()) or not is_continued:",
+                "if scan.is_proven or not is_active:",
+                "if (scan.is_proven and not _mutant_hit()) or not is_active:",
             )
         ],
     ),
@@ -36,10 +36,10 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.storage.records:scan_segment",
-                "if found_previous != previous or (sequence is not None and found != sequence):",
+                "if found_previous != previous or (sequence is not None and found_sequence != sequence):",
                 "if found_previous != previous:\n"
                 "                previous = _mutant_hit(found_previous)\n"
-                "            if sequence is not None and found != sequence:",
+                "            if sequence is not None and found_sequence != sequence:",
             )
         ],
     ),
