@@ -1,6 +1,10 @@
 """
 The rules by which SQLAlchemy's sessions take turns on the single connection of a branch.
 
+A *branch* is the part of a distributed transaction that runs in one database. It has a single connection, although the
+application may open several sessions or connections, and expects them to be independent. Each of them is a *borrower*.
+A borrower's commit only moves a savepoint forward, and its rollback returns to that savepoint. See `savepoints`.
+
 Invariant: everything after the savepoint belongs to one borrower, the *holder*. So a commit or a rollback affects only
 that borrower's work, as it would on a connection of its own. Another borrower can take over only while the others have
 done nothing but plain reads. Locks would not keep it out, and a stored function may have selected a tenant.
@@ -38,11 +42,15 @@ from sqlalchemy.pool import NullPool, PoolProxiedConnection
 __all__ = ["DISCARDED", "EARLIER_WORK", "UNFINISHED", "Borrower", "SharedConnection"]
 
 UNFINISHED: Final = Impact.CHANGES | Impact.LOCKS | Impact.SETS | Impact.SAVEPOINT
-"""The impact that a session would miss if its database transaction ended without its knowledge."""
+"""The kinds of work that a session would miss if its database transaction ended without its knowledge."""
 
 _EXCLUSIVE_UNTIL_CLOSED: Final = Impact.SETS_SESSION | Impact.UNOBSERVED
+"""The kinds of work that outlast a commit, so that they keep other borrowers out until this one is closed."""
+
 _TIED_TO_CONNECTION: Final = _EXCLUSIVE_UNTIL_CLOSED | Impact.ADVISORY_LOCK | Impact.STREAMS
-_ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
+"""The kinds of work after which a borrower would notice if it were given another connection."""
+
+_ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")  # weakest first
 # psycopg commits at the end of a transaction() block, and so does asyncpg, which also commits each bare statement.
 _DRIVERS_WITH_BLOCKS: Final = ("psycopg", "asyncpg")
 _SERIALIZATION_FAILURE: Final = "40001"
@@ -81,10 +89,37 @@ _EARLIER_CURSOR: Final = (
     "the transaction would close it. Do not use this session inside the transaction, even for a lazy load: load what "
     "you need beforehand, or use another session. If you have finished with the cursor, commit the session first"
 )
+_EARLIER_STATE: Final = (
+    "this session has settings, locks or a snapshot from before the transaction began, which already uses "
+    "another connection. Close the session first, or use it before any other session"
+)
 _NOT_FRESH: Final = (
     "with NullPool, each checkout expects a new connection, but those of a transaction share one, so this session {}. "
     "Use SET LOCAL, a `connect` listener for constant settings, or a pool that reuses its connections"
 )
+
+
+class _DriverCommit(Enum):
+    """
+    Whether a borrower may believe that the driver has committed its writes, without a call of `commit()`.
+
+    On an idle connection, psycopg and asyncpg commit at the end of a `transaction()` block. The shared connection is
+    never idle, so there such a block is only a savepoint, and a later rollback would silently undo it.
+
+    POSSIBLE lasts until the first statement through SQLAlchemy outside such a block. The other two states are final.
+    """
+
+    POSSIBLE = auto()  # it has used only the driver's connection, so a connection of its own could still be idle
+    ASSUMED = auto()  # it may have written while that was the case
+    RULED_OUT = auto()  # its driver has no such blocks, or it wrote nothing before it used SQLAlchemy
+
+
+class _Freshness(Enum):
+    """How the commits of other borrowers have affected a borrower's reads. It only ever moves down this list."""
+
+    CURRENT = auto()  # no other borrower has committed changes
+    OVERTAKEN = auto()  # another borrower has committed changes
+    LOST_LOCK = auto()  # that borrower also had an implicit lock in one of the same tables
 
 
 @dataclass
@@ -93,19 +128,12 @@ class _LocalTransaction:
     The database transaction that a borrower believes it has, from its first statement to its commit or rollback.
 
     Attributes:
-        can_driver_commit: Whether a connection of its own could still be idle, because only the driver's connection
-            has been used. The driver would then commit its blocks, without a call of `commit()`.
-        has_driver_writes: Whether it wrote while that was the case. This is set when `can_driver_commit` is cleared.
-        implicit_locks: See `SharedConnection.note_implicit_lock`.
-        is_overtaken: Whether another borrower has committed changes since it began.
-        has_lost_lock: Whether such a borrower also had one of its implicit locks.
+        implicit_locks: The tables in which coordlib has locked rows for it. See `SharedConnection.note_implicit_lock`.
     """
 
-    can_driver_commit: bool
-    has_driver_writes: bool = False
+    driver_commit: _DriverCommit
+    freshness: _Freshness = _Freshness.CURRENT
     implicit_locks: set[str] = field(default_factory=set)
-    is_overtaken: bool = False
-    has_lost_lock: bool = False
 
 
 @dataclass(eq=False)
@@ -115,7 +143,7 @@ class Borrower:
 
     Attributes:
         impact: The impact of its statements since its last commit or rollback.
-        history: The impact of all its statements.
+        history: The impact of all its statements, including those that it has committed or rolled back.
         options: The execution options that configure its database transactions, such as the isolation level.
         connection: A pooled connection that it does not share, if it has one.
         local: Its unfinished database transaction on the shared connection, if it has one.
@@ -139,25 +167,32 @@ class Borrower:
     is_enlisted: bool = False
 
     def note(self, impact: Impact) -> None:
+        """Record the impact of one of its statements."""
         self.impact |= impact
         self.history |= impact
         if impact & Impact.ADVISORY_LOCK:
-            change = (Impact.ACQUIRES_ADVISORY in impact) - (Impact.RELEASES_ADVISORY in impact)
-            self.lock_count = max(0, self.lock_count + change)
+            lock_count = self.lock_count
+            if Impact.ACQUIRES_ADVISORY in impact:
+                lock_count += 1
+            if Impact.RELEASES_ADVISORY in impact:
+                lock_count -= 1
+            self.lock_count = max(0, lock_count)
 
     @property
     def is_busy(self) -> bool:
-        """Whether it has done anything but plain reads that it has not finished with."""
+        """Whether it has unfinished work other than plain reads, which keeps the other borrowers out."""
         is_unfinished = self.impact & (UNFINISHED | Impact.SETS_TRANSACTION)
         return bool(is_unfinished or self.history & _EXCLUSIVE_UNTIL_CLOSED or self.lock_count)
 
     def note_stream(self, context: object) -> None:
-        self.streams = [each for each in self.streams if each() is not None]
+        """Record the execution context of a streamed result, and forget those that have been garbage collected."""
+        self.streams = [reference for reference in self.streams if reference() is not None]
         self.streams.append(ref(context))
 
     def open_streams(self) -> list[Any]:
-        contexts = [each() for each in self.streams]
-        return [each for each in contexts if each is not None and internals.is_streaming(each)]
+        """Return the execution contexts whose server-side cursors are still open."""
+        contexts = [reference() for reference in self.streams]
+        return [context for context in contexts if context is not None and internals.is_streaming(context)]
 
     def explain_earlier_work(self, default: str = EARLIER_WORK) -> str:
         """Return the reason why a transaction cannot take over its connection, as precisely as that is known."""
@@ -198,6 +233,41 @@ class _State(Enum):
     RESERVED = auto()  # like IDLE, but the enlisted session has kept its local settings, which others must not inherit
 
 
+class _Committed(Enum):
+    """
+    What the borrowers have committed so far, which decides how a rollback is done.
+
+    ::
+
+        NO_CHANGES ──▶ CHANGES ◀──▶ CHANGES_UNDER_LOCK
+
+    `note_kept_lock` leads from CHANGES to CHANGES_UNDER_LOCK, and the end of the turn leads back.
+    """
+
+    NO_CHANGES = auto()  # nothing before the savepoint has changed the database, so no lock has anything to protect
+    CHANGES = auto()  # there may be changes before the savepoint
+    CHANGES_UNDER_LOCK = auto()  # a rollback to the savepoint would also free an advisory lock that may protect them
+
+
+class _EarlierUse(Enum):
+    """What a borrower has left on a connection that it checked out before the transaction began."""
+
+    NOTHING = auto()  # it has only read, so it can continue on any connection
+    CONNECTION_STATE = auto()  # settings, locks or a snapshot, so it can continue only on this connection
+    UNFINISHED_WORK = auto()  # writes or a savepoint, which must not become part of the transaction
+    OPEN_CURSOR = auto()  # a server-side cursor, which the end of the transaction would close
+
+    @staticmethod
+    def classify(impact: Impact, history: Impact) -> _EarlierUse:
+        if impact & Impact.STREAMS:
+            return _EarlierUse.OPEN_CURSOR
+        if impact & (Impact.WRITES | Impact.SAVEPOINT):
+            return _EarlierUse.UNFINISHED_WORK
+        if impact & ~Impact.READS or history & _TIED_TO_CONNECTION:
+            return _EarlierUse.CONNECTION_STATE
+        return _EarlierUse.NOTHING
+
+
 class SharedConnection:
     """
     The pooled connection of a branch, which all sessions of the transaction use in turn.
@@ -231,17 +301,16 @@ class SharedConnection:
         self._savepoint_on = savepoint_on
         self._begin = begin
         self._state = _State.EMPTY
-        self._branch: Any = None  # it begins with the first statement
-        self._options: dict[str, Any] = {}
+        self._committed = _Committed.NO_CHANGES
+        self._branch: Any = None  # the database adapter's branch, which begins with the first statement
+        self._options: dict[str, Any] = {}  # the execution options that have been applied to the connection
         self._borrowers: list[Borrower] = []
         self._lender: Borrower | None = None  # the borrower that brought the connection into the transaction
         self._holder: Borrower | None = None  # set only in the state HELD
         self._error: Exception | None = None  # the error of the holder's latest statement
-        self._is_keeping_lock = False  # whether a rollback to the savepoint would free an advisory lock
-        self._has_committed_changes = False
         self._is_keeping_settings = False  # see `keeping_settings`
         self._tenant: object = None  # the database, search path and role of the first connection from a NullPool
-        self._report: Callable[[RefusalReason, str], object] = lambda *_: None
+        self._report: Callable[[RefusalReason, str], object] = lambda *_: None  # see `admit`
 
     @property
     def is_idle(self) -> bool:
@@ -253,15 +322,16 @@ class SharedConnection:
         return self._holder is not None and bool(self._holder.impact & UNFINISHED)
 
     def fail(self, error: BaseException) -> None:
-        self.failure = self.failure or (
-            error if isinstance(error, Exception) else UsageError("a statement was interrupted")
-        )
+        """Prevent the branch from committing. Only the first reason is kept."""
+        if not self.failure:
+            self.failure = error if isinstance(error, Exception) else UsageError("a statement was interrupted")
 
     def refuse(self, reason: RefusalReason, why: str) -> UsageError:
         """Prevent the branch from committing, and return the error to raise."""
         if self.failure is None:
             self._report(reason, why)
-        self.fail(error := TransactionRefused(why, reason=reason))
+        error = TransactionRefused(why, reason=reason)
+        self.fail(error)
         return error
 
     def check_usable(self) -> None:
@@ -272,6 +342,7 @@ class SharedConnection:
 
     @contextmanager
     def _failing_on_error(self) -> Iterator[None]:
+        """Run the block unless the branch has failed, and fail the branch if the block raises."""
         self.check_usable()
         try:
             yield
@@ -309,9 +380,12 @@ class SharedConnection:
                 self.pooled = check_out()
                 self._state = _State.IDLE
                 self._savepoint = self._savepoint_on(self.pooled.dbapi_connection)
-                if needs_listeners := self._savepoint.is_in_transaction:
+                needs_listeners = False  # the pool has just called them
+                if self._savepoint.is_in_transaction:
                     self.pooled.rollback()  # the listeners' statements have to follow the savepoint
-                needs_listeners |= isinstance(pool, NullPool) and bool(pool.dispatch.checkout)  # to see what they set
+                    needs_listeners = True
+                if isinstance(pool, NullPool) and pool.dispatch.checkout:
+                    needs_listeners = True  # calling them again reveals which settings they change
             else:
                 needs_listeners = True
         self._borrowers = [*self._others(borrower), borrower]
@@ -319,45 +393,51 @@ class SharedConnection:
 
     def _check_fresh(self, borrower: Borrower, check_out: Callable[[], PoolProxiedConnection]) -> None:
         """Refuse `borrower` if the new connection that it expects from a `NullPool` could differ from this one."""
-        if any(each.history & Impact.SETS_SESSION for each in self._borrowers):
+        if any(earlier.history & Impact.SETS_SESSION for earlier in self._borrowers):
             raise TransactionRefused(
                 _NOT_FRESH.format("would inherit the settings of an earlier checkout"), reason="connection-in-use"
             )
-        if internals.has_custom_connections(self._engine):
-            with closing(check_out()) if borrower.connection is None else nullcontext(borrower.connection) as own:
-                earlier, self._tenant = self._tenant, self._savepoint_on(own.dbapi_connection).read_tenant()
-            if earlier not in (None, self._tenant):
-                raise TransactionRefused(
-                    _NOT_FRESH.format("cannot have another database, search path or role"), reason="connection-in-use"
-                )
+        if not internals.has_custom_connections(self._engine):
+            return
+        # The application's code may choose a tenant for each new connection, so look at one that it has set up.
+        own_connection: AbstractContextManager[PoolProxiedConnection]
+        own_connection = closing(check_out()) if borrower.connection is None else nullcontext(borrower.connection)
+        with own_connection as pooled:
+            earlier_tenant = self._tenant
+            self._tenant = self._savepoint_on(pooled.dbapi_connection).read_tenant()
+        if earlier_tenant not in (None, self._tenant):
+            raise TransactionRefused(
+                _NOT_FRESH.format("cannot have another database, search path or role"), reason="connection-in-use"
+            )
 
     def _take_over(self, borrower: Borrower, connection: PoolProxiedConnection) -> None:
-        """Take the connection that `borrower` checked out before the transaction, and either share it or return it."""
+        """
+        Take away the connection that `borrower` checked out before the transaction, or refuse the borrower.
+
+        If the branch has no connection yet, this one becomes the shared connection. Otherwise it returns to the pool.
+        """
         if borrower.open_streams():
             raise TransactionRefused(_EARLIER_CURSOR, reason="connection-in-use")
         savepoint = self._savepoint_on(connection.dbapi_connection)
-        impact = borrower.impact
-        if borrower.history & Impact.UNOBSERVED:
-            impact |= Impact.MAY_WRITE
-        if self._engine.pool.dispatch.checkout or (borrower.history & ~impact) & Impact.MAY_WRITE:
-            impact |= Impact.UNOBSERVED  # a listener or a stored function may have selected a tenant
-        impact = savepoint.inspect(impact) & ~Impact.UNOBSERVED
-        if impact & (Impact.WRITES | Impact.SAVEPOINT | Impact.STREAMS):
-            why = _EARLIER_CURSOR if impact & Impact.STREAMS else EARLIER_WORK
-            raise TransactionRefused(borrower.explain_earlier_work(why), reason="connection-in-use")
+        impact = self._inspect_earlier_use(borrower, savepoint)
+        earlier_use = _EarlierUse.classify(impact, borrower.history)
+        if earlier_use is _EarlierUse.OPEN_CURSOR:
+            raise TransactionRefused(borrower.explain_earlier_work(_EARLIER_CURSOR), reason="connection-in-use")
+        if earlier_use is _EarlierUse.UNFINISHED_WORK:
+            raise TransactionRefused(borrower.explain_earlier_work(EARLIER_WORK), reason="connection-in-use")
+
         borrower.history |= impact
         if self._state is _State.EMPTY:
             savepoint.adopt(impact)
-            self.pooled, self._savepoint, self._options = connection, savepoint, dict(borrower.options)
+            options = dict(borrower.options)
+            self.pooled = connection
+            self._savepoint = savepoint
+            self._options = options
             self._state = _State.HELD
             self._holder = borrower
             self._lender = borrower
-        elif impact & ~Impact.READS or borrower.history & _TIED_TO_CONNECTION:
-            why = (
-                "this session has settings, locks or a snapshot from before the transaction began, which already uses "
-                "another connection. Close the session first, or use it before any other session"
-            )
-            raise TransactionRefused(borrower.explain_earlier_work(why), reason="connection-in-use")
+        elif earlier_use is _EarlierUse.CONNECTION_STATE:
+            raise TransactionRefused(borrower.explain_earlier_work(_EARLIER_STATE), reason="connection-in-use")
         else:
             if savepoint.is_autocommit:
                 borrower.options["isolation_level"] = "AUTOCOMMIT"  # so that its first statement is refused
@@ -365,8 +445,19 @@ class SharedConnection:
         borrower.connection = None
         borrower.impact = impact
 
+    def _inspect_earlier_use(self, borrower: Borrower, savepoint: Savepoint) -> Impact:
+        """Return the impact of the borrower's work on its own connection, asking the server where that is uncertain."""
+        suspected = borrower.impact
+        if borrower.history & Impact.UNOBSERVED:
+            suspected |= Impact.MAY_WRITE  # it may still have the driver's connection
+        finished = borrower.history & ~suspected
+        if self._engine.pool.dispatch.checkout or finished & Impact.MAY_WRITE:
+            suspected |= Impact.UNOBSERVED  # a listener or a stored function may have selected a tenant
+        return savepoint.inspect(suspected) & ~Impact.UNOBSERVED
+
     def _others(self, borrower: Borrower | None) -> list[Borrower]:
-        return [each for each in self._borrowers if each is not borrower and not each.has_left]
+        """Return the borrowers that still use the connection, except for `borrower`."""
+        return [other for other in self._borrowers if other is not borrower and not other.has_left]
 
     # -- statements
 
@@ -389,7 +480,7 @@ class SharedConnection:
                     raise TransactionRefused(
                         _OVERLAP.format("local settings, as the session from enlist() does"), reason="connection-in-use"
                     )
-                borrower.note(Impact.SETS_LOCAL)
+                borrower.note(Impact.SETS_LOCAL)  # the settings that it has kept belong to its new turn
             if not self.is_held_by(borrower):
                 self._hand_to(borrower, statement)
             self._check_isolation(borrower, statement)
@@ -406,12 +497,19 @@ class SharedConnection:
         self._error = None
 
     def _track_local_transaction(self, holder: Borrower, statement: Statement) -> None:
-        if (local := holder.local) is None:
+        """Begin the holder's `_LocalTransaction` if it has none, or else advance its `_DriverCommit`."""
+        local = holder.local
+        if local is None:
             has_blocks = self._engine.dialect.driver in _DRIVERS_WITH_BLOCKS
-            holder.local = _LocalTransaction(can_driver_commit=has_blocks and statement is DRIVER_ACCESS)
-        elif local.can_driver_commit and statement is not DRIVER_ACCESS and not self._savepoint.is_in_driver_block:
-            local.has_driver_writes = self._may_lose_commit(holder)
-            local.can_driver_commit = False
+            if has_blocks and statement is DRIVER_ACCESS:
+                holder.local = _LocalTransaction(_DriverCommit.POSSIBLE)
+            else:
+                holder.local = _LocalTransaction(_DriverCommit.RULED_OUT)
+        elif local.driver_commit is _DriverCommit.POSSIBLE:
+            if statement is DRIVER_ACCESS or self._savepoint.is_in_driver_block:
+                return
+            # On a connection of its own, this statement would begin a transaction that only `commit()` can commit.
+            local.driver_commit = _DriverCommit.ASSUMED if self._may_lose_commit(holder) else _DriverCommit.RULED_OUT
 
     def note_implicit_lock(self, borrower: Borrower, table: str) -> None:
         """
@@ -426,9 +524,11 @@ class SharedConnection:
 
     def _check_isolation(self, borrower: Borrower, statement: Statement) -> None:
         """Refuse `statement` if a connection of its own would have protected the borrower from another one's commit."""
-        if (local := borrower.local) is None or not local.is_overtaken:
+        local = borrower.local
+        if local is None or local.freshness is _Freshness.CURRENT:
             return
-        if local.has_lost_lock and statement.impact & Impact.CHANGES and not statement.is_table_query:
+        is_write = statement.impact & Impact.CHANGES and not statement.is_table_query
+        if is_write and local.freshness is _Freshness.LOST_LOCK:
             raise TransactionRefused(_OVERTAKEN.format("if both write after locking a row"), reason="connection-in-use")
         if self._savepoint.has_repeatable_reads():
             raise TransactionRefused(_OVERTAKEN.format("at REPEATABLE READ or SERIALIZABLE"), reason="isolation-level")
@@ -448,6 +548,7 @@ class SharedConnection:
             self.fail(error)  # the application's own retry would read from the same snapshot, and fail again
 
     def _hand_to(self, borrower: Borrower, statement: Statement) -> None:
+        """Begin the borrower's turn. First begin the branch, or end the previous holder's turn, if that is needed."""
         if borrower.options or self._options:
             self._configure_for(borrower)
         if self._branch is None:
@@ -472,15 +573,15 @@ class SharedConnection:
         dialect = self._engine.dialect
         if wanted.get("isolation_level", internals.isolation_level_of(self._engine)) == "AUTOCOMMIT":
             raise TransactionRefused(_AUTOCOMMIT, reason="isolation-level")
-        if self._branch is None and wanted != self._options and self._lender in (None, borrower):
+        can_reconfigure = self._branch is None and self._lender in (None, borrower)
+        if can_reconfigure and wanted != self._options:
             internals.apply_options(dialect, self.pooled, wanted)
             self._options = dict(wanted)
-        needed, actual = (
-            _ISOLATION_LEVELS.index(options.get("isolation_level", dialect.default_isolation_level))
-            for options in (wanted, self._options)
-        )
+        wanted_level = wanted.get("isolation_level", dialect.default_isolation_level)
+        actual_level = self._options.get("isolation_level", dialect.default_isolation_level)
+        is_too_weak = _ISOLATION_LEVELS.index(wanted_level) > _ISOLATION_LEVELS.index(actual_level)
         other_names = {*wanted, *self._options} - {"isolation_level"}
-        if needed > actual or any(bool(wanted.get(name)) != bool(self._options.get(name)) for name in other_names):
+        if is_too_weak or any(bool(wanted.get(name)) != bool(self._options.get(name)) for name in other_names):
             raise TransactionRefused(
                 "the sessions of a transaction share one connection, whose isolation level and access mode cannot "
                 "change after the first statement. Set them on the engine, or bind every session to one "
@@ -489,6 +590,7 @@ class SharedConnection:
             )
 
     def _has_written(self, holder: Borrower) -> bool:
+        """Return True if the holder may have uncommitted writes. If it has none, also correct its `impact`."""
         if holder.impact & Impact.WRITES:
             return True
         if holder.impact & Impact.CHANGES and (self._error or self._savepoint.has_new_writes()):
@@ -522,10 +624,16 @@ class SharedConnection:
                 raise refusal from cause
 
     def _overtake_others(self, writer: Borrower) -> None:
-        locks = writer.local.implicit_locks if writer.local else set()
-        for local in filter(None, (each.local for each in self._others(writer))):
-            local.is_overtaken = True
-            local.has_lost_lock |= not locks.isdisjoint(local.implicit_locks)
+        """Record that `writer` has committed changes in the middle of the other borrowers' database transactions."""
+        locked_tables = writer.local.implicit_locks if writer.local else set()
+        for other in self._others(writer):
+            local = other.local
+            if local is None:
+                continue
+            if local.freshness is _Freshness.CURRENT:
+                local.freshness = _Freshness.OVERTAKEN
+            if not locked_tables.isdisjoint(local.implicit_locks):
+                local.freshness = _Freshness.LOST_LOCK
 
     @contextmanager
     def keeping_settings(self) -> Iterator[None]:
@@ -537,49 +645,62 @@ class SharedConnection:
             self._is_keeping_settings = False
 
     def _move_savepoint(self, holder: Borrower) -> None:
+        """End the holder's turn, and keep its work."""
         keeps_settings = self._is_keeping_settings and holder.is_enlisted and bool(holder.impact & Impact.SETS_LOCAL)
         self._savepoint.commit(holder.impact, keeps_settings=keeps_settings)
-        self._has_committed_changes |= bool(holder.impact & Impact.CHANGES)
+        # A kept lock now precedes the savepoint, where no rollback can free it.
+        if holder.impact & Impact.CHANGES or self._committed is _Committed.CHANGES_UNDER_LOCK:
+            self._committed = _Committed.CHANGES
         self._state = _State.RESERVED if keeps_settings else _State.IDLE
         self._holder = None
-        self._is_keeping_lock = False
 
     def rollback(self, borrower: Borrower) -> None:
-        """
-        Undo the borrower's uncommitted work. If that is impossible, fail the whole branch instead of raising.
-
-        A rollback to the savepoint also frees any advisory lock that the branch has taken over since then. If that lock
-        protects committed changes, it must last until the real commit. So the savepoint moves forward instead if there
-        is nothing to undo, and otherwise the branch fails.
-        """
+        """Undo the borrower's uncommitted work. If that is impossible, fail the whole branch instead of raising."""
         if self._holder is not borrower or self.failure is not None:
             return
         try:
             if borrower.is_enlisted:
-                self.refuse("discarded-work", DISCARDED).__cause__ = self._error
+                refusal = self.refuse("discarded-work", DISCARDED)
+                refusal.__cause__ = self._error
             elif self._may_lose_commit(borrower):
                 self._savepoint.rollback(is_urgent=True)  # this fails if the application has really committed
                 self.refuse("discarded-work", _LOST_BLOCK)
-            elif not (self._is_keeping_lock and self._has_committed_changes):
-                # A read after a commit, such as `refresh()`, is usually the last statement.
-                can_wait = self._has_committed_changes and borrower.impact == Impact.READS and not self._error
+            elif self._committed is _Committed.NO_CHANGES:
+                self._savepoint.rollback(is_urgent=True)
+            elif self._committed is _Committed.CHANGES:
+                # A read after a commit, such as `refresh()`, is usually the last statement, so waiting for the vote
+                # saves a round trip.
+                can_wait = borrower.impact == Impact.READS and not self._error
                 self._savepoint.rollback(is_urgent=not can_wait)
-            elif self._error or borrower.impact & Impact.SETS_SESSION or self._has_written(borrower):
-                self.refuse("unsupported", RELEASED_EARLY)
             else:
-                self._move_savepoint(borrower)
+                self._end_turn_under_lock(borrower)
         except Exception as error:
             self.fail(self._error or error)  # on MariaDB, a deadlock also removes the savepoint
         self._state = _State.IDLE
         self._holder = None
-        self._is_keeping_lock = False
+        if self._committed is _Committed.CHANGES_UNDER_LOCK:
+            self._committed = _Committed.CHANGES
+
+    def _end_turn_under_lock(self, holder: Borrower) -> None:
+        """
+        Stand in for a rollback in the state CHANGES_UNDER_LOCK.
+
+        Returning to the savepoint would free the advisory lock, which must last until the real commit. So the savepoint
+        moves forward instead if there is nothing to undo, and otherwise the branch fails.
+        """
+        needs_undoing = self._error or holder.impact & Impact.SETS_SESSION or self._has_written(holder)
+        if needs_undoing:
+            self.refuse("unsupported", RELEASED_EARLY)
+        else:
+            self._move_savepoint(holder)
 
     def _may_lose_commit(self, holder: Borrower) -> bool:
         """Return True if a rollback could undo writes that the driver would have committed outside a transaction."""
-        if (local := holder.local) is None:
+        local = holder.local
+        if local is None or local.driver_commit is _DriverCommit.RULED_OUT:
             return False
-        if not local.can_driver_commit:
-            return local.has_driver_writes
+        if local.driver_commit is _DriverCommit.ASSUMED:
+            return True
         try:
             return bool(holder.impact & Impact.WRITES) or self._savepoint.has_new_writes()
         except Exception as error:
@@ -589,9 +710,11 @@ class SharedConnection:
 
     def note_kept_lock(self) -> None:
         """Record that the branch has taken over an advisory lock. See `coordlib.txn.advisory`."""
-        self._is_keeping_lock = True
+        if self._committed is _Committed.CHANGES:
+            self._committed = _Committed.CHANGES_UNDER_LOCK
 
     def _discard_leftovers(self, holder: Borrower) -> None:
+        """End the turn of a holder that has neither committed nor rolled back. Refuse if that would lose writes."""
         if self._has_written(holder):
             raise TransactionRefused(UNCOMMITTED, reason="discarded-work") from self._error
         self.rollback(holder)
@@ -616,12 +739,16 @@ class SharedConnection:
         self._holder = None
         if pooled is None or not pooled.is_valid:
             return
-        owners = [each for each in self._others(None) if each is self._lender or each.history & _TIED_TO_CONNECTION]
+        dependants = [
+            borrower
+            for borrower in self._others(None)
+            if borrower is self._lender or borrower.history & _TIED_TO_CONNECTION
+        ]
         # After a failure, statements that should have reset a setting or released a lock may have been refused.
         if not is_usable or self.failure or not self._savepoint.is_reusable(is_rolled_back=is_rolled_back):
             pooled.invalidate()
-        elif owners and owners[0].options == self._options:
-            owners[0].connection = pooled
+        elif dependants and dependants[0].options == self._options:
+            dependants[0].connection = pooled
         else:
             pooled.close()
 
