@@ -1,1 +1,6 @@
-"""The only code that reads an application's SQL. `lexer` splits it into tokens, and the others interpret them."""
+"""
+The only code that reads an application's SQL.
+
+`lexer` splits it into tokens. From those, `statements` works out what a statement does to its connection, and `keys`
+finds the rows that a query selects by key. `vocabulary` lists the keywords and functions that are known to be harmless.
+"""

@@ -48,6 +48,7 @@ _BLOCK_COMMENT: Final = r"/\*.*?(?:\*/|\Z)"
 _NUMBER: Final = r"(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?"
 _PLACEHOLDER: Final = r"%\([\w.]*+\)[sbt]|%[sbt]\b|\$\d{1,9}"
 
+# The pattern for each kind of token, in the order in which they are tried. `Lexer.__next__` handles each kind.
 _RULES: Final = {
     Dialect.POSTGRESQL: {
         "string": rf"{_STRING}|[eE]'(?:[^'\\]+|\\.|'\s*')*+'?",
@@ -62,7 +63,7 @@ _RULES: Final = {
         "word": rf"[@$]{{0,2}}{_WORD}",
         "name": rf'{_BACKTICKS}|"(?:[^"\\]+|\\.|"")*+"?',
         "code_start": r"/\*M?!(?:\d{5,6})?",  # the server runs the contents of such a comment
-        "code_end": r"\*(?=/)",
+        "code_end": r"\*(?=/)",  # outside such a comment, this is an ordinary asterisk
         "comment": rf"(?:#|--(?![^\x00- ]))[^\n]*|{_BLOCK_COMMENT}",
     },
     Dialect.OTHER: {
@@ -95,7 +96,7 @@ class Lexer:
 
     def __init__(self, sql: str, dialect: Dialect) -> None:
         self._sql = sql
-        self._token, self._run = _patterns(dialect)
+        self._token_pattern, self._run_pattern = _patterns(dialect)
         self._position = 0
         self._is_in_code_comment = False
 
@@ -103,10 +104,10 @@ class Lexer:
         return self
 
     def __next__(self) -> str:
-        while found := self._token.match(self._sql, self._position):
-            kind = found.lastgroup or ""
-            text = found[kind]
-            self._position = found.end()
+        while token := self._token_pattern.match(self._sql, self._position):
+            kind = token.lastgroup or ""
+            text = token[kind]
+            self._position = token.end()
             match kind:
                 case "other":
                     return text
@@ -115,7 +116,7 @@ class Lexer:
                 case "name":
                     return f'"{text[1:-1]}"'
                 case "string":
-                    return text.lstrip("eE")
+                    return text.lstrip("eE")  # the prefix of PostgreSQL's E'...'
                 case "dollar_quote":
                     return f"'{self._read_until(text)}'"
                 case "nested_comment":
@@ -126,21 +127,23 @@ class Lexer:
                     if not self._is_in_code_comment:
                         return text
                     self._is_in_code_comment = False
-                    self._position += 1
+                    self._position += 1  # the slash
         raise StopIteration
 
     def skip_statement(self) -> None:
         """Move past the next semicolon. This is much faster than reading the tokens before it."""
         if self._sql.find(";", self._position) < 0:
             self._position = len(self._sql)
-        while run := self._run.match(self._sql, self._position):
+        while run := self._run_pattern.match(self._sql, self._position):
             self._position = run.end()
             if next(self, ";") == ";":
                 return
 
     def _read_until(self, delimiter: str) -> str:
+        """Move past the next `delimiter`, and return the text before it."""
         start = self._position
-        if (end := self._sql.find(delimiter, start)) < 0:
+        end = self._sql.find(delimiter, start)
+        if end < 0:
             end = len(self._sql)
         self._position = end + len(delimiter)
         return self._sql[start:end]
@@ -148,7 +151,10 @@ class Lexer:
     def _skip_nested_comment(self) -> None:
         depth = 1
         for mark in _COMMENT_MARK.finditer(self._sql, self._position):
-            depth += 1 if mark[0] == "/*" else -1
+            if mark.group() == "/*":
+                depth += 1
+            else:
+                depth -= 1
             if depth == 0:
                 self._position = mark.end()
                 return
@@ -162,10 +168,12 @@ def is_name(token: str) -> bool:
 
 
 def join_names(tokens: list[str]) -> list[str]:
-    """Make a single token of each qualified name."""
+    """Make a single token of each qualified name, so that `["shop", ".", "item"]` becomes `["shop.item"]`."""
     groups: list[list[str]] = []
     for before, token in pairwise(["", *tokens]):
-        if (token == "." and is_name(before)) or (before == "." and is_name(token)):
+        is_dot_after_name = token == "." and is_name(before)
+        is_name_after_dot = before == "." and is_name(token)
+        if is_dot_after_name or is_name_after_dot:
             groups[-1].append(token)
         else:
             groups.append([token])
@@ -185,14 +193,14 @@ def text_of(sql: Any) -> str:
             return str(sql, "latin-1")
         case Iterable():  # a composed statement or a template string
             return "".join(map(text_of, sql))
-        case object(format_spec="q", value=nested):
+        case object(format_spec="q", value=nested):  # {nested:q} in a template string
             return text_of(nested)
         # psycopg2 needs a connection to render an identifier or a literal.
         case object(strings=names):
             return ".".join('"' + name.replace('"', '""') + '"' for name in names)
         case object(wrapped=value):
             return "'" + str(value).replace("'", "''") + "'"
-        case object(as_string=render):
+        case object(as_string=render):  # any other part of a composed statement
             with suppress(Exception):  # only the connection may know how to render a value
                 return str(render(None))
     return " ? "

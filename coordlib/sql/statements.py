@@ -1,8 +1,17 @@
 """
-What the text of an SQL statement reveals about its effects on a connection.
+What the text of an SQL statement reveals about its impact on a connection.
+
+The database adapters need to know whether an application's statement writes, takes a lock, changes a setting or ends
+the transaction. `describe` tells them, without asking the server::
+
+    describe("SELECT * FROM item FOR UPDATE", Dialect.POSTGRESQL).impact == Impact.READS | Impact.LOCKS_ROWS
+
+It works in two steps. `_scan` splits the text into statements, and judges each by its first words and by the functions
+that it calls. That result is cached. `_with_set_configs` then adds the settings that calls of `set_config` change,
+because their names may be among the parameters.
 
 This is not a parser, and it errs on the side of caution: a statement counts as a plain read only if it is a query that
-calls nothing but well-known functions.
+calls nothing but well-known functions. See `lexer` for the form of the tokens.
 """
 
 from __future__ import annotations
@@ -33,10 +42,10 @@ __all__ = [
 
 
 class Impact(Flag):
-    """The impact of a statement, or of a series of statements."""
+    """What a statement, or a series of statements, does to its connection and its database."""
 
     NONE = 0
-    READS = auto()  # every statement has this impact
+    READS = auto()  # this is set for every statement
     WRITES = auto()
     MAY_WRITE = auto()  # only the database can tell, as with a call of a stored function
     LOCKS_ROWS = auto()
@@ -66,7 +75,7 @@ UNKNOWN_SETTING: Final = ""
 
 
 class Assignment(NamedTuple):
-    """A change to a setting."""
+    """A change to a setting. A local change ends with the transaction, and any other lasts as long as the session."""
 
     name: str
     is_local: bool
@@ -77,8 +86,10 @@ class Statement(NamedTuple):
     The description of a statement or a script.
 
     Attributes:
-        is_table_query: Whether it has the impact `MAY_WRITE` only because it applies unknown functions to the rows of a
-            table. Unlike a bare call, such a query is rarely run for its side effects.
+        impact: Everything that it does, or may do.
+        settings: The settings that it changes.
+        is_table_query: Whether its impact includes `MAY_WRITE` only because it applies unknown functions to the rows of
+            a table. Unlike a bare call such as `SELECT f()`, such a query is rarely run for its side effects.
     """
 
     impact: Impact
@@ -95,6 +106,7 @@ OPAQUE: Final = Statement(Impact.READS | Impact.MAY_WRITE)
 DRIVER_ACCESS: Final = Statement(Impact.READS | Impact.UNOBSERVED)
 """The description of whatever the application may do with the driver's own connection."""
 
+# The first tokens of queries, of statements that change rows, and of commands whose first word says what they do.
 _QUERIES: Final = frozenset({"select", "with", "values", "table", "("})
 _ROW_CHANGES: Final = frozenset({"insert", "update", "delete", "merge", "replace"})
 _COMMANDS: Final = {
@@ -105,20 +117,28 @@ _COMMANDS: Final = {
     **dict.fromkeys(("show", "pragma", "describe", "desc", "explain", "attach", "detach"), Impact.NONE),
     "lock": Impact.LOCKS_TABLE,
 }
+# The first words of the statements that EXPLAIN can run, which mark the end of its options.
+_EXPLAINABLE: Final = _ROW_CHANGES | {"select", "with", "values", "create", "declare", "execute", "refresh"}
+# The tokens that can follow BEGIN or START TRANSACTION. With any other token, BEGIN may open a block of code.
 _TRANSACTION_MODES: Final = frozenset(
     {"work", "transaction", "deferred", "immediate", "exclusive", "isolation", "level", "serializable", "repeatable"}
     | {"read", "committed", "uncommitted", "write", "only", "not", "deferrable", "with", "consistent", "snapshot", ","}
 )
+# The impact of each known function. Any other function may write.
 _FUNCTIONS: Final = {
     Dialect.POSTGRESQL: {
         **dict.fromkeys(POSTGRESQL_FUNCTIONS, Impact.NONE),
-        **{
-            f"pg_{attempt}advisory_{kind}{mode}": impact
-            for kind, impact in (("lock", Impact.ACQUIRES_ADVISORY), ("xact_lock", Impact.ADVISORY_XACT_LOCK))
-            for attempt in ("", "try_")
-            for mode in ("", "_shared")
-        },
-        **{f"pg_advisory_unlock{mode}": Impact.RELEASES_ADVISORY for mode in ("", "_shared", "_all")},
+        "pg_advisory_lock": Impact.ACQUIRES_ADVISORY,
+        "pg_advisory_lock_shared": Impact.ACQUIRES_ADVISORY,
+        "pg_try_advisory_lock": Impact.ACQUIRES_ADVISORY,
+        "pg_try_advisory_lock_shared": Impact.ACQUIRES_ADVISORY,
+        "pg_advisory_xact_lock": Impact.ADVISORY_XACT_LOCK,
+        "pg_advisory_xact_lock_shared": Impact.ADVISORY_XACT_LOCK,
+        "pg_try_advisory_xact_lock": Impact.ADVISORY_XACT_LOCK,
+        "pg_try_advisory_xact_lock_shared": Impact.ADVISORY_XACT_LOCK,
+        "pg_advisory_unlock": Impact.RELEASES_ADVISORY,
+        "pg_advisory_unlock_shared": Impact.RELEASES_ADVISORY,
+        "pg_advisory_unlock_all": Impact.RELEASES_ADVISORY,
         "pg_notify": Impact.WRITES,
     },
     Dialect.MARIADB: {
@@ -132,6 +152,7 @@ _FUNCTIONS: Final = {
 _NOTABLE_FRAGMENTS: Final = ("_advisory_", "get_lock", "release_lock", "release_all_locks", "set_config")
 # After these tokens, a name and a parenthesis are a table or an alias with its columns, or a type with its size.
 _BEFORE_DEFINITION: Final = frozenset({"as", "::", "into", "insert", "ignore", "replace", "table", "ordinality"})
+# The settings behind the special forms of SET, such as SET TIME ZONE, by their first word.
 _SETTING_ALIASES: Final = {
     "time": "timezone",
     "authorization": "session_authorization",
@@ -139,7 +160,7 @@ _SETTING_ALIASES: Final = {
     "names": "client_encoding",
     "xml": "xmloption",
 }
-_POSITIONAL: Final = frozenset({"%s", "%b", "%t"})
+_POSITIONAL_PLACEHOLDERS: Final = frozenset({"%s", "%b", "%t"})
 _BOOLEANS: Final = {"true": True, "t": True, "on": True, "false": False, "f": False, "off": False}
 
 
@@ -151,13 +172,17 @@ def describe(sql: object, dialect: Dialect, parameters: Any = None) -> Statement
         sql: Text, bytes or a composed statement of psycopg or psycopg2. Anything else is `OPAQUE`.
     """
     text = sql if type(sql) is str else text_of(sql)
-    scan = _scan_short if len(text) <= _SHORT_LENGTH_MAX else _scan_long if len(text) <= _LONG_LENGTH_MAX else _scan
-    statement, calls = scan(text, dialect)
-    return _with_calls(statement, calls, parameters) if calls else statement
+    if len(text) <= _SHORT_LENGTH_MAX:
+        statement, set_configs = _scan_short(text, dialect)
+    elif len(text) <= _LONG_LENGTH_MAX:
+        statement, set_configs = _scan_long(text, dialect)
+    else:
+        statement, set_configs = _scan(text, dialect)
+    return _with_set_configs(statement, set_configs, parameters) if set_configs else statement
 
 
 def releases_advisory_lock(sql: object, dialect: Dialect) -> bool:
-    """Return True if `sql` has the impact `RELEASES_ADVISORY`. This is fast even for a text that is never repeated."""
+    """Return True if `sql` releases an advisory lock. This is fast even for a text that is never repeated."""
     text = text_of(sql)
     return _has_notable_fragment(text) and Impact.RELEASES_ADVISORY in describe(text, dialect).impact
 
@@ -167,30 +192,36 @@ def may_use_tables(sql: str, dialect: Dialect) -> bool:
     tokens = Lexer(sql, dialect)
     if next(tokens, "") not in ("savepoint", "set"):
         return True
+    # Look for a subquery or a call, a second statement, or MariaDB's SET STATEMENT ... FOR. `pairwise` leaves out the
+    # last token, which may be a harmless semicolon.
     return any(token in ("(", ";", "for") for token, _ in pairwise(tokens))
 
 
 def read_savepoint(sql: str, dialect: Dialect) -> tuple[str, str] | None:
     """Return the verb ("savepoint", "release" or "rollback") and the name, if `sql` refers to a savepoint."""
     tokens = Lexer(sql, dialect)
-    if (verb := next(tokens, "")) not in ("savepoint", "release", "rollback"):
+    verb = next(tokens, "")
+    if verb not in ("savepoint", "release", "rollback"):
         return None
-    rest = _rest_of_statement(tokens)
-    return (verb, unquote(rest[-1]).lower()) if rest and (verb != "rollback" or "to" in rest) else None
+    words = _rest_of_statement(tokens)
+    is_full_rollback = verb == "rollback" and "to" not in words
+    if not words or is_full_rollback:
+        return None
+    return verb, unquote(words[-1]).lower()
 
 
 # --- commands ---------------------------------------------------------------------------------------------
 
 
 class _SetConfig(NamedTuple):
-    """Two arguments of a call of `set_config`. Each is a single token, or "" for a more complex expression."""
+    """Two arguments of `set_config(name, value, is_local)`. Both are single tokens, or "" if either is more complex."""
 
     name: str
     is_local: str
 
 
 def _scan(sql: str, dialect: Dialect) -> tuple[Statement, tuple[_SetConfig, ...]]:
-    """Return the part of the description that does not depend on parameters, and the calls that may."""
+    """Return the part of the description that does not depend on parameters, and the calls of `set_config`."""
     script = _Script(dialect)
     for tokens in _split(sql, dialect):
         script.add(tokens)
@@ -214,7 +245,11 @@ def _rest_of_statement(lexer: Lexer) -> list[str]:
 
 
 def _split(sql: str, dialect: Dialect) -> Iterator[list[str]]:
-    """Yield the tokens of each statement, without the parts that cannot matter, such as the rows of a bulk INSERT."""
+    """
+    Yield the tokens of each statement, without the parts that cannot matter, such as the rows of a bulk INSERT.
+
+    Positional placeholders are numbered, so that `%s` becomes `$1`, `$2` and so on.
+    """
     lexer = Lexer(sql, dialect)
     is_notable = _has_notable_fragment(sql)
     numbers = count(1)
@@ -225,84 +260,117 @@ def _split(sql: str, dialect: Dialect) -> Iterator[list[str]]:
         elif first != ";":
             tokens = [first, *_rest_of_statement(lexer)]
             if first == "create" and _has_open_body(tokens, dialect):
-                while (token := next(lexer, "end")) != "end":
-                    if token != ";":
-                        lexer.skip_statement()
-            yield [f"${next(numbers)}" if token in _POSITIONAL else token for token in tokens]
+                _skip_body(lexer)
+            yield [f"${next(numbers)}" if token in _POSITIONAL_PLACEHOLDERS else token for token in tokens]
 
 
 def _has_open_body(tokens: list[str], dialect: Dialect) -> bool:
     """Return True if a CREATE statement continues after its first semicolon, as far as END."""
     if dialect is Dialect.POSTGRESQL:
-        is_routine = "function" in tokens[:4] or "procedure" in tokens[:4]
-        return is_routine and ("begin", "atomic") in pairwise(tokens) and tokens[-2:] != ["atomic", "end"]
-    # MariaDB's blocks can nest, so their statements are judged as if they ran.
-    return dialect is Dialect.OTHER and "trigger" in tokens[:3] and "begin" in tokens
+        head = tokens[:4]  # CREATE [OR REPLACE] FUNCTION
+        is_routine = "function" in head or "procedure" in head
+        is_body_empty = tokens[-2:] == ["atomic", "end"]
+        return is_routine and ("begin", "atomic") in pairwise(tokens) and not is_body_empty
+    if dialect is Dialect.OTHER:
+        head = tokens[:3]  # CREATE [TEMPORARY] TRIGGER
+        return "trigger" in head and "begin" in tokens
+    return False  # MariaDB's blocks can nest, so their statements are judged as if they ran
+
+
+def _skip_body(lexer: Lexer) -> None:
+    """Move past the END of a routine or a trigger. Its statements do not run when it is created."""
+    for first in lexer:
+        if first == "end":
+            return
+        if first != ";":
+            lexer.skip_statement()
 
 
 def _executed_part(tokens: list[str]) -> list[str]:
-    """Remove a prefix such as EXPLAIN ANALYZE, which runs the statement that follows it."""
+    """Remove a prefix that runs the statement after it: EXPLAIN ANALYZE, or MariaDB's SET STATEMENT ... FOR."""
     if tokens[:2] == ["set", "statement"] and "for" in tokens:
         tokens = tokens[tokens.index("for") + 1 :]
     if tokens[:1] in (["explain"], ["analyze"]):
-        commands = (_QUERIES | _ROW_CHANGES | {"create", "declare", "execute", "refresh"}) - {"(", "table"}
-        options = [unquote(each) for each in takewhile(lambda token: token not in commands, tokens)]
-        for option, value in pairwise([*options, ""]):
+        prefix = [unquote(word) for word in takewhile(lambda token: token not in _EXPLAINABLE, tokens)]
+        for option, value in pairwise([*prefix, ""]):
             if option in ("analyze", "analyse") and value not in ("false", "off", "0"):
-                return tokens[len(options) :]
+                return tokens[len(prefix) :]
     return tokens
 
 
 class _Script:
-    """The combined description of a series of statements."""
+    """
+    The combined description of a series of statements, which `add` receives one at a time.
+
+    Each `_read_*` method returns the impact of its tokens, and records the settings that they change.
+    """
 
     def __init__(self, dialect: Dialect) -> None:
         self.set_configs: list[_SetConfig] = []
         self._dialect = dialect
         self._impact = Impact.READS
         self._settings: list[Assignment] = []
-        self._has_bare_call = False
+        self._has_bare_call = False  # whether a statement that is not a query of a table may write
 
     @property
     def statement(self) -> Statement:
+        """The description of the statements so far. It is one of the constants if possible, for the use of `is`."""
         is_table_query = Impact.MAY_WRITE in self._impact and not self._has_bare_call
-        statement = _with_settings(Statement(self._impact, (), is_table_query), self._settings)
-        return PLAIN_READ if statement == PLAIN_READ else OPAQUE if statement == OPAQUE else statement
+        statement = _with_settings(Statement(self._impact, is_table_query=is_table_query), self._settings)
+        if statement == PLAIN_READ:
+            return PLAIN_READ
+        if statement == OPAQUE:
+            return OPAQUE
+        return statement
 
     def add(self, tokens: list[str]) -> None:
         impact = self._read_command(_executed_part(tokens))
         self._impact |= impact
-        self._has_bare_call |= Impact.MAY_WRITE in impact and not _selects_from_table(tokens)
+        if Impact.MAY_WRITE in impact and not _selects_from_table(tokens):
+            self._has_bare_call = True
 
     def _read_command(self, tokens: list[str]) -> Impact:
+        """Read one whole statement. One that is not recognised may write."""
         is_mariadb = self._dialect is Dialect.MARIADB
         match tokens:
             case [first, *_] if first in _QUERIES or (first == "do" and is_mariadb):
                 return self._read_query(tokens)
             case [first, *_] if first in _ROW_CHANGES or (first == "create" and "table" in tokens[:4]):
-                return Impact.WRITES | self._read_calls(tokens) & Impact.ANY_ADVISORY
-            case ["copy", "(", first, *_]:
+                advisory_locks = self._read_calls(tokens) & Impact.ANY_ADVISORY
+                return Impact.WRITES | advisory_locks
+            case ["copy", "(", first, *_]:  # COPY (query) TO STDOUT
                 query = list(takewhile(lambda token: token != "stdout", tokens[1:]))
-                return self._read_query(query) | (Impact.WRITES if first in _ROW_CHANGES else Impact.NONE)
+                impact = self._read_query(query)
+                if first in _ROW_CHANGES:
+                    impact |= Impact.WRITES
+                return impact
             case ["copy", *_]:
                 return Impact.WRITES if "from" in tokens else Impact.NONE
             case ["do", *arguments]:
-                # The block may not reach a given statement, so only the server knows its writes and settings.
-                body = [token for each in arguments for token in Lexer(unquote(each), self._dialect)]
-                return Impact.MAY_WRITE | _Script(self._dialect)._read_calls(body) & Impact.ANY_ADVISORY
+                return self._read_code_block(arguments)
             case ["rollback", *_] if "to" in tokens:
                 return Impact.SAVEPOINT | Impact.UNDOES
             case ["prepare", "transaction", _] | ["reset", "all"]:
                 return Impact.ENDS_TRANSACTION
             case ["begin", *modes] | ["start", "transaction", *modes] if _TRANSACTION_MODES.issuperset(modes):
                 return Impact.SETS_TRANSACTION if "isolation" in modes or "read" in modes else Impact.NONE
-            case ["set" | "reset", *rest]:
-                return self._read_set(rest) | self._read_query(rest)
+            case ["set" | "reset", *assignments]:
+                return self._read_set(assignments) | self._read_query(assignments)  # a value can be a query
             case ["use", *_]:
                 return self._read_set(["database"])
             case [first, *_] if first in _COMMANDS and not (first == "end" and is_mariadb):
-                return _COMMANDS[first]
+                return _COMMANDS[first]  # in MariaDB, END closes a block of code instead of committing
         return Impact.MAY_WRITE | self._read_calls(tokens)
+
+    def _read_code_block(self, arguments: list[str]) -> Impact:
+        """Read what follows PostgreSQL's DO, whose code is in a string."""
+        code: list[str] = []
+        for argument in arguments:
+            code.extend(Lexer(unquote(argument), self._dialect))
+        # The block may not reach a given statement, so only the server knows its writes and settings. A separate
+        # script keeps its calls of `set_config` from being recorded.
+        advisory_locks = _Script(self._dialect)._read_calls(code) & Impact.ANY_ADVISORY
+        return Impact.MAY_WRITE | advisory_locks
 
     def _read_set(self, tokens: list[str]) -> Impact:
         """Read what follows SET or RESET."""
@@ -311,32 +379,41 @@ class _Script:
         match words:
             case ["constraints", *_]:
                 return Impact.SETS_CONSTRAINTS
+            # MariaDB's SET SESSION TRANSACTION also applies to later transactions, so it counts as a setting.
             case ["transaction", *modes] if not (scope and is_mariadb):
-                # The access mode ends with the savepoint.
-                return Impact.SETS_LOCAL if modes in (["read", "only"], ["read", "write"]) else Impact.SETS_TRANSACTION
+                if modes in (["read", "only"], ["read", "write"]):
+                    return Impact.SETS_LOCAL  # the access mode ends with the savepoint
+                return Impact.SETS_TRANSACTION
             case ["global" | "password" | "default", *_]:
                 return Impact.MAY_WRITE
-        for assignment in _items(tokens) if is_mariadb else [tokens]:
-            _, words = _without_scope(assignment)
-            name = words[0].removeprefix("@@").removeprefix("session." if is_mariadb else "") if words else ""
-            self._settings.append(_assignment(_SETTING_ALIASES.get(name, name), scope == "local" and not is_mariadb))
+        # In MariaDB, one SET can have several assignments, and LOCAL means the same as SESSION.
+        assignments = _split_at_commas(tokens) if is_mariadb else [tokens]
+        is_local = scope == "local" and not is_mariadb
+        for assignment in assignments:
+            self._settings.append(_assignment(_setting_name(assignment, self._dialect), is_local))
         return Impact.NONE
 
     def _read_query(self, tokens: list[str]) -> Impact:
+        """Read a query, which can call functions, lock rows, store its result, or contain a write."""
         impact = self._read_calls(tokens)
         may_nest_writes = "with" in tokens or self._dialect is Dialect.OTHER
         for before, token, after in zip(["", *tokens], tokens, [*tokens[1:], ""], strict=False):
-            if token not in ("update", "share", "delete", "into") or before in (".", "as"):
+            if token not in ("update", "share", "delete", "into"):
                 continue
-            if token == "into" and after.startswith("@"):
+            if before in (".", "as"):  # the word is the name of a column
+                continue
+            if token == "into" and after.startswith("@"):  # MariaDB's SELECT ... INTO @variable
                 self._settings.append(_assignment(after, is_local=False))
-            elif token in ("update", "share") and before in ("for", "key", "in"):
+            elif token == "into":  # SELECT ... INTO table, or a nested INSERT
+                impact |= Impact.WRITES
+            elif token in ("update", "share") and before in ("for", "key", "in"):  # as in FOR UPDATE or IN SHARE MODE
                 impact |= Impact.LOCKS_ROWS
-            elif token == "into" or (token != "share" and may_nest_writes):
+            elif token in ("update", "delete") and may_nest_writes:
                 impact |= Impact.WRITES
         return impact
 
     def _read_calls(self, tokens: list[str]) -> Impact:
+        """Read only the function calls among `tokens`."""
         impact = Impact.NONE
         if self._dialect is Dialect.OTHER:
             return impact
@@ -351,6 +428,7 @@ class _Script:
 
 
 def _selects_from_table(tokens: list[str]) -> bool:
+    """Return True for a query with a FROM that is followed by a table, rather than by a function or a subquery."""
     words = [*join_names(tokens), ""]
     return tokens[0] in _QUERIES and any(
         word == "from" and is_name(source) and after != "("
@@ -363,34 +441,41 @@ def _selects_from_table(tokens: list[str]) -> bool:
 
 def _calls(tokens: list[str]) -> Iterator[tuple[str, list[str]]]:
     """Yield the name and the arguments of each function call. Parentheses within the arguments are left empty."""
-    words = ["", "", "", *join_names(tokens)]
+    words = ["", "", "", *join_names(tokens)]  # the padding gives every parenthesis three words before it
+    # For each open parenthesis: its position, whether it may begin a call, and the contents of the level around it.
     enclosing: list[tuple[int, bool, list[str]]] = []
-    contents: list[str] = []
+    contents: list[str] = []  # the words so far inside the innermost open parenthesis
     alias_position = 0  # a name that follows a closing parenthesis is usually an alias
     for position, word in enumerate(words):
         if word == "(":
-            is_call = position - 1 != alias_position and _is_function(*words[position - 3 : position])
+            earlier, before, name = words[position - 3 : position]
+            follows_alias = position - 1 == alias_position
+            is_call = not follows_alias and _is_function(earlier, before, name)
             enclosing.append((position, is_call, contents))
             contents = []
         elif word == ")" and enclosing:
-            start, is_call, outer = enclosing.pop()
+            start, is_call, outer_contents = enclosing.pop()
+            name = words[start - 1]
             if is_call and not _begins_common_table(words[position + 1 : position + 5]):
-                yield words[start - 1].replace('"', "").removeprefix("pg_catalog."), contents
-            if words[start - 1] not in ("on", "operator"):  # an expression follows DISTINCT ON (...)
+                yield name.replace('"', "").removeprefix("pg_catalog."), contents
+            if name not in ("on", "operator"):  # an expression follows DISTINCT ON (...) and OPERATOR(...)
                 alias_position = position + 1
-            contents = outer
-            contents += "(", ")"
+            contents = outer_contents
+            contents += ("(", ")")
         else:
             contents.append(word)
 
 
 def _is_function(earlier: str, before: str, word: str) -> bool:
-    """Return True if `word`, which precedes a parenthesis, can be a function after the two given tokens."""
-    is_alias = earlier in ("from", "join") and is_name(before) and before not in KEYWORDS
-    return is_name(word) and word not in KEYWORDS and before not in _BEFORE_DEFINITION and not is_alias
+    """Return True if `word` can be the name of a function in the sequence `earlier before word (`."""
+    if not is_name(word) or word in KEYWORDS or before in _BEFORE_DEFINITION:
+        return False
+    is_alias = earlier in ("from", "join") and is_name(before) and before not in KEYWORDS  # FROM item i (a, b)
+    return not is_alias
 
 
 def _begins_common_table(tokens: list[str]) -> bool:
+    """Return True if the four tokens after `name (...)` show that it is the head of `WITH name (...) AS (query)`."""
     match tokens:
         case ["as", "materialized", "(", _] | ["as", "not", "materialized", "("]:
             return True
@@ -399,12 +484,15 @@ def _begins_common_table(tokens: list[str]) -> bool:
     return False
 
 
-def _items(tokens: list[str]) -> list[list[str]]:
+def _split_at_commas(tokens: list[str]) -> list[list[str]]:
     """Split `tokens` at the commas that are outside any brackets."""
     items: list[list[str]] = [[]]
     depth = 0
     for token in tokens:
-        depth += (token in ("(", "[")) - (token in (")", "]"))
+        if token in ("(", "["):
+            depth += 1
+        elif token in (")", "]"):
+            depth -= 1
         if token == "," and depth == 0:
             items.append([])
         else:
@@ -419,10 +507,24 @@ def _without_scope(tokens: list[str]) -> tuple[str, list[str]]:
     """Split what follows SET into "local", "session" or "", and the remaining words."""
     words = [word.replace('"', "").lower() for word in join_names(tokens)]
     scopes = list(takewhile(lambda word: word in ("local", "session"), words))
-    return scopes[0] if scopes else "", words[len(scopes) :]
+    if not scopes:
+        return "", words
+    return scopes[0], words[len(scopes) :]
+
+
+def _setting_name(assignment: list[str], dialect: Dialect) -> str:
+    """Return the usual name of the setting in one assignment of a SET statement, or "" if there is none."""
+    _, words = _without_scope(assignment)
+    if not words:
+        return ""
+    name = words[0].removeprefix("@@")
+    if dialect is Dialect.MARIADB:
+        name = name.removeprefix("session.")
+    return _SETTING_ALIASES.get(name, name)
 
 
 def _assignment(name: str, is_local: bool | None) -> Assignment:
+    """Return an `Assignment`, which is to `UNKNOWN_SETTING` if `name` is empty or unusual, or `is_local` is None."""
     # Callers put the name into SQL of their own.
     is_safe = name.isascii() and all(character.isalnum() or character in "_.@$" for character in name)
     if name and is_safe and is_local is not None:
@@ -431,6 +533,7 @@ def _assignment(name: str, is_local: bool | None) -> Assignment:
 
 
 def _with_settings(statement: Statement, settings: list[Assignment]) -> Statement:
+    """Return `statement` with `settings` added to both its settings and its impact."""
     impact = statement.impact
     for setting in settings:
         impact |= Impact.SETS_LOCAL if setting.is_local else Impact.SETS_SESSION
@@ -438,15 +541,21 @@ def _with_settings(statement: Statement, settings: list[Assignment]) -> Statemen
 
 
 def _read_set_config(arguments: list[str]) -> _SetConfig:
-    match _items(arguments):
+    match _split_at_commas(arguments):
+        # The first and the third argument are single tokens, each with or without a cast.
         case [[name] | [name, "::", _], _, [is_local] | [is_local, "::", _]]:
             return _SetConfig(name, is_local)
     return _SetConfig("", "")
 
 
-def _with_calls(statement: Statement, calls: Sequence[_SetConfig], parameters: Any) -> Statement:
-    values = [(_value_of(name, parameters), _value_of(is_local, parameters)) for name, is_local in calls]
-    return _with_settings(statement, [_assignment(name, _BOOLEANS.get(is_local)) for name, is_local in values])
+def _with_set_configs(statement: Statement, calls: Sequence[_SetConfig], parameters: Any) -> Statement:
+    """Return `statement` with the settings that its calls of `set_config` change, given its parameters."""
+    settings = []
+    for call in calls:
+        name = _value_of(call.name, parameters)
+        is_local = _BOOLEANS.get(_value_of(call.is_local, parameters))
+        settings.append(_assignment(name, is_local))
+    return _with_settings(statement, settings)
 
 
 def _value_of(token: str, parameters: Any) -> str:
@@ -454,7 +563,8 @@ def _value_of(token: str, parameters: Any) -> str:
     if token.startswith("'") or token in ("true", "false"):
         return unquote(token).lower()
     if isinstance(parameters, Mapping) and token.startswith("%("):
-        return str(parameters.get(token[2:-2], "")).lower()
+        key = token[2:-2]  # the token is %(key)s
+        return str(parameters.get(key, "")).lower()
     if isinstance(parameters, Sequence) and token.startswith("$") and token[1:].isdecimal():
         index = int(token[1:]) - 1
         return str(parameters[index]).lower() if 0 <= index < len(parameters) else ""

@@ -99,7 +99,7 @@ OWN_GAPS = {Dialect.POSTGRESQL: "/* /* */ ; END */", Dialect.MARIADB: "# ' f(\n"
 
 
 @pytest.mark.parametrize(("dialect", "sql", "impact"), EXAMPLES)
-def test_the_effects_of_a_statement_are_recognised(dialect: Dialect, sql: str, impact: Impact) -> None:
+def test_the_impact_of_a_statement_is_recognised(dialect: Dialect, sql: str, impact: Impact) -> None:
     assert describe(sql, dialect).impact == Impact.READS | impact
     assert (describe(sql.encode(), dialect) is PLAIN_READ) == (not impact)
 
