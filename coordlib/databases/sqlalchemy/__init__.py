@@ -9,6 +9,6 @@ def detach(connection: Any) -> Any:
     """Return the underlying driver connection. A SQLAlchemy connection is detached from its pool."""
     if not hasattr(connection, "driver_connection"):
         return connection
-    own = connection.driver_connection
+    driver_connection = connection.driver_connection
     connection.detach()
-    return own
+    return driver_connection

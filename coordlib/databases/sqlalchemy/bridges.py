@@ -1,8 +1,9 @@
 """
 The PostgreSQL adapter on the connections of an asynchronous SQLAlchemy engine, with psycopg or asyncpg.
 
-The blocking methods of its branches work only inside SQLAlchemy's `greenlet_spawn`, where they do not block the event
-loop.
+The adapter writes each operation as a `Flow`: a generator that yields the results of its calls to the driver. With an
+asynchronous driver these are awaitables, and this module waits for them with SQLAlchemy's `await_only`. So the blocking
+methods of its branches work only inside SQLAlchemy's `greenlet_spawn`, where they do not block the event loop.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from sqlalchemy.engine import Engine
 
@@ -30,6 +31,9 @@ __all__ = ["BridgedPostgreSQL"]
 
 T = TypeVar("T")
 
+_CONNECTION_LOST: Final = ("08", "57P")
+"""The SQLSTATE prefixes for a connection exception, and for a server that has ended the session."""
+
 
 class BridgedPostgreSQL(PostgreSQLBase):
     """A variant of the PostgreSQL adapter that works on the synchronous `Engine` inside a SQLAlchemy `AsyncEngine`."""
@@ -40,6 +44,7 @@ class BridgedPostgreSQL(PostgreSQLBase):
         self._connect_in_greenlet = connect
 
     def run(self, flow: Flow[T]) -> T:
+        """Run `flow` to its end, awaiting whatever it yields and passing the result or the error back to it."""
         resume: Callable[[Any], Any] = flow.send
         value = None
         while True:
@@ -49,14 +54,18 @@ class BridgedPostgreSQL(PostgreSQLBase):
                 result: T = stop.value
                 return result
             try:
-                resume, value = flow.send, await_only(yielded) if inspect.isawaitable(yielded) else yielded
+                value = await_only(yielded) if inspect.isawaitable(yielded) else yielded
+                resume = flow.send
             except BaseException as error:  # the flow also handles cancellation
                 resume = flow.throw
                 value = error
 
     def fileno(self, connection: Any) -> int:
         """Return the file descriptor of one of the adapter's connections, or of a DBAPI connection of the engine."""
-        return (self.wrap(connection) if hasattr(connection, "driver_connection") else connection).fileno()
+        if hasattr(connection, "driver_connection"):
+            return self.wrap(connection).fileno()
+        fileno: int = connection.fileno()
+        return fileno
 
     def wrap(self, adapted: Any, *, is_guarded: bool = False) -> DriverConnection:
         if self._engine.dialect.driver == "asyncpg":
@@ -68,6 +77,7 @@ class BridgedPostgreSQL(PostgreSQLBase):
         start_thread(super().close, "coordlib-io").result()
 
     def _run_on_own(self, flow: Callable[[DriverConnection], Flow[T]]) -> T:
+        # The adapter's own connections have event loops of their own, which cannot run on the thread of another loop.
         work = partial(super()._run_on_own, flow)
         if asyncio._get_running_loop() is None:
             return work()
@@ -118,7 +128,9 @@ class _OwnConnection:
         return self._in_loop(self._inner.commit())
 
     def _in_loop(self, flow: Flow[Any]) -> Flow[Any]:
-        return (yield self._loop.run_until_complete(greenlet_spawn(self._run, flow)))
+        """Return a flow that runs the whole of `flow` in the private event loop, as a single blocking step."""
+        result = self._loop.run_until_complete(greenlet_spawn(self._run, flow))
+        return (yield result)
 
     def close(self) -> None:
         if not self._loop.is_closed():
@@ -131,7 +143,8 @@ class _AsyncpgConnection(DriverConnection):
     """An implementation of `DriverConnection` for an asyncpg connection that is wrapped by SQLAlchemy."""
 
     def __init__(self, adapted: Any) -> None:
-        self.driver = self.exposed = adapted.driver_connection
+        self.driver = adapted.driver_connection
+        self.exposed = self.driver
         self.error_class = adapted.dbapi.Error
         self._adapted = adapted
 
@@ -199,11 +212,12 @@ class _AsyncpgConnection(DriverConnection):
 
     @contextmanager
     def _translating_errors(self) -> Iterator[None]:
+        """Turn asyncpg's exceptions into those of the DB-API, and close the connection if it seems to be lost."""
         try:
             yield
         except Exception as error:
             sqlstate = sqlstate_of(error)
-            if not sqlstate or sqlstate.startswith(("08", "57P")):
+            if not sqlstate or sqlstate.startswith(_CONNECTION_LOST):
                 self.close()  # asyncpg may not have noticed yet that the server is gone
                 raise self._adapted.dbapi.OperationalError(str(error)) from error
             raise_as_dbapi_error(self._adapted, error)

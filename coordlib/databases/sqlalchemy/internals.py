@@ -56,7 +56,11 @@ __all__ = [
 
 
 class _MarkedQuery(ORMExecuteState):
-    """A query whose `load_options` have the attribute `_sa_orm_load_options` if SQLAlchemy reads them from that key."""
+    """
+    A fake query that tests whether SQLAlchemy still keeps load options under the key `_sa_orm_load_options`.
+
+    It stores a marker under that key, which then comes back as its `load_options`.
+    """
 
     is_select = True
 
@@ -66,7 +70,7 @@ class _MarkedQuery(ORMExecuteState):
 
 def require_private_names() -> None:
     """
-    Record a misfit if SQLAlchemy has renamed something whose absence would not raise an error.
+    Record that a patch does not fit if SQLAlchemy has renamed something whose absence would not raise an error.
 
     These names are looked up with a default, compared as text, or called by SQLAlchemy on a `Checkout`.
     """
@@ -82,7 +86,9 @@ def require_private_names() -> None:
 def connections_of(session: Session) -> set[Connection]:
     """Return the connections that `session` has acquired for its current transaction."""
     transaction = session.get_transaction()
-    return set() if transaction is None else {each for each, *_ in list(transaction._connections.values())}
+    if transaction is None:
+        return set()
+    return {connection for connection, *_ in list(transaction._connections.values())}
 
 
 def is_server_side(context: Any) -> bool:
@@ -96,14 +102,20 @@ def is_streaming(context: Any) -> bool:
     if context.dialect.is_async:
         # SQLAlchemy 2.0 keeps the cursor of psycopg after closing it.
         return cursor._cursor is not None and not getattr(cursor._cursor, "closed", False)
-    return not cursor.closed if context.dialect.name == "postgresql" else cursor.connection is not None
+    if context.dialect.name == "postgresql":
+        return not cursor.closed
+    return cursor.connection is not None
 
 
 def loads_attribute(options: dict[str, Any]) -> bool:
     """Return True if a query with these keyword arguments loads an attribute, during which expiry is unsafe."""
-    given = options.get("execution_options") or {}
-    load = given.get("_sa_orm_load_options")
-    return "sa_top_level_orm_context" in given or bool(load and (load._refresh_state or load._lazy_loaded_from))
+    execution_options = options.get("execution_options") or {}
+    load_options = execution_options.get("_sa_orm_load_options")
+    if "sa_top_level_orm_context" in execution_options:  # an eager load on behalf of another query
+        return True
+    if not load_options:
+        return False
+    return bool(load_options._refresh_state or load_options._lazy_loaded_from)
 
 
 def expire_unchanged(session: Session) -> bool:
@@ -117,8 +129,16 @@ def expire_unchanged(session: Session) -> bool:
 
 
 def undo_insert(state: InstanceState[Any], session: Session | None, *, has_its_values: bool) -> None:
-    """Make an object whose row was rolled back transient again, or else make sessions refuse it like a deleted one."""
-    if state.key is None or (instance := state.obj()) is None or state.session not in (None, session):
+    """
+    Correct an object whose insertion was rolled back.
+
+    If it still has its values, it becomes transient, so that it can be added again. Otherwise it is marked as deleted,
+    so that sessions refuse it. An object that is in any session other than `session` is left alone.
+    """
+    if state.key is None:
+        return
+    instance = state.obj()
+    if instance is None or state.session not in (None, session):
         return
     if state.session is not None:
         state.session._expunge_states([state])
@@ -133,8 +153,11 @@ def undo_change(state: InstanceState[Any], session: Session | None) -> None:
     if not state.detached or state.key is None:
         return
     state._expire(state.dict, set())
-    was_deleted, state._deleted = state._deleted, False
-    if was_deleted and session is not None and session.autobegin and state.key not in session.identity_map:
+    was_deleted = state._deleted
+    state._deleted = False
+    if not was_deleted or session is None:
+        return
+    if session.autobegin and state.key not in session.identity_map:
         session._update_impl(state)
 
 
@@ -171,18 +194,18 @@ def intercept_options(dialect: Any, set_options: Callable[[Connection, dict[str,
 
     If that function returns True, it is responsible for them, and SQLAlchemy leaves the driver's connection alone.
     """
-    kinds = dialect.connection_characteristics
+    characteristics = dialect.connection_characteristics
 
     def intercept(original: Callable[..., None], connection: Connection, given: dict[str, Any]) -> None:
-        options = {name: value for name, value in given.items() if kinds[name].transactional}
+        options = {name: value for name, value in given.items() if characteristics[name].transactional}
         if "isolation_level" in options:
             options["isolation_level"] = options["isolation_level"].replace("_", " ").upper()
         is_too_late = options and connection.in_transaction()  # SQLAlchemy raises its own error for that
         if is_too_late or not set_options(connection, options):
             original(connection, given)
         else:
-            for name in given.keys() - options.keys():
-                kinds[name].set_connection_characteristic(dialect, connection, None, given[name])
+            for name in given.keys() - options.keys():  # these do not concern the driver's connection
+                characteristics[name].set_connection_characteristic(dialect, connection, None, given[name])
 
     catalogue.SQLALCHEMY_OPTIONS.wrap(dialect, lambda original: partial(intercept, original))
 
@@ -195,9 +218,9 @@ def isolation_level_of(engine: Engine) -> str:
 def apply_options(dialect: Any, pooled: Any, options: dict[str, Any]) -> None:
     """Configure a pooled connection with the options from `intercept_options`, until it returns to its pool."""
     for name, value in options.items():
-        kind = dialect.connection_characteristics[name]
-        kind.set_characteristic(dialect, pooled.dbapi_connection, value)
-        pooled._connection_record.finalize_callback.append(partial(kind.reset_characteristic, dialect))
+        characteristic = dialect.connection_characteristics[name]
+        characteristic.set_characteristic(dialect, pooled.dbapi_connection, value)
+        pooled._connection_record.finalize_callback.append(partial(characteristic.reset_characteristic, dialect))
 
 
 # --- opening connections ----------------------------------------------------------------------------------
@@ -217,13 +240,15 @@ class Connector(Protocol):
 
 
 _connector: ContextVar[tuple[Connector, ExitStack] | None] = ContextVar("coordlib_connector", default=None)
+"""The connector of the current `connecting_through` block, and a stack for the time limits that end with that block."""
 
 
 @contextmanager
 def connecting_through(connector: Connector) -> Iterator[None]:
     """Use `connector` for the checkouts in this block. The engine must have been passed to `intercept_connecting`."""
     with ExitStack() as stack:
-        stack.callback(_connector.reset, _connector.set((connector, stack)))
+        token = _connector.set((connector, stack))
+        stack.callback(_connector.reset, token)
         yield
 
 
@@ -231,7 +256,7 @@ def has_custom_connections(engine: Engine) -> bool:
     """Return True if the application's own code takes part in opening the engine's connections."""
     pool = engine.pool
     functions = [pool._creator, *pool.dispatch.connect, *pool.dispatch.checkout, *engine.dialect.dispatch.do_connect]
-    return not all(getattr(each, "__module__", "").startswith("sqlalchemy.") for each in functions)
+    return not all(getattr(function, "__module__", "").startswith("sqlalchemy.") for function in functions)
 
 
 def connect_outside_pool(engine: Engine) -> Any:
@@ -281,7 +306,8 @@ def intercept_connecting(engine: Engine) -> None:
 
     catalogue.SQLALCHEMY_DIAL.apply(dialect, connect)
     catalogue.SQLALCHEMY_PING.apply(dialect, do_ping)
-    if getattr(engine.pool._creator, "__module__", "") != "sqlalchemy.engine.create":
+    has_own_creator = getattr(engine.pool._creator, "__module__", "") != "sqlalchemy.engine.create"
+    if has_own_creator:
         catalogue.SQLALCHEMY_CREATOR.apply(engine.pool, create)
 
 

@@ -2,8 +2,9 @@
 The objects that the pool of a registered engine hands out.
 
 Every session and connection gets a `Checkout`. Outside a transaction, it forwards everything to a pooled connection of
-its own. Inside one, it borrows the connection of the transaction's branch. A checkout can pass from one to the other,
-because a session often outlives a transaction. Only the caller's context decides which transaction it joins.
+its own. Inside one, it borrows the connection of the transaction's *branch*, which is the transaction's part in this
+database; see `sharing`. A checkout can pass from one mode to the other, because a session often outlives a transaction.
+It *follows the caller*: before each statement, it joins the current transaction of the code that runs the statement.
 
 Invariant: a checkout uses a branch's connection only under its lock, and only while the transaction is open. So once
 the commit protocol has acquired that lock, it has the connection to itself.
@@ -50,13 +51,23 @@ _LOST: Final = (
 
 
 class _Resource(internals.Connector, Protocol):
+    """What the pool and the sessions need from a `SQLAlchemy` or `AsyncSQLAlchemy` resource."""
+
     early_listeners: bool
 
     def connection_in(self, transaction: CurrentTransaction) -> SharedConnection: ...
 
 
 class RegisteredEngine:
-    """The hooks on one engine, which serve all the cluster objects that it is registered with."""
+    """
+    The hooks on one engine, which serve all the cluster objects that it is registered with.
+
+    Attributes:
+        address: The host, port and name of the database. It is None or "" if the engine's URL names no database.
+        find_transaction: Returns the caller's transaction on any cluster object, or None.
+        peek: A much faster test, which returns None only if `find_transaction` would too.
+        extras: The source of connections beyond the pool's limit, once `allow_extras` has been called.
+    """
 
     def __init__(self, engine: Engine, finder: TransactionFinder) -> None:
         if engine.dialect in independent_dialects:
@@ -64,7 +75,8 @@ class RegisteredEngine:
         internals.require_private_names()
         self.engine = engine
         url = engine.url
-        self.address = url.database and (url.host or url.query.get("host"), url.port, url.database)
+        host = url.host or url.query.get("host")
+        self.address = (host, url.port, url.database) if url.database else url.database
         self.sql_dialect = Dialect.named(engine.dialect.name)
         self.find_transaction = finder.innermost
         self.peek = finder.peek
@@ -73,29 +85,38 @@ class RegisteredEngine:
         vars(engine.dialect)["_coordlib"] = self  # the copies that `execution_options()` makes share the dialect
         internals.intercept_options(engine.dialect, _set_options)
         internals.intercept_connecting(engine)
-        # Any listener for the events of connections would slow down all queries. Those of dialects are cheap.
+        # A listener for any event of `Connection` would slow down every query, so only patches and the cheap events of
+        # the dialect are used.
         self._wrap_pool(engine.pool)
         catalogue.SQLALCHEMY_TWOPHASE.wrap(engine.dialect, lambda begin: partial(self._begin_twophase, begin))
         event.listen(engine, "do_execute", self._observe)
         event.listen(engine, "do_executemany", self._observe)
-        event.listen(engine, "do_execute_no_params", lambda _, sql, context: self._observe(_, sql, None, context))
+        event.listen(
+            engine, "do_execute_no_params", lambda cursor, sql, context: self._observe(cursor, sql, None, context)
+        )
 
     @staticmethod
     def of(bind: Engine | Connection) -> RegisteredEngine | None:
+        """Return the hooks on the engine of `bind`, or None if that engine is not registered."""
         return getattr(bind.dialect, "_coordlib", None)
 
     def add(self, finder: TransactionFinder, resource: _Resource) -> None:
-        self._resources = {**self._resources, finder: resource}
+        self._resources = {**self._resources, finder: resource}  # a copy, because another thread may be iterating
 
     def resource_in(self, transaction: CurrentTransaction) -> _Resource | None:
         """Return the resource through which the engine takes part in `transaction`, if there is one."""
-        return next((each for finder, each in self._resources.items() if finder.owns(transaction)), None)
+        for finder, resource in self._resources.items():
+            if finder.owns(transaction):
+                return resource
+        return None
 
     def allow_extras(self) -> ExtraConnections | None:
+        """Return `extras`, creating it if necessary. Return None if the pool has no limit."""
         self.extras = self.extras or internals.extras_for(self.engine.pool)
         return self.extras
 
     def _wrap_pool(self, pool: Pool) -> Pool:
+        """Make `pool`, and any pool that later replaces it, hand out `Checkout` objects."""
         self.extras = None
         catalogue.SQLALCHEMY_CHECKOUT.wrap(pool, lambda connect: partial(Checkout, self, connect))
         catalogue.SQLALCHEMY_RECREATE.wrap(pool, lambda recreate: partial(self._recreate_pool, recreate))
@@ -118,26 +139,34 @@ class RegisteredEngine:
             return
         if internals.is_server_side(context):
             checkout.note_stream(context)
-        if isinstance(cursor, GuardedCursor):
+        if isinstance(cursor, GuardedCursor):  # it records its own statements
             return
         checkout.has_raw_cursor = False
-        if (statement := describe(sql, self.sql_dialect, parameters)) is not PLAIN_READ:
+        statement = describe(sql, self.sql_dialect, parameters)
+        if statement is not PLAIN_READ:
             checkout.note(statement.impact)
 
 
 def _set_options(connection: Connection, options: dict[str, Any]) -> bool:
-    if (checkout := checkout_of(connection)) is not None:
-        checkout.set_options(options)
-    return checkout is not None
+    """Pass execution options to the `Checkout` underneath `connection`. Return False if there is none."""
+    checkout = checkout_of(connection)
+    if checkout is None:
+        return False
+    checkout.set_options(options)
+    return True
 
 
 def checkout_of(connection: Connection) -> Checkout | None:
     """Return the `Checkout` underneath `connection`, or None if it has an ordinary pooled connection or none at all."""
-    pooled: object = None if connection.closed or connection.invalidated else connection.connection
+    if connection.closed or connection.invalidated:
+        return None
+    pooled: object = connection.connection
     return pooled if isinstance(pooled, Checkout) else None
 
 
 class _Membership(NamedTuple):
+    """The transaction that a checkout has joined, and the connection of its branch."""
+
     transaction: CurrentTransaction
     shared: SharedConnection
 
@@ -162,7 +191,7 @@ class _State(Enum):
 
     PLAIN = auto()  # it uses a pooled connection of its own, which it checks out when it needs one
     SHARED = auto()  # it uses the connection of a branch
-    LOST_WRITES = auto()  # commit() fails, because it would acknowledge them
+    LOST_WRITES = auto()  # uncommitted writes were lost, so commit() fails instead of acknowledging them
     LOST_CONTEXT = auto()  # only locks, settings or a savepoint were lost, so commit() succeeds
 
     @staticmethod
@@ -170,7 +199,9 @@ class _State(Enum):
         if borrower.impact & Impact.CHANGES:
             return _State.LOST_WRITES
         has_lost_settings = borrower.connection is None and borrower.history & Impact.SETS_SESSION
-        return _State.LOST_CONTEXT if borrower.impact & UNFINISHED or has_lost_settings else _State.PLAIN
+        if borrower.impact & UNFINISHED or has_lost_settings:
+            return _State.LOST_CONTEXT
+        return _State.PLAIN
 
 
 class Checkout:
@@ -178,20 +209,26 @@ class Checkout:
     A substitute for SQLAlchemy's `PoolProxiedConnection` that takes part in the caller's transaction, if any.
 
     Invariant: uncommitted work never crosses into or out of a transaction, and its loss never goes unnoticed.
+
+    Attributes:
+        has_raw_cursor: Whether its latest cursor is the driver's own, and SQLAlchemy has run nothing on it. The
+            application may then have opened that cursor itself, and run statements that coordlib has not seen.
+        setting_names: The names of the settings that it has changed in a transaction. See `Assignment`.
     """
 
     _state = _State.PLAIN
     _membership: _Membership | None = None  # set only in the state SHARED
     _is_closed = False
     _locked_table: str | None = None  # set only in `locking_implicitly`
-    has_raw_cursor = False  # its last cursor is unguarded, and SQLAlchemy has run nothing on it
-    setting_names: frozenset[str] = frozenset()  # those that it has changed in a transaction; see `Assignment`
+    has_raw_cursor = False
+    setting_names: frozenset[str] = frozenset()
 
     def __init__(self, registered: RegisteredEngine, check_out: Callable[[], PoolProxiedConnection]) -> None:
         self._registered = registered
         self._check_out = check_out if registered.extras is None else partial(registered.extras.check_out, check_out)
         self._borrower = Borrower()
-        if registered.peek() is None or self._follow_caller() is None:
+        membership = None if registered.peek() is None else self._follow_caller()
+        if membership is None:
             self._borrower.connection = self._check_out()
 
     # -- joining and leaving transactions
@@ -217,6 +254,7 @@ class Checkout:
 
     @property
     def needs_rollback(self) -> bool:
+        """Whether it refuses statements, because its unfinished work has ended with a transaction."""
         return self._current_state() in (_State.LOST_WRITES, _State.LOST_CONTEXT)
 
     def enlist(self, transaction: CurrentTransaction) -> None:
@@ -250,7 +288,11 @@ class Checkout:
         self._borrower = former.leave()
 
     def _belongs_to_another(self, caller: CurrentTransaction | None) -> bool:
-        if (membership := self._current_membership()) is None or (caller is None and self._borrower.is_enlisted):
+        """Return True if the checkout is in an open transaction that is not the caller's."""
+        membership = self._current_membership()
+        if membership is None:
+            return False
+        if caller is None and self._borrower.is_enlisted:  # any thread may use the session from `enlist`
             return False
         return caller != membership.transaction
 
@@ -279,7 +321,9 @@ class Checkout:
         with shared.lock(), internals.connecting_through(resource):
             transaction.check_open()
             needs_listeners = shared.admit(self._borrower, self._check_out, transaction.refuse)
-            self._state, self._membership = _State.SHARED, _Membership(transaction, shared)
+            membership = _Membership(transaction, shared)
+            self._state = _State.SHARED
+            self._membership = membership
         if needs_listeners:
             try:
                 internals.replay_checkout(self._registered.engine.pool, self)
@@ -292,14 +336,17 @@ class Checkout:
             raise UsageError("this connection has been closed")
 
     def _existing(self) -> PoolProxiedConnection | None:
+        """Return the pooled connection in use, shared or not, or None if one would have to be checked out."""
         membership = self._current_membership()
         return self._borrower.connection if membership is None else membership.shared.pooled
 
     def _pooled(self) -> Any:
         """Return the pooled connection in use. After a transaction has ended, that may require another checkout."""
-        if (pooled := self._existing()) is None:
+        pooled = self._existing()
+        if pooled is None:
             self._check_open()
-            pooled = self._borrower.connection = self._check_out()
+            pooled = self._check_out()
+            self._borrower.connection = pooled
             internals.apply_options(self._registered.engine.dialect, pooled, self._borrower.options)
         return pooled
 
@@ -312,6 +359,8 @@ class Checkout:
     # -- statements
 
     def cursor(self, *arguments: Any, **options: Any) -> Any:
+        """Return the driver's own cursor to plain code, and otherwise one that checks each statement."""
+        # A positional argument is a cursor's name in PostgreSQL, or its class in MySQL.
         is_server_side = arguments or (options and (options.get("name") or options.get("server_side")))
         if self._is_plain() and running_batch() is None:
             if is_server_side:
@@ -323,7 +372,8 @@ class Checkout:
         return self._guarded_cursor(methodcaller("cursor", *arguments, **options), bool(is_server_side))
 
     def _guarded_cursor(self, cursor_of: Callable[[object], Any], is_server_side: bool) -> GuardedCursor:
-        opened_by = None
+        """Return a cursor that follows the caller, and that stops working if the checkout leaves its transaction."""
+        opened_by: Borrower | None = None
 
         def open_cursor() -> Any:
             nonlocal opened_by
@@ -332,18 +382,20 @@ class Checkout:
             opened_by = self._borrower
             return cursor_of(self._pooled().dbapi_connection)
 
-        def check() -> None:
+        def check_not_stale() -> None:
             self._current_state()  # leaving a transaction replaces the borrower
             if opened_by is not self._borrower:
                 raise UsageError("this cursor or result belongs to a transaction that has ended: run the query again")
 
         def guard(statement: Statement) -> AbstractContextManager[None]:
             self._follow_caller()
-            check()
-            streaming = statement._replace(impact=statement.impact | Impact.STREAMS) if is_server_side else None
-            return self._running(streaming or statement)
+            check_not_stale()
+            if is_server_side:
+                statement = statement._replace(impact=statement.impact | Impact.STREAMS)
+            return self._running(statement)
 
-        return GuardedCursor(self, self._registered.sql_dialect, open_cursor, guard, check if is_server_side else None)
+        check_fetch = check_not_stale if is_server_side else None  # any other cursor already has its rows
+        return GuardedCursor(self, self._registered.sql_dialect, open_cursor, guard, check_fetch)
 
     def _is_plain(self) -> bool:
         """Return True if neither the checkout nor its caller has anything to do with a transaction."""
@@ -409,6 +461,7 @@ class Checkout:
                 raise
 
     def _as_outsider(self) -> OutsideConnection:
+        """Describe the checkout as a connection that is not part of the caller's transaction. See `outside`."""
         return OutsideConnection(
             self._pooled().dbapi_connection,
             self._registered.sql_dialect,
@@ -428,7 +481,9 @@ class Checkout:
             self._follow_caller()
             with self._running(DRIVER_ACCESS):
                 return self._pooled()
-        if self._belongs_to_another(caller := self._registered.find_transaction()):
+        # An asynchronous engine cannot run SQL from here, so an earlier statement must have begun the borrower's turn.
+        caller = self._registered.find_transaction()
+        if self._belongs_to_another(caller):
             raise refusal(caller, IN_USE)
         if self._membership is None or not self._membership.shared.is_held_by(self._borrower):
             raise refusal(
@@ -457,19 +512,24 @@ class Checkout:
 
     @autocommit.setter
     def autocommit(self, value: bool) -> None:
-        if value and (membership := self._current_membership()) is not None:
+        membership = self._current_membership() if value else None
+        if membership is not None:
             raise membership.shared.refuse(
                 "unsupported", "a connection cannot switch to autocommit inside a transaction"
             )
         self._pooled().autocommit = value
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._pooled(), name)
-        if name in STATEMENT_METHODS and running_batch() is not None:
+        """Forward to the pooled connection, without letting any of its methods run a statement unnoticed."""
+        attribute = getattr(self._pooled(), name)
+        is_statement_method = name in STATEMENT_METHODS  # a shortcut such as psycopg's `Connection.execute`
+        if is_statement_method and running_batch() is not None:
             return getattr(self.cursor(), name)
-        if not callable(found) or self._is_plain():
-            return found
-        return getattr(self.cursor() if name in STATEMENT_METHODS else self._expose(), name)
+        if not callable(attribute) or self._is_plain():
+            return attribute
+        if is_statement_method:
+            return getattr(self.cursor(), name)
+        return getattr(self._expose(), name)
 
     # -- commits and rollbacks
 
@@ -494,7 +554,9 @@ class Checkout:
         self._end(is_commit=True)
 
     def rollback(self) -> None:
-        if (membership := self._membership) and self._belongs_to_another(self._registered.find_transaction()):
+        """Roll back provisionally inside a transaction, and for real outside one."""
+        membership = self._membership
+        if membership and self._belongs_to_another(self._registered.find_transaction()):
             if self._borrower.is_busy:
                 membership.shared.refuse(
                     "discarded-work", "code outside the transaction has rolled back one of its connections"
@@ -503,6 +565,7 @@ class Checkout:
         self._end(is_commit=False)
 
     def _end(self, *, is_commit: bool) -> None:
+        """End the database transaction that the checkout's user believes it has."""
         membership = self._current_membership()
         borrower = self._borrower
         if membership is None:
@@ -512,19 +575,26 @@ class Checkout:
             borrower.streams.clear()
             if borrower.connection is not None:
                 driver: Any = borrower.connection.dbapi_connection
-                (driver.commit if is_commit else driver.rollback)()
+                if is_commit:
+                    driver.commit()
+                else:
+                    driver.rollback()
             return
         transaction, shared = membership
         with shared.lock():
             transaction.check_open()
             try:
-                (shared.commit if is_commit else shared.rollback)(borrower)
+                if is_commit:
+                    shared.commit(borrower)
+                else:
+                    shared.rollback(borrower)
             finally:
                 borrower.impact = Impact.NONE
                 borrower.local = None
             if borrower.history & Impact.UNOBSERVED and shared.failure is None and not borrower.is_enlisted:
-                with suppress(UsageError):  # it is kept as the branch's failure
-                    shared.before(borrower, DRIVER_ACCESS)  # the next statement may come without notice
+                # The application has the driver's connection and can use it without notice, so begin its next turn now.
+                with suppress(UsageError):  # a refusal is kept as the branch's failure
+                    shared.before(borrower, DRIVER_ACCESS)
 
     # -- closing
 
@@ -534,12 +604,16 @@ class Checkout:
         return not self._is_closed and (pooled is None or pooled.dbapi_connection is not None)
 
     def invalidate(self, e: BaseException | None = None, soft: bool = False) -> None:
-        if not soft and (membership := self._current_membership()) is not None:
+        """Make the pool discard the connection. Unless `soft`, also close the checkout and fail its branch."""
+        membership = None if soft else self._current_membership()
+        if membership is not None:
             detail = "" if e is None else f" ({quote_error(e)})"
             membership.shared.fail(UsageError(f"its connection was lost, or a statement was interrupted{detail}"))
-        if (pooled := self._existing()) is not None and pooled.is_valid:
+        pooled = self._existing()
+        if pooled is not None and pooled.is_valid:
             pooled.invalidate(e, soft)
-        self._is_closed |= not soft
+        if not soft:
+            self._is_closed = True
 
     def detach(self) -> None:
         if self.is_shared:
@@ -557,7 +631,7 @@ class Checkout:
             return
         self._is_closed = True
         if self._current_state() is _State.SHARED:
-            self._borrower.history &= ~Impact.UNOBSERVED
+            self._borrower.history &= ~Impact.UNOBSERVED  # otherwise the rollback would begin another turn
             self.rollback()
             self._borrower.has_left = True
         elif self._borrower.connection is not None:

@@ -2,8 +2,9 @@
 SQLAlchemy 2, over PostgreSQL (psycopg, psycopg2 or asyncpg) and over MySQL and MariaDB (PyMySQL or mysqlclient).
 
 The adapter attaches at the engine's pool, underneath the sessions, which run their own unmodified code. Inside a
-transaction, all sessions share one connection, on which a branch of the PostgreSQL or MariaDB adapter is open. Their
-`commit()` only moves a savepoint forward, and the commit protocol decides the fate of everything before that savepoint.
+transaction, all sessions share one connection. The PostgreSQL or MariaDB adapter opens a *branch* on it, which is the
+transaction's part in this database. A session's `commit()` only moves a savepoint forward, and the commit protocol
+decides the fate of everything before that savepoint.
 
 This module has the resources and their branches. From the top down, the other layers are:
 
@@ -102,9 +103,10 @@ class _EngineResource(OrmResource[C]):
         self, name: str, engine: Engine, connect_timeout: int, early_listeners: bool, options: Mapping[str, Any]
     ) -> None:
         super().__init__(name)
-        if others := sorted(options.keys() - self._OPTIONS):
+        if unknown := sorted(options.keys() - self._OPTIONS):
             raise ConfigError(
-                f"{name!r} does not take {', '.join(others)}: it uses the engine's connections, so configure the engine"
+                f"{name!r} does not take {', '.join(unknown)}: it uses the engine's connections, "
+                "so configure the engine"
             )
         if type(connect_timeout) is not int or connect_timeout < 1:
             raise ConfigError(f"connect_timeout must be a whole number of seconds, at least 1; got {connect_timeout!r}")
@@ -149,7 +151,9 @@ class _EngineResource(OrmResource[C]):
 
     def rely_on(self, successor: Recoverable) -> bool:
         url = self.sync_engine.url
-        if not (isinstance(successor, _EngineResource) and url.database and successor.sync_engine.url == url):
+        if not isinstance(successor, _EngineResource):
+            return False
+        if not url.database or successor.sync_engine.url != url:
             return False
         if self._cluster != successor.cluster:
             self.open(successor.cluster)
@@ -178,10 +182,14 @@ class _EngineResource(OrmResource[C]):
     # -- the engine's connections
 
     def capacity(self) -> int | None:
-        return extras.capacity if self._adapter and (extras := self._registered.allow_extras()) else None
+        if not self._adapter:
+            return None
+        extras = self._registered.allow_extras()
+        return extras.capacity if extras else None
 
     def extend_pool(self) -> Callable[[], None]:
-        return extras.extend() if (extras := self._registered.allow_extras()) else super().extend_pool()
+        extras = self._registered.allow_extras()
+        return extras.extend() if extras else super().extend_pool()
 
     def savepoint_on(self, connection: Any) -> Savepoint:
         if isinstance(self._adapter, PostgreSQLBase):
@@ -192,6 +200,8 @@ class _EngineResource(OrmResource[C]):
         """Open a DB-API connection for finishing branches, which must not wait for the engine's pool."""
         with internals.connecting_through(self):
             return internals.connect_outside_pool(self.sync_engine)
+
+    # -- the implementation of `internals.Connector`, which applies `connect_timeout`
 
     def dial(self, connect: Callable[..., Any], /, **parameters: Any) -> Any:
         return connect_within(self._connect_timeout, self.sync_engine.dialect.driver, connect, **parameters)
@@ -363,6 +373,7 @@ class AsyncSQLAlchemy(_EngineResource[NoReturn], AsyncResource[NoReturn, "AsyncS
 
 @contextmanager
 def _holding(lock: asyncio.Lock) -> Iterator[None]:
+    """Hold an asyncio lock in blocking code that runs inside `greenlet_spawn`."""
     await_only(lock.acquire())
     try:
         yield
@@ -413,12 +424,14 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
 
     @property
     def needs_flush(self) -> bool:
+        """Whether the enlisted session has work that coordlib has to commit provisionally before the vote."""
         return self._enlisted is not None and self._session.in_transaction() and self.connection.failure is None
 
     def flush_step(self) -> Do | None:
         return Do(self.flush) if self.needs_flush else None
 
     def flush(self) -> None:
+        """Commit the enlisted session provisionally, or fail the branch if an error has rolled that session back."""
         if self._session.is_active:
             with self.connection.keeping_settings():  # for the next call of a hosted service
                 self._session.commit()
@@ -428,9 +441,13 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
     # -- advisory locks
 
     def has_written(self) -> bool:
-        if self.needs_flush and (self._session.new or self._session.dirty or self._session.deleted):
-            return True
-        return not internals.can_block(self.resource.sync_engine) or super().has_written()
+        if self.needs_flush:
+            session = self._session
+            if session.new or session.dirty or session.deleted:
+                return True
+        if not internals.can_block(self.resource.sync_engine):
+            return True  # the server cannot be asked from here, so assume the worst
+        return super().has_written()
 
     def keep_advisory_locks(self) -> bool:
         self.connection.note_kept_lock()
@@ -457,7 +474,8 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
     def _check(self) -> None:
         with self.connection.lock():
             self.connection.before_vote()
-        if (cause := self.connection.failure) is None:
+        cause = self.connection.failure
+        if cause is None:
             return
         name = self.resource.name
         failed = BranchFailed(f"the branch in {name!r} was rolled back: {text_of_error(cause)}")
@@ -476,10 +494,11 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
     def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
         try:
             if self._enlisted is not None:
-                Session.close(self._session)
+                Session.close(self._session)  # `EnlistedSession.close` would leave it open
         finally:
             pooled = self.connection.pooled  # the pool resets it with a ROLLBACK, which a frozen server never answers
-            with self.resource.watching(pooled.dbapi_connection) if is_usable and pooled else nullcontext():
+            time_limit = self.resource.watching(pooled.dbapi_connection) if is_usable and pooled else nullcontext()
+            with time_limit:
                 self.connection.release(is_usable=is_usable, is_rolled_back=ending is Ending.ROLLED_BACK)
 
 
@@ -495,10 +514,16 @@ class AsyncSQLAlchemyBranch(LoopBranch, SQLAlchemyBranch):
 
     def commit(self) -> None:
         # A callee has returned its connection at the vote, so it no longer needs the loop.
-        return OrmBranch.commit(self) if self._is_released else super().commit()
+        if self._is_released:
+            OrmBranch.commit(self)
+        else:
+            super().commit()
 
     def rollback(self) -> None:
-        return OrmBranch.rollback(self) if self._is_released else super().rollback()
+        if self._is_released:
+            OrmBranch.rollback(self)
+        else:
+            super().rollback()
 
     async def aflush(self) -> None:
         await greenlet_spawn(self.flush)

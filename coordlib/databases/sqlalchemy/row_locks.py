@@ -1,4 +1,10 @@
-"""The option `locked_tables`, and its listeners. The rules are in `coordlib.databases.row_locks`."""
+"""
+The option `locked_tables`, which makes an engine lock rows before the application reads them by key.
+
+The rules are in `coordlib.databases.row_locks`. This module reads the tables' keys from SQLAlchemy's metadata, and
+applies the rules from a listener that runs before each statement. A second listener adds a note to the errors that
+these locks may have caused.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +31,8 @@ __all__ = ["lock_tables"]
 _POSTGRESQL_TIMEOUTS: Final = ("55P03", "57014")
 _MARIADB_TIMEOUTS: Final = (1205, 1969, 3024)  # the last is MySQL's
 _SHORTEN_WAIT: Final = "SET LOCAL lock_timeout = '3s'"
+
+# The notes for those errors.
 _OWN_LOCK: Final = (
     "Another session of this request has locked rows of {} by reading them, and may be what this statement was waiting "
     "for. Use one session, or commit or close the first one before the second is used. For a background task of "
@@ -40,23 +48,35 @@ _IDLE_HOLDER: Final = (
 def lock_tables(engine: Engine, named: Iterable[object]) -> None:
     """Lock the tables `named` from now on. Raise `ConfigError` if one is unknown, or the locks would not work."""
     entries = list(named) if isinstance(named, Iterable) and not isinstance(named, str) else [named]
-    if not (keys := dict(pair for entry in entries for pair in _keys_of(entry))):
+    keys: dict[str, list[tuple[str, ...]]] = {}
+    for entry in entries:
+        keys.update(_keys_of(entry))
+    if not keys:
         return
     if Dialect.named(engine.dialect.name) is Dialect.OTHER:
         raise ConfigError(f"locked_tables needs PostgreSQL, MySQL or MariaDB; this engine is for {engine.dialect.name}")
-    if level := engine.get_execution_options().get("isolation_level") or isolation_level_of(engine):
+    level = engine.get_execution_options().get("isolation_level") or isolation_level_of(engine)
+    if level:
         check_isolation(level)  # otherwise the first lock asks the server
-    tables = LockedTables(keys, dict(pair for entry in entries for pair in _parents_of(entry)))
+    parents: dict[str, list[Parent]] = {}
+    for entry in entries:
+        parents.update(_parents_of(entry))
+    _add_listeners(engine, LockedTables(keys, parents))
 
+
+def _add_listeners(engine: Engine, tables: LockedTables) -> None:
     @event.listens_for(engine, "before_cursor_execute")
     def lock(connection: Connection, cursor: object, sql: str, parameters: Any, context: object, many: bool) -> None:
-        if (block := current_block.get()) is None or sql == _SHORTEN_WAIT:
+        block = current_block.get()
+        if block is None or sql == _SHORTEN_WAIT:
             return
         own = _OrmConnection(connection)
         # The server cannot detect that a request is waiting for itself.
-        if own.dialect is Dialect.POSTGRESQL and _held_by_others(block, connection, sql) and not own.is_distributed:
+        may_wait_for_itself = own.dialect is Dialect.POSTGRESQL and _held_by_others(block, connection, sql)
+        if may_wait_for_itself and not own.is_distributed:
             connection.exec_driver_sql(_SHORTEN_WAIT)
-        if locked := tables.before(block, own, sql, parameters, is_many=many):
+        locked = tables.before(block, own, sql, parameters, is_many=many)
+        if locked:
             block.holders.setdefault(connection.get_transaction(), set()).update(locked)
 
     @event.listens_for(engine, "handle_error")
@@ -66,7 +86,8 @@ def lock_tables(engine: Engine, named: Iterable[object]) -> None:
         if not (block and error and context.connection):
             return
         if _is_lock_timeout(context.original_exception):
-            if held := _held_by_others(block, context.connection, context.statement or ""):
+            held = _held_by_others(block, context.connection, context.statement or "")
+            if held:
                 error.add_note(_OWN_LOCK.format(min(held)))
         elif context.is_disconnect and Dialect.named(engine.dialect.name) is Dialect.POSTGRESQL:
             locked = block.holders.get(context.connection.get_transaction())
@@ -75,28 +96,43 @@ def lock_tables(engine: Engine, named: Iterable[object]) -> None:
 
 
 def _keys_of(entry: object) -> Iterable[tuple[str, list[tuple[str, ...]]]]:
-    found: object = inspect(entry, raiseerr=False)
-    for table in found.tables if isinstance(found, Mapper) else [found]:
+    """Yield the name and the keys of each table of `entry`, which should be a mapped class or a `Table`."""
+    inspected: object = inspect(entry, raiseerr=False)
+    tables = inspected.tables if isinstance(inspected, Mapper) else [inspected]
+    for table in tables:
         if not isinstance(table, Table):
             raise ConfigError(f"locked_tables must list mapped classes or Table objects, like [Item]; got {entry!r}")
-        unique = [each.columns for each in table.constraints if isinstance(each, UniqueConstraint)]
-        indexes = [each.expressions for each in table.indexes if each.unique and not _is_partial(each)]
-        primary = table.primary_key.columns or (found.primary_key if isinstance(found, Mapper) else ())
-        if not primary:
+        primary_key: Any = table.primary_key.columns
+        if not primary_key and isinstance(inspected, Mapper):
+            primary_key = inspected.primary_key
+        if not primary_key:
             raise ConfigError(f"the rows of {table.name} cannot be locked, because it has no primary key")
-        keys: list[Any] = [key for key in (primary, *unique, *indexes) if all(isinstance(each, Column) for each in key)]
-        first, *others = [tuple(column.name for column in key) for key in keys]
-        yield table.name, [first, *sorted(others)]
+        yield table.name, _unique_keys(table, primary_key)
+
+
+def _unique_keys(table: Table, primary_key: Any) -> list[tuple[str, ...]]:
+    """Return the column names of `primary_key`, and then those of the table's other unique keys in sorted order."""
+    constraints = [constraint.columns for constraint in table.constraints if isinstance(constraint, UniqueConstraint)]
+    indexes = [index.expressions for index in table.indexes if index.unique and not _is_partial(index)]
+    candidates: list[Any] = [primary_key, *constraints, *indexes]
+    keys = []
+    for key in candidates:
+        if all(isinstance(part, Column) for part in key):  # an index can also be on expressions
+            keys.append(tuple(column.name for column in key))
+    first, *others = keys
+    return [first, *sorted(others)]
 
 
 def _parents_of(entry: object) -> Iterable[tuple[str, list[Parent]]]:
     """Yield each table of a mapped class that uses joined inheritance, along with its parents."""
-    found: object = inspect(entry)
-    for mapper in found.iterate_to_root() if isinstance(found, Mapper) else ():
+    inspected: object = inspect(entry)
+    if not isinstance(inspected, Mapper):
+        return
+    for mapper in inspected.iterate_to_root():
         child = mapper.local_table
         if mapper.inherit_condition is None or not isinstance(child, Table):
             continue
-        links: dict[str, dict[str, str]] = {}
+        links: dict[str, dict[str, str]] = {}  # for each parent, the child's column for each of the parent's
         for own, other in _compared_columns(mapper.inherit_condition):
             if own.table is child and other.table is not child and other.table.schema == child.schema:
                 links.setdefault(other.table.name, {})[other.name] = own.name
@@ -105,14 +141,16 @@ def _parents_of(entry: object) -> Iterable[tuple[str, list[Parent]]]:
 
 def _compared_columns(condition: Any) -> Iterable[tuple[Column[Any], Column[Any]]]:
     """Yield each pair of columns that a join's condition compares, in both orders."""
-    for each in visitors.iterate(condition):
-        if isinstance(each, BinaryExpression) and isinstance(each.left, Column) and isinstance(each.right, Column):
-            yield each.left, each.right
-            yield each.right, each.left
+    for node in visitors.iterate(condition):
+        if isinstance(node, BinaryExpression) and isinstance(node.left, Column) and isinstance(node.right, Column):
+            yield node.left, node.right
+            yield node.right, node.left
 
 
 def _is_lock_timeout(error: BaseException) -> bool:
-    return sqlstate_of(error) in _POSTGRESQL_TIMEOUTS or any(code in _MARIADB_TIMEOUTS for code in error.args[:1])
+    if sqlstate_of(error) in _POSTGRESQL_TIMEOUTS:
+        return True
+    return bool(error.args) and error.args[0] in _MARIADB_TIMEOUTS
 
 
 def _is_partial(index: Any) -> bool:
@@ -131,6 +169,8 @@ def _held_by_others(block: LockingBlock, connection: Connection, sql: str) -> se
 
 
 class _OrmConnection(NamedTuple):
+    """The implementation of `coordlib.databases.row_locks.OrmConnection` for SQLAlchemy."""
+
     connection: Connection
 
     @property
@@ -145,7 +185,8 @@ class _OrmConnection(NamedTuple):
     def transaction(self) -> object | None:
         if not self.is_distributed:
             pooled: Any = self.connection.connection
-            if pooled.autocommit if self.dialect is Dialect.POSTGRESQL else pooled.get_autocommit():
+            is_autocommit = pooled.autocommit if self.dialect is Dialect.POSTGRESQL else pooled.get_autocommit()
+            if is_autocommit:
                 return None
         return self.connection.get_transaction()
 
@@ -161,5 +202,6 @@ class _OrmConnection(NamedTuple):
     def lock(self, table: str, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
         checkout = checkout_of(self.connection)
         options = {"stream_results": False}
-        with nullcontext() if checkout is None else checkout.locking_implicitly(table):
+        locking = nullcontext() if checkout is None else checkout.locking_implicitly(table)
+        with locking:
             return self.connection.exec_driver_sql(sql, tuple(parameters), execution_options=options).all()

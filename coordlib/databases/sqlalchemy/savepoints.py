@@ -1,9 +1,12 @@
 """
 Provisional commits: the SQL that imitates COMMIT and ROLLBACK inside a branch.
 
-One savepoint separates the work that the application has committed from the work that it has not. A commit moves the
-savepoint forward, and a rollback returns to it. A real COMMIT in PostgreSQL also checks deferred constraints and ends
-local settings, so a provisional commit does the same.
+A *branch* is the part of a distributed transaction that runs in one database, so it cannot really commit when the
+application's session does. Instead, one savepoint separates the work that the application has committed from the work
+that it has not. A commit moves the savepoint forward, and a rollback returns to it. A real COMMIT in PostgreSQL also
+checks deferred constraints and ends local settings, so a provisional commit does the same.
+
+Applications often select a tenant through the search path or the role. Together, these are the connection's *identity*.
 
 Invariant: a statement runs with the search path and the role that it would have had after real commits, or it is
 refused. Settings that appear in the text of a statement are restored. If a stored function changes one of those two,
@@ -18,7 +21,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 from coordlib.databases.base import AdapterBranch, Rows
 from coordlib.databases.postgresql.protocol import PostgreSQLBase, PostgreSQLBranch, TransactionStatus
 from coordlib.errors import TransactionRefused, UsageError
-from coordlib.sql.statements import Impact, Statement
+from coordlib.sql.statements import UNKNOWN_SETTING, Impact, Statement
 
 if TYPE_CHECKING:  # it needs a driver
     from coordlib.databases.mariadb.resource import MariaDB, MariaDBBranch
@@ -28,7 +31,7 @@ __all__ = ["MariaDBSavepoint", "PostgreSQLSavepoint", "Savepoint"]
 _SET: Final = "SAVEPOINT coordlib"
 _MOVE: Final = f"RELEASE SAVEPOINT coordlib; {_SET}"
 _UNDO: Final = "ROLLBACK TO SAVEPOINT coordlib"
-# Only a rollback can restore the mode of each constraint.
+# Making the constraints immediate checks them. Only a rollback can then restore the mode of each one.
 _CHECK_CONSTRAINTS: Final = "SAVEPOINT coordlib_check; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO coordlib_check"
 _IDENTITY: Final = "concat_ws('/', current_setting('search_path'), current_user, session_user)"
 # Drivers return only the rows of a message's last statement, so an earlier result has to be kept on the server.
@@ -40,17 +43,20 @@ _HAS_NEW_WRITES: Final = (
     "SELECT (CASE WHEN pg_current_xact_id_if_assigned() IS NULL THEN false ELSE "
     "(SELECT count(*) > 1 FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid') END)::text"
 )
-# asyncpg leaves its cursors open on the server after their last row, so they prove nothing.
+# Whether an open transaction has written, its isolation level, and whether it has a cursor. asyncpg leaves its cursors
+# open on the server after their last row, so they prove nothing.
 _EARLIER_WORK: Final = (
     "SELECT pg_current_xact_id_if_assigned()::text, current_setting('transaction_isolation'), "
     "(EXISTS (SELECT FROM pg_cursors WHERE name <> '' AND name !~ '^__asyncpg' AND NOT is_holdable))::text"
 )
+# Whether the search path or the role differs from the one that the connection started with.
 _IS_CUSTOMIZED: Final = (
     "SELECT (setting <> reset_val OR current_user <> session_user)::text FROM pg_settings WHERE name = 'search_path'"
 )
 _HAS_DEFERRED_TRIGGERS: Final = "(EXISTS (SELECT FROM pg_trigger WHERE tginitdeferred AND NOT tgisinternal))::text"
 
-_NEEDS_PLAIN_BEGIN: Final = Impact.UNDOES | Impact.SETS_TRANSACTION | Impact.LOCKS_TABLE  # see `before`
+_NEEDS_PLAIN_BEGIN: Final = Impact.UNDOES | Impact.SETS_TRANSACTION | Impact.LOCKS_TABLE
+"""The kinds of first statement for which BEGIN is sent without a query. See `PostgreSQLSavepoint.before`."""
 
 _UNKNOWN_SETTINGS: Final = (
     "coordlib cannot tell which search path, role or other settings should apply after this session's commit(), "
@@ -65,8 +71,8 @@ class Savepoint(Protocol):
     The moving savepoint on one DB-API connection. Its methods raise the driver's errors.
 
     Attributes:
-        EXCLUSIVE: The impact, in addition to the usual ones, that make it unsafe for another session to use the
-            connection.
+        EXCLUSIVE: The kinds of work that make it unsafe for another session to use a connection to this database, in
+            addition to those that do so in every database.
     """
 
     EXCLUSIVE: ClassVar[Impact]
@@ -85,10 +91,10 @@ class Savepoint(Protocol):
         """Return a value that identifies the connection's database, schema and role."""
 
     def inspect(self, impact: Impact) -> Impact:
-        """Return the impact of the connection's earlier use, given those that the text of its statements has shown."""
+        """Return the real impact of the connection's earlier use, given the one that its statements' text suggests."""
 
     def adopt(self, impact: Impact) -> None:
-        """Prepare to take over a database transaction that has had these impact, none of which is a write."""
+        """Prepare to take over a database transaction whose statements had `impact`, which includes no writes."""
 
     def begin(
         self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement
@@ -110,16 +116,16 @@ class Savepoint(Protocol):
 
     def commit(self, impact: Impact, *, keeps_settings: bool) -> None:
         """
-        Move the savepoint past statements that had these impact. After an error, call `rollback`.
+        Move the savepoint past statements whose combined impact is `impact`. After an error, call `rollback`.
 
-        If `keeps_settings` is true, local settings stay in impact until the next commit.
+        If `keeps_settings` is true, local settings stay in effect until the next commit.
         """
 
     def rollback(self, *, is_urgent: bool) -> None:
         """Return to the savepoint. Unless `is_urgent`, this may be put off until the next statement or the vote."""
 
     def before_vote(self) -> None:
-        """Raise `UsageError` if the real commit could differ in impact from what the provisional commits promised."""
+        """Raise `UsageError` if the real commit could differ in effect from what the provisional commits promised."""
 
     def is_reusable(self, *, is_rolled_back: bool) -> bool:
         """Return True if the connection has the settings the application expects, now that the branch has ended."""
@@ -138,17 +144,17 @@ class PostgreSQLSavepoint:
         self._adapter = adapter
         self._dbapi_connection = connection
         self._connection = adapter.wrap(connection)
-        self._is_set = False
-        self._owes_rollback = False
+        self._is_set = False  # whether the savepoint exists
+        self._owes_rollback = False  # whether a rollback has been put off
         self._prefetched: Rows = []  # the result of `_preamble`, if `begin` has sent it and `before` has yet to use it
         self._identity = ""  # the expected search path and role, or "" if they have to be read again
         self._changes: _SettingChanges | None = None  # None until a statement changes a setting
-        self._committed = Impact.NONE
-        self._has_switched_tenant = False
-        self._has_unsafe_triggers = False
-        self._has_earlier_settings = False  # they precede the savepoint, so nothing can undo them
-        self._has_unknown_settings = False
-        self._isolation = ""  # it is read when it first matters
+        self._committed = Impact.NONE  # the impact of the statements that have been committed provisionally
+        self._has_switched_tenant = False  # whether committed changes may have been made under another tenant
+        self._has_unsafe_triggers = False  # whether deferred triggers could therefore run under the wrong one
+        self._has_earlier_settings = False  # whether settings precede the savepoint, so that nothing can undo them
+        self._has_unknown_settings = False  # whether the settings may be wrong, so that statements are refused
+        self._isolation = ""  # the isolation level, which is read when it first matters
 
     @property
     def is_in_transaction(self) -> bool:
@@ -166,18 +172,18 @@ class PostgreSQLSavepoint:
         return self._run(f"SELECT current_database()::text, {_IDENTITY}")
 
     def inspect(self, impact: Impact) -> Impact:
-        found = impact & ~(Impact.CHANGES | Impact.STREAMS)
+        actual = impact & ~(Impact.CHANGES | Impact.STREAMS)  # the server knows about these
         if impact & Impact.CHANGES and self._run(_IS_CUSTOMIZED) == ["true"]:
-            found |= Impact.SETS_SESSION
+            actual |= Impact.SETS_SESSION
         if self.is_in_transaction:
             transaction_id, isolation, has_cursor = self._run(_EARLIER_WORK)
             if has_cursor == "true":
-                found |= Impact.STREAMS
+                actual |= Impact.STREAMS
             if transaction_id:
-                found |= Impact.WRITES
+                actual |= Impact.WRITES
             if isolation != "read committed":
-                found |= Impact.SETS_TRANSACTION
-        return found
+                actual |= Impact.SETS_TRANSACTION
+        return actual
 
     def adopt(self, impact: Impact) -> None:
         self._has_earlier_settings = bool(impact & Impact.SETS) and self.is_in_transaction
@@ -191,7 +197,7 @@ class PostgreSQLSavepoint:
 
     def _preamble(self, statement: Statement) -> str:
         """Return SQL that sets the savepoint if necessary, and reads the settings as they are before `statement`."""
-        values = [f"quote_nullable(current_setting('{name}', true))" for name, _ in statement.settings]
+        values = [f"quote_nullable(current_setting('{setting.name}', true))" for setting in statement.settings]
         query = f"SELECT {', '.join([_IDENTITY, *values])}"
         return query if self._is_set else f"{_SET}; {query}"
 
@@ -211,14 +217,17 @@ class PostgreSQLSavepoint:
             self._is_set = True
             return
         if self._identity and not statement.settings:
-            return
-        identity, *values = self._prefetched.pop() if self._prefetched else self._run(self._preamble(statement))
+            return  # the usual case: the savepoint is set, the identity is known, and no setting will change
+        row = self._prefetched.pop() if self._prefetched else self._run(self._preamble(statement))
+        identity, *current_values = row
         self._is_set = True
         if statement.settings:
             self._changes = self._changes or _SettingChanges()
-            self._changes.is_uncertain |= self._identity not in ("", identity)
-            self._changes.note(statement, values)
-        self._identity = "" if any(name in _IDENTITY_SETTINGS for name, _ in statement.settings) else identity
+            if self._identity not in ("", identity):  # a stored function has changed it
+                self._changes.is_uncertain = True
+            self._changes.note(statement, current_values)
+        will_change_identity = any(setting.name in _IDENTITY_SETTINGS for setting in statement.settings)
+        self._identity = "" if will_change_identity else identity
 
     def has_new_writes(self) -> bool:
         return self._run(_HAS_NEW_WRITES) == ["true"]
@@ -234,24 +243,31 @@ class PostgreSQLSavepoint:
             return
         changes = self._changes
         committed = self._committed | impact
-        has_switched = self._has_switched_tenant
+        has_switched_tenant = self._has_switched_tenant
         restorations = ""
         if changes:
-            has_switched |= bool(committed & Impact.CHANGES) and changes.may_select_tenant
-            restorations = "" if keeps_settings else ", ".join(changes.restorations())
-        statements = (
-            _CHECK_CONSTRAINTS if impact & Impact.CHANGES else "",
+            if committed & Impact.CHANGES and changes.may_select_tenant:
+                has_switched_tenant = True
+            if not keeps_settings:
+                restorations = ", ".join(changes.restorations())
+
+        statements = []
+        if impact & Impact.CHANGES:
+            statements.append(_CHECK_CONSTRAINTS)
+        if restorations:
             # Restore the settings before the savepoint moves, or the next rollback would bring them back. Columns are
             # evaluated from left to right, so the stored identity is the one from before.
-            f"{_STORE_IDENTITY}, {restorations}" if restorations else "",
-            _MOVE,
-            f"SELECT {_STORED_IDENTITY if restorations else _IDENTITY}, "
-            f"{_HAS_DEFERRED_TRIGGERS if has_switched else 'NULL'}",
-        )
-        identity, has_triggers = self._branch.select_with_evidence("; ".join(filter(None, statements)), "coordlib")
-        self._has_unknown_settings |= bool(changes and changes.is_uncertain) or self._identity not in ("", identity)
+            statements.append(f"{_STORE_IDENTITY}, {restorations}")
+        identity_column = _STORED_IDENTITY if restorations else _IDENTITY
+        triggers_column = _HAS_DEFERRED_TRIGGERS if has_switched_tenant else "NULL"
+        statements += [_MOVE, f"SELECT {identity_column}, {triggers_column}"]
+        identity, has_triggers = self._branch.select_with_evidence("; ".join(statements), "coordlib")
+
+        is_identity_unexpected = self._identity not in ("", identity)
+        if is_identity_unexpected or (changes and changes.is_uncertain):
+            self._has_unknown_settings = True
         self._committed = committed
-        self._has_switched_tenant = has_switched
+        self._has_switched_tenant = has_switched_tenant
         self._has_unsafe_triggers = has_triggers == "true"
         if changes and not keeps_settings:
             self._forget_changes()
@@ -307,8 +323,11 @@ class _SettingChanges:
         return any(name in _IDENTITY_SETTINGS or "." in name for name in self._local_names | self._session_names)
 
     def note(self, statement: Statement, current_values: list[str]) -> None:
+        """Record the settings that `statement` is about to change, given their current values as SQL literals."""
         for (name, is_local), value in zip(statement.settings, current_values, strict=True):
-            self.is_uncertain |= not name or (name, not is_local) in statement.settings
+            is_set_both_ways = (name, not is_local) in statement.settings
+            if name == UNKNOWN_SETTING or is_set_both_ways:
+                self.is_uncertain = True
             if is_local:
                 self._local_names.add(name)
                 self._earlier_values.setdefault(name, value)
@@ -317,7 +336,9 @@ class _SettingChanges:
                 self._earlier_values.pop(name, None)
 
     def note_partial_rollback(self) -> None:
-        self.is_uncertain |= not self._local_names.isdisjoint(self._session_names)
+        """Record a rollback to one of the application's own savepoints, which may undo any of the changes."""
+        if not self._local_names.isdisjoint(self._session_names):
+            self.is_uncertain = True
 
     def restorations(self) -> list[str]:
         """Return the function calls that end the local settings."""
@@ -356,7 +377,9 @@ class MariaDBSavepoint:
         if impact & Impact.MAY_WRITE and not is_lost:
             is_lost = self._adapter.is_in_transaction(self._connection)
         is_lost = is_lost or self._adapter.has_read_locks(self._connection)
-        return impact | Impact.WRITES if is_lost else impact & ~Impact.MAY_WRITE
+        if is_lost:
+            return impact | Impact.WRITES
+        return impact & ~Impact.MAY_WRITE
 
     def adopt(self, impact: Impact) -> None:
         self._connection.rollback()

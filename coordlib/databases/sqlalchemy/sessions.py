@@ -2,7 +2,9 @@
 The parts of a SQLAlchemy session that its connection does not show: pending objects, loaded objects and listeners.
 
 A session belongs to the transaction, if any, of the code that used it last. A scoped or global session therefore keeps
-passing between transactions and plain requests.
+passing between transactions and plain requests. `watch_sessions` patches `Session`, so that each use is reported to the
+session's `_Ownership`, which hands the session over or refuses. `_UsedSessions` is the view from the other side: it
+tidies up the sessions of one transaction when that ends. In both, the *caller* is the transaction of the running code.
 
 Invariant: a session changes hands only while it has no uncommitted work, so one user never commits or discards the work
 of another. Whenever a transaction's writes may differ from what the session has cached, its objects are expired.
@@ -71,7 +73,7 @@ class EnlistedSession(Session):
 
     def close(self) -> None:
         """Abort the transaction if the session has changes. Otherwise, stay open until the transaction ends."""
-        if _changed_objects(self) or any(each.has_changes for each in _checkouts(self)):
+        if _changed_objects(self) or any(checkout.has_changes for checkout in _checkouts(self)):
             self._refuse(
                 "the session from enlist() was closed with uncommitted changes: leave it open, or commit first"
             )
@@ -134,10 +136,10 @@ class _Ownership:
         self.owner: CurrentTransaction | None = None
         self.engines: set[RegisteredEngine] = set()
         self._lock = threading.RLock()  # a transaction often ends on another thread than the session's
-        self._users: set[CurrentTransaction] = set()
+        self._users: set[CurrentTransaction] = set()  # the owner, and earlier owners whose outcome may still matter
         self._refused: set[CurrentTransaction] = set()  # those that have asked for it in the state CONTESTED
         self._loop: asyncio.AbstractEventLoop | None = None  # the loop in which the session was used last
-        self._is_stale = False
+        self._is_stale = False  # whether the next query has to expire the session's objects first
         # The objects that a transaction left loaded when it lost the session, until they are expired.
         self._provisional: WeakKeyDictionary[InstanceState[Any], CurrentTransaction] = WeakKeyDictionary()
 
@@ -151,8 +153,9 @@ class _Ownership:
     def _is_intruder(self, caller: CurrentTransaction | None) -> bool:
         """Return True if any uncommitted work in the session must be someone else's."""
         if self._state is _State.CONTESTED:
-            return any(each == caller or each.is_current_request for each in self._refused.copy())
-        return (owner := self.owner) is not None and owner.is_open and caller != owner
+            return any(refused == caller or refused.is_current_request for refused in self._refused.copy())
+        owner = self.owner  # read it once, because another thread may clear it
+        return owner is not None and owner.is_open and caller != owner
 
     def claim(self, session: Session, caller: CurrentTransaction | None) -> None:
         """Give the session to the caller, or raise `UsageError` if its last user still needs it."""
@@ -163,16 +166,19 @@ class _Ownership:
             if self.owner is None and caller is not None:
                 self._state = _State.CONTESTED
                 self._refused.add(caller)
-            if _engines_of_changes(session):
-                raise refusal(caller, EARLIER_WORK if self.owner is None else IN_USE)
+            if _engines_of_changes(session):  # it has changes that it has not flushed
+                why = EARLIER_WORK if self.owner is None else IN_USE
+                raise refusal(caller, why)
             if session.in_transaction():
                 for checkout in _checkouts(session):
                     checkout.hand_to(caller)
             if self.owner is not None:
                 self._take_from(self.owner, session)
             self._refused.clear()
-            self._is_stale |= any(not each.has_committed and self.is_affected_by(session, each) for each in self._users)
-            self._users = {each for each in self._users if each.has_committed is None}
+            # The session may have cached the writes of an earlier user that has aborted, or still may.
+            if any(not user.has_committed and self.is_affected_by(session, user) for user in self._users):
+                self._is_stale = True
+            self._users = {user for user in self._users if user.has_committed is None}
             if caller is not None and caller.is_open:
                 self._state = _State.OWNED
                 self.owner = caller
@@ -180,12 +186,13 @@ class _Ownership:
                 _UsedSessions.of(caller).ownerships[session] = self
 
     def _take_from(self, owner: CurrentTransaction, session: Session) -> None:
+        """End the ownership of `owner`, and remember the loaded objects whose values it may yet roll back."""
         if owner.is_callee:
             with self.resetting(owner):
                 _discard_leftovers(session)
         if not owner.has_committed and self.is_affected_by(session, owner):
             states = session.identity_map.all_states()
-            self._provisional.update({each: owner for each in states if not each.expired})
+            self._provisional.update({state: owner for state in states if not state.expired})
         self.release()
 
     def release(self) -> None:
@@ -197,7 +204,7 @@ class _Ownership:
     def is_affected_by(self, session: Session, user: CurrentTransaction) -> bool:
         """Return True if `user` has written to a database that the session has used."""
         engines = self.engines | _connected_engines(session)
-        return any(each.engine.dialect in user.written_databases for each in engines)
+        return any(registered.engine.dialect in user.written_databases for registered in engines)
 
     def _expire(self, session: Session) -> None:
         self._is_stale = not internals.expire_unchanged(session)
@@ -210,7 +217,9 @@ class _Ownership:
 
     def before_change(self, session: Session, caller: CurrentTransaction | None, state: InstanceState[Any]) -> None:
         self.claim(session, caller)
-        writer = None if state.expired or self._state is _State.RESETTING else self._provisional.get(state)
+        if state.expired or self._state is _State.RESETTING:
+            return
+        writer = self._provisional.get(state)
         if writer is not None and writer != self.owner and not writer.has_committed:
             raise refusal(caller, IN_USE)  # the new value may be derived from one that will be rolled back
 
@@ -225,7 +234,8 @@ class _Ownership:
         That user would not notice, because its `commit()` would then succeed with nothing to save.
         """
         if self._is_intruder(caller) and _has_work(session):
-            raise refusal(caller, _explain_earlier_work(session) if self.owner is None else IN_USE)
+            why = _explain_earlier_work(session) if self.owner is None else IN_USE
+            raise refusal(caller, why)
 
     def before_close(self, session: Session, caller: CurrentTransaction | None) -> None:
         with self._lock:
@@ -239,7 +249,8 @@ class _Ownership:
     def resetting(self, user: CurrentTransaction) -> Iterator[bool]:
         """Keep the session from changing hands, and yield True if it still belongs to `user`."""
         with self._lock, cleaning_up("SQLAlchemy"):
-            if is_owned := self.owner == user:
+            is_owned = self.owner == user
+            if is_owned:
                 self._state = _State.RESETTING
             try:
                 yield is_owned
@@ -252,13 +263,15 @@ class _Ownership:
         with self._lock:
             if user == self.owner or self._state is _State.CLOSED or not self.is_affected_by(session, user):
                 return
-            if not (self._loop and self._loop.is_running()) or _is_async(self.engines | _connected_engines(session)):
+            # Only a blocking session that is used in an event loop can be expired before its next query.
+            loop = self._loop
+            if loop is None or not loop.is_running() or _is_async(self.engines | _connected_engines(session)):
                 self._is_stale = True
-            elif self._loop is asyncio._get_running_loop():
+            elif loop is asyncio._get_running_loop():
                 self._expire(session)
             else:  # a handler that is running now expects its objects to stay as they are until its next `await`
                 with suppress(RuntimeError):  # the loop has just been closed
-                    self._loop.call_soon_threadsafe(self.note_outcome, session, user)
+                    loop.call_soon_threadsafe(self.note_outcome, session, user)
 
 
 class _UsedSessions:
@@ -267,6 +280,7 @@ class _UsedSessions:
     def __init__(self, transaction: CurrentTransaction) -> None:
         self.ownerships: WeakKeyDictionary[Session, _Ownership] = WeakKeyDictionary()
         self._transaction = transaction
+        # For each object that has been saved: the session that saved it first, and the function that undoes that.
         self._flushed: WeakKeyDictionary[InstanceState[Any], tuple[ref[Session], Callable[..., None]]]
         self._flushed = WeakKeyDictionary()
 
@@ -285,13 +299,16 @@ class _UsedSessions:
         return [session for session, _ in self._owned()]
 
     def has_pending_changes(self) -> bool:
-        return bool([session for session, _ in self._owned() if _engines_of_changes(session)])
+        # Unlike `any()`, this runs `_owned` to its end, so that it cannot be left holding a lock.
+        changed = [session for session, _ in self._owned() if _engines_of_changes(session)]
+        return bool(changed)
 
     def note_flush(self, session: Session) -> None:
         """Record how to undo the first write of each object that `session` has just saved."""
         undo_insert = partial(internals.undo_insert, has_its_values=not session.expire_on_commit)
-        states = [instance_state(each) for each in (*session.new, *session.dirty, *session.deleted)]
-        engines = {mapper: _engine_of(session, mapper) for mapper in {state.mapper for state in states}}
+        states = [instance_state(instance) for instance in (*session.new, *session.dirty, *session.deleted)]
+        mappers = {state.mapper for state in states}
+        engines = {mapper: _engine_of(session, mapper) for mapper in mappers}
         for state in states:
             if engines[state.mapper] is not None:
                 undo = undo_insert if state.key is None else internals.undo_change
@@ -301,8 +318,11 @@ class _UsedSessions:
         for state, (saved_by, undo) in list(self._flushed.items()):
             session = state.session or saved_by()
             ownership = None if session is None else self.ownerships.get(session)
-            with (ownership or _Ownership()).resetting(self._transaction) as is_owned:
-                undo(state, session if is_owned else None)
+            if ownership is None:
+                ownership = _Ownership()  # a stand-in without an owner, so that errors are handled in the same way
+            with ownership.resetting(self._transaction) as is_owned:
+                own_session = session if is_owned else None
+                undo(state, own_session)
 
     def expire_objects(self) -> None:
         for session, ownership in self._owned():
@@ -318,10 +338,14 @@ class _UsedSessions:
     def reset_steps(self) -> list[Do]:
         steps = []
         for session, ownership in self._owned():
-            is_empty = not session.in_transaction() and not session.identity_map
-            if not is_empty and (engines := ownership.engines | _engines_in_use(session)):
-                reset = partial(self._reset, session, ownership)
-                steps.append(Do(reset, partial(internals.greenlet_spawn, reset) if _is_async(engines) else None))
+            if not session.in_transaction() and not session.identity_map:
+                continue
+            engines = ownership.engines | _engines_in_use(session)
+            if not engines:
+                continue
+            reset = partial(self._reset, session, ownership)
+            async_reset = partial(internals.greenlet_spawn, reset) if _is_async(engines) else None
+            steps.append(Do(reset, async_reset))
         return steps
 
     def _reset(self, session: Session, ownership: _Ownership) -> None:
@@ -334,12 +358,13 @@ class _UsedSessions:
 
 def _discard_leftovers(session: Session) -> None:
     """Roll back if a callee's locks or local settings have ended at its vote. The next user will not miss them."""
-    if any(each.needs_rollback for each in _checkouts(session)) and not _is_async(_connected_engines(session)):
+    needs_rollback = any(checkout.needs_rollback for checkout in _checkouts(session))
+    if needs_rollback and not _is_async(_connected_engines(session)):
         session.rollback()
 
 
 def _is_async(engines: set[RegisteredEngine]) -> bool:
-    return any(each.engine.dialect.is_async for each in engines)
+    return any(registered.engine.dialect.is_async for registered in engines)
 
 
 def _checkouts(session: Session) -> list[Checkout]:
@@ -347,11 +372,14 @@ def _checkouts(session: Session) -> list[Checkout]:
 
 
 def _has_work(session: Session) -> bool:
-    return bool(_engines_of_changes(session)) or any(each.has_work for each in _checkouts(session))
+    return bool(_engines_of_changes(session)) or any(checkout.has_work for checkout in _checkouts(session))
 
 
 def _explain_earlier_work(session: Session) -> str:
-    return next((each.explain_earlier_work() for each in _checkouts(session) if each.has_work), EARLIER_WORK)
+    for checkout in _checkouts(session):
+        if checkout.has_work:
+            return checkout.explain_earlier_work()
+    return EARLIER_WORK
 
 
 def _changed_objects(session: Session) -> list[object]:
@@ -360,7 +388,7 @@ def _changed_objects(session: Session) -> list[object]:
 
 def _engines_of_changes(session: Session) -> set[RegisteredEngine]:
     """Return the registered engines to which the session's next flush would write."""
-    mappers = {object_mapper(each) for each in _changed_objects(session)}
+    mappers = {object_mapper(instance) for instance in _changed_objects(session)}
     return set(filter(None, (_engine_of(session, mapper) for mapper in mappers)))
 
 
@@ -379,59 +407,82 @@ def _engines_in_use(session: Session) -> set[RegisteredEngine]:
     return _connected_engines(session) | _engines_of_changes(session)
 
 
+class _SessionWatcher:
+    """The wrappers and listeners that report each use of a session to its `_Ownership`."""
+
+    def __init__(self, find_transaction: Callable[[], CurrentTransaction | None], peek: Callable[[], object]) -> None:
+        self._find_transaction = find_transaction
+        self._peek = peek
+
+    def _report(self, session: Session, use: Callable[..., None], *arguments: object) -> CurrentTransaction | None:
+        """Call `use`, a method of the session's `_Ownership`, and return the open transaction that owns the session."""
+        caller = self._find_transaction()
+        ownership = vars(session).get("_coordlib")
+        if isinstance(session, EnlistedSession):  # it never changes hands
+            if caller is not None and caller != session.owner and session.owner.is_open:
+                raise caller.refuse("connection-in-use", IN_USE)
+            return session.owner if session.owner.is_open else None
+        if ownership is None:
+            if caller is None:
+                return None
+            ownership = vars(session).setdefault("_coordlib", _Ownership())
+        use(ownership, session, caller, *arguments)
+        return caller if caller is not None and caller.is_open else None
+
+    def wrap_method(self, use: Callable[..., None], method: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap a method of `Session`, so that it first calls `use`, which is a method of `_Ownership`."""
+        peek = self._peek
+
+        def report_and_call(session: Session, /, *arguments: Any, **options: Any) -> Any:
+            if peek() is not None or "_coordlib" in session.__dict__:
+                if internals.loads_attribute(options):
+                    self._report(session, _Ownership.claim)  # unlike `before_read`, this leaves stale objects alone
+                else:
+                    self._report(session, use)
+            return method(session, *arguments, **options)
+
+        return report_and_call
+
+    def wrap_rollback(self, method: Callable[..., None]) -> Callable[..., None]:
+        def report_and_roll_back(session: Session, /, **options: Any) -> None:
+            self._report(session, _Ownership.before_rollback)
+            method(session, **options)
+
+        return report_and_roll_back
+
+    def wrap_change(self, method: Callable[..., None]) -> Callable[..., None]:
+        def report_and_change(state: InstanceState[Any], /, *arguments: Any, **options: Any) -> None:
+            session = state.session if state.session_id else None
+            if session is not None:
+                self._report(session, _Ownership.before_change, state)
+            method(state, *arguments, **options)
+
+        return report_and_change
+
+    def after_flush(self, session: Session, _: object) -> None:
+        transaction = self._report(session, _Ownership.claim)
+        if transaction is not None:
+            _UsedSessions.of(transaction).note_flush(session)
+
+    def before_commit(self, session: Session) -> None:
+        """Report the commit, and refuse it if `after_commit` listeners would run before the real one."""
+        transaction = self._report(session, _Ownership.before_commit)
+        if transaction is None or not session.dispatch.after_commit:
+            return
+        for engine in _engines_in_use(session):
+            resource = engine.resource_in(transaction)
+            if resource is not None and not resource.early_listeners:
+                listeners = session.dispatch.after_commit
+                names = ", ".join(getattr(listener, "__qualname__", repr(listener)) for listener in listeners)
+                raise transaction.refuse("configuration", _EARLY_LISTENERS.format(names))
+
+
 @cache
 def watch_sessions(
     find_transaction: Callable[[], CurrentTransaction | None], peek: Callable[[], object]
 ) -> dict[str, Callable[..., None]]:
     """Start tracking the owner of every session in the process, and return the listeners for that by event."""
-
-    def report(session: Session, use: Callable[..., None], *arguments: object) -> CurrentTransaction | None:
-        """Call `use`, a method of the session's `_Ownership`, and return the open transaction that owns the session."""
-        caller = find_transaction()
-        ownership = vars(session).get("_coordlib")
-        if isinstance(session, EnlistedSession):
-            if caller is not None and caller != session.owner and session.owner.is_open:
-                raise caller.refuse("connection-in-use", IN_USE)
-            return session.owner if session.owner.is_open else None
-        if caller is not None or ownership is not None:
-            use(ownership or vars(session).setdefault("_coordlib", _Ownership()), session, caller, *arguments)
-        return caller if caller is not None and caller.is_open else None
-
-    def wrap(use: Callable[..., None], method: Callable[..., Any]) -> Callable[..., Any]:
-        def report_and_call(session: Session, /, *arguments: Any, **options: Any) -> Any:
-            if peek() is not None or "_coordlib" in session.__dict__:
-                report(session, _Ownership.claim if internals.loads_attribute(options) else use)
-            return method(session, *arguments, **options)
-
-        return report_and_call
-
-    def wrap_rollback(method: Callable[..., None]) -> Callable[..., None]:
-        def report_and_roll_back(session: Session, /, **options: Any) -> None:
-            report(session, _Ownership.before_rollback)
-            method(session, **options)
-
-        return report_and_roll_back
-
-    def wrap_change(method: Callable[..., None]) -> Callable[..., None]:
-        def report_and_change(state: InstanceState[Any], /, *arguments: Any, **options: Any) -> None:
-            if state.session_id and (session := state.session) is not None:
-                report(session, _Ownership.before_change, state)
-            method(state, *arguments, **options)
-
-        return report_and_change
-
-    def after_flush(session: Session, _: object) -> None:
-        if (transaction := report(session, _Ownership.claim)) is not None:
-            _UsedSessions.of(transaction).note_flush(session)
-
-    def before_commit(session: Session) -> None:
-        if (transaction := report(session, _Ownership.before_commit)) is None or not session.dispatch.after_commit:
-            return
-        for engine in _engines_in_use(session):
-            if (resource := engine.resource_in(transaction)) is not None and not resource.early_listeners:
-                names = (getattr(each, "__qualname__", repr(each)) for each in session.dispatch.after_commit)
-                raise transaction.refuse("configuration", _EARLY_LISTENERS.format(", ".join(names)))
-
+    watcher = _SessionWatcher(find_transaction, peek)
     for patch, use in (
         (catalogue.SESSION_BEGIN, _Ownership.claim),
         (catalogue.SESSION_CONNECTION, _Ownership.claim),
@@ -440,10 +491,13 @@ def watch_sessions(
         (catalogue.SESSION_MERGE, _Ownership.before_read),
         (catalogue.SESSION_CLOSE, _Ownership.before_close),
     ):
-        patch.install(partial(wrap, use))
-    catalogue.SESSION_ROLLBACK.install(wrap_rollback)
-    catalogue.SESSION_CHANGE.install(wrap_change)
-    listeners: dict[str, Callable[..., None]] = {"after_flush": after_flush, "before_commit": before_commit}
+        patch.install(partial(watcher.wrap_method, use))
+    catalogue.SESSION_ROLLBACK.install(watcher.wrap_rollback)
+    catalogue.SESSION_CHANGE.install(watcher.wrap_change)
+    listeners: dict[str, Callable[..., None]] = {
+        "after_flush": watcher.after_flush,
+        "before_commit": watcher.before_commit,
+    }
     for name, listener in listeners.items():
         event.listen(Session, name, listener, insert=True)
     return listeners

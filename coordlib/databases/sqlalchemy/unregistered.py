@@ -29,7 +29,8 @@ independent_dialects: Final[WeakSet[object]] = WeakSet()  # an engine shares its
 
 def mark_as_independent(target: object) -> bool:
     """Exempt an engine from the guard. Return False if `target` is not an engine."""
-    if not isinstance(engine := getattr(target, "sync_engine", target), Engine):
+    engine = getattr(target, "sync_engine", target)
+    if not isinstance(engine, Engine):
         return False
     if "_coordlib" in vars(engine.dialect):
         raise UsageError("a registered engine and its copies cannot be independent: call create_engine() again")
@@ -41,6 +42,7 @@ def guard_engines(find_transaction: Callable[[], CurrentTransaction | None]) -> 
     """Guard SQLAlchemy's own pooled connections. A registered engine hands out a `Checkout` instead."""
 
     def is_guarded(pooled: Any) -> bool:
+        """Return True if the caller is in a transaction or in one of its jobs, and the engine is not exempt."""
         is_plain = find_transaction() is None and current_job.get() is None
         return not is_plain and pooled._pool._dialect not in independent_dialects
 
@@ -58,10 +60,12 @@ def guard_engines(find_transaction: Callable[[], CurrentTransaction | None]) -> 
 
     def wrap_getattr(original: Callable[..., Any]) -> Callable[..., Any]:
         def get(pooled: Any, name: str) -> Any:
-            found = original(pooled, name)
+            attribute = original(pooled, name)
             if name == "commit" and is_guarded(pooled):
                 return partial(_describe(pooled).commit, find_transaction())
-            return getattr(pooled.cursor(), name) if name in STATEMENT_METHODS and is_guarded(pooled) else found
+            if name in STATEMENT_METHODS and is_guarded(pooled):
+                return getattr(pooled.cursor(), name)
+            return attribute
 
         return get
 
@@ -81,6 +85,7 @@ def guard_engines(find_transaction: Callable[[], CurrentTransaction | None]) -> 
 
 
 def _describe(pooled: Any) -> OutsideConnection:
+    """Describe a pooled connection, with the reason why it is not part of the transaction and the remedy."""
     dialect = pooled._pool._dialect
     name = getattr(dialect, "name", "a database")  # a pool can be used without an engine
     problem = f"this engine for {name} is not registered"
