@@ -1,4 +1,10 @@
-"""Everything that depends on the internals of Django."""
+"""
+Everything that depends on the internals of Django.
+
+`Connection` wraps one of Django's connections. It passes each statement to a *guard*, which may refuse it, and it can
+make Django behave as in an `atomic()` block while a distributed transaction uses the connection. The functions after it
+install the patches that `catalogue` declares. What the guard allows, and when a block begins, is decided in `resource`.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +46,7 @@ T = TypeVar("T")
 View = Callable[..., Any]
 ViewDecorator = Callable[[View, list[str]], View]
 Guard = Callable[["Connection", object], AbstractContextManager[None]]
+"""A function that is given a connection and a statement's SQL, and returns a context manager to run it in."""
 
 
 class _Transaction(NamedTuple):
@@ -76,11 +83,14 @@ class Connection:
         self.wrapper = wrapper
         self.owner: object = None
         self.guard: Guard | None = None
-        self.is_internal = self.is_in_view = self.has_changes = False
+        self.is_internal = False
+        self.is_in_view = False
+        self.has_changes = False
         self.locked_table = ""
         self.parameters: Any = None
-        self._outer: _Transaction | None = None
-        # By the id of the hook's set of savepoints, which is the only part of its entry that is unique and is kept.
+        self._outer: _Transaction | None = None  # Django's state from before `enter_block`
+        # The context in which each `on_commit` hook was registered. Django stores a hook as (savepoint ids, function,
+        # robust), and the key is the `id()` of that set of ids, which is the only part that is unique and is kept.
         self._origins: dict[int, Origin] = {}
 
     @classmethod
@@ -96,9 +106,11 @@ class Connection:
 
     @classmethod
     def of_thread(cls, alias: str) -> Connection:
+        """Return the current thread's connection, without enlisting it as `connections[alias]` would."""
         return cls.of(BaseConnectionHandler.__getitem__(db.connections, alias))
 
     def _attach(self) -> Connection:
+        """Route the statements of Django's connection through the guard, and return `self`."""
         wrapper = self.wrapper
         wrapper.coordlib = self
         if catalogue.DJANGO_CURSOR.fits(wrapper):
@@ -116,12 +128,15 @@ class Connection:
             self.parameters = None
 
     def _guarding(self, sql: object) -> AbstractContextManager[None]:
-        return nullcontext() if self.guard is None or self.is_internal else self.guard(self, sql)
+        if self.guard is None or self.is_internal:
+            return nullcontext()
+        return self.guard(self, sql)
 
     def _prepare_cursor(self, wrap: Callable[..., T], driver_cursor: object, *arguments: Any, **options: Any) -> T:
         """Wrap a driver's cursor as Django does, and also guard the methods that bypass `execute_wrappers`."""
         # The guarded methods call those of a second wrapper, which avoids a reference cycle.
-        cursor, unguarded = (wrap(driver_cursor, *arguments, **options) for _ in range(2))
+        cursor = wrap(driver_cursor, *arguments, **options)
+        unguarded = wrap(driver_cursor, *arguments, **options)
         vars(cursor)["callproc"] = partial(self._call_procedure, unguarded)
         for name in ("copy", "stream", "copy_expert", "copy_from", "copy_to", "executescript"):
             if hasattr(driver_cursor, name):
@@ -133,7 +148,8 @@ class Connection:
             return cursor.callproc(procname, *arguments, **options)
 
     def _call_guarded(self, cursor: object, name: str, /, *arguments: object, **options: object) -> Any:
-        with self._guarding(arguments[0] if arguments and name in STATEMENT_METHODS else None):
+        sql = arguments[0] if arguments and name in STATEMENT_METHODS else None
+        with self._guarding(sql):
             return getattr(cursor, name)(*arguments, **options)
 
     @property
@@ -144,9 +160,9 @@ class Connection:
     @property
     def is_autocommit(self) -> bool:
         """True if the connection is in autocommit mode. Unlike Django's `get_autocommit()`, this does not connect."""
-        return bool(
-            self.wrapper.settings_dict["AUTOCOMMIT"] if self.wrapper.connection is None else self.wrapper.autocommit
-        )
+        if self.wrapper.connection is None:
+            return bool(self.wrapper.settings_dict["AUTOCOMMIT"])
+        return bool(self.wrapper.autocommit)
 
     # -- atomic() blocks
 
@@ -161,9 +177,16 @@ class Connection:
 
     @property
     def transaction(self) -> object | None:
-        """The application's outermost `atomic()` block, or else the branch, or the connection if autocommit is off."""
-        block = next((each for each in self.wrapper.atomic_blocks if not each._from_testcase), None)
-        return block or self.owner or (None if self.is_autocommit or self.is_in_test_case else self)
+        """An object that identifies the current database transaction, or None if the application has none."""
+        for block in self.wrapper.atomic_blocks:
+            if not block._from_testcase:
+                outermost: object = block
+                return outermost
+        if owner := self.owner:
+            return owner
+        if self.is_autocommit or self.is_in_test_case:
+            return None
+        return self  # the application has turned autocommit off
 
     @property
     def needs_rollback(self) -> bool:
@@ -188,8 +211,8 @@ class Connection:
 
         Django has already discarded any hooks that were registered in a savepoint that was rolled back.
         """
-        hooks, self.wrapper.run_on_commit = self.wrapper.run_on_commit, []
-        return [(entry[1], self._origins.pop(id(entry[0]), None)) for entry in hooks]
+        entries, self.wrapper.run_on_commit = self.wrapper.run_on_commit, []
+        return [(hook, self._origins.pop(id(savepoint_ids), None)) for savepoint_ids, hook, *_ in entries]
 
     def enter_block(self, before_use: Callable[[], None], capture_origin: Callable[[], Origin]) -> None:
         """
@@ -209,9 +232,13 @@ class Connection:
             # The hook is not wrapped, because applications search Django's list to avoid adding it twice.
             type(wrapper).on_commit(wrapper, *arguments, **options)
             if wrapper.run_on_commit:
-                self._origins[id(wrapper.run_on_commit[-1][0])] = capture_origin()
+                origin = capture_origin()
+                savepoint_ids, *_ = wrapper.run_on_commit[-1]
+                self._origins[id(savepoint_ids)] = origin
 
-        self._outer = self._swap(_Transaction(True, [transaction.atomic(wrapper.alias)], [], []))
+        block = transaction.atomic(wrapper.alias)
+        in_block = _Transaction(in_atomic_block=True, atomic_blocks=[block], savepoint_ids=[], run_on_commit=[])
+        self._outer = self._swap(in_block)
         catalogue.DJANGO_ENSURE_CONNECTION.apply(wrapper, ensure_connection)
         catalogue.DJANGO_TEMPORARY_CONNECTION.apply(wrapper, wrapper.cursor)
         catalogue.DJANGO_ON_COMMIT.apply(wrapper, on_commit)
@@ -223,7 +250,8 @@ class Connection:
         assert self._outer is not None
         self._swap(self._outer)
         if wrapper.in_atomic_block and wrapper.connection is None:
-            wrapper.closed_in_transaction = wrapper.needs_rollback = True
+            wrapper.closed_in_transaction = True
+            wrapper.needs_rollback = True
         catalogue.DJANGO_ENSURE_CONNECTION.remove(wrapper)
         catalogue.DJANGO_TEMPORARY_CONNECTION.remove(wrapper)
         catalogue.DJANGO_ON_COMMIT.remove(wrapper)
@@ -237,7 +265,7 @@ class Connection:
 
         Otherwise Django's `connect()` would discard the blocks, and `set_autocommit()` would fail.
         """
-        blocks = self._swap(_Transaction(False, [], [], []))
+        blocks = self._swap(_Transaction(in_atomic_block=False, atomic_blocks=[], savepoint_ids=[], run_on_commit=[]))
         self.is_internal = True
         try:
             with self.wrapper.wrap_database_errors:
@@ -254,7 +282,7 @@ class Connection:
         The caller must have ended the request's database transaction first.
         """
         wrapper = self.wrapper
-        request = self._swap(_Transaction(False, [], [], []))
+        request = self._swap(_Transaction(in_atomic_block=False, atomic_blocks=[], savepoint_ids=[], run_on_commit=[]))
         self.is_in_view = False
         try:
             wrapper.set_autocommit(True)
@@ -271,6 +299,7 @@ class Connection:
                 self._swap(request)
 
     def _swap(self, new: _Transaction) -> _Transaction:
+        """Replace the transaction state of Django's connection, and return the old one."""
         old = _Transaction(*_read_transaction(self.wrapper))
         vars(self.wrapper).update(zip(new._fields, new, strict=True))
         return old
@@ -321,7 +350,9 @@ class Connection:
             return connect(open_connection, **conn_params)
 
         def watch_check(check: Callable[[Any], None] | None) -> _WatchedCheck | None:
-            return check if check is None or isinstance(check, _WatchedCheck) else _WatchedCheck(check, watch)
+            if check is None or isinstance(check, _WatchedCheck):
+                return check
+            return _WatchedCheck(check, watch)
 
         if (pool := getattr(wrapper, "pool", None)) is not None:
             catalogue.DJANGO_POOL_CHECK.wrap(pool, watch_check)
@@ -374,7 +405,8 @@ def check_patches(alias: str) -> None:
 
 def driver_of(alias: str) -> str:
     """Return the name of the driver package that Django uses for the database `alias`, such as "psycopg"."""
-    return getattr(getattr(db.connections.create_connection(alias), "Database", None), "__name__", "")
+    driver_module = getattr(db.connections.create_connection(alias), "Database", None)
+    return getattr(driver_module, "__name__", "")
 
 
 def connect_driver(alias: str, connect: Callable[..., T]) -> T:
@@ -395,11 +427,11 @@ def guard_durable_blocks(is_allowed: Callable[[Connection], bool]) -> None:
             wrapper = transaction.get_connection(block.using) if block.durable else None
             if wrapper is None or not is_allowed(Connection.of(wrapper)):
                 return enter(block)
-            ours = wrapper.atomic_blocks.pop(0)
+            branch_block = wrapper.atomic_blocks.pop(0)
             try:
                 return enter(block)
             finally:
-                wrapper.atomic_blocks.insert(0, ours)
+                wrapper.atomic_blocks.insert(0, branch_block)
 
         return enter_in_branch
 
@@ -447,12 +479,12 @@ def wrap_views(decorate: ViewDecorator, *, is_inside: bool = False) -> None:
         def make_view(handler: BaseHandler, /, view: View, *arguments: Any, **options: Any) -> View:
             exempt = getattr(view, "_non_atomic_requests", ())
             databases = db.connections.settings.items()
-            aliases = [alias for alias, each in databases if each["ATOMIC_REQUESTS"] and alias not in exempt]
-            for each in _inner_decorators:
-                view = each(view, aliases)
+            aliases = [alias for alias, settings in databases if settings["ATOMIC_REQUESTS"] and alias not in exempt]
+            for decorator in _inner_decorators:
+                view = decorator(view, aliases)
             view = make_view_atomic(handler, view, *arguments, **options)
-            for each in _outer_decorators:
-                view = each(view, aliases)
+            for decorator in _outer_decorators:
+                view = decorator(view, aliases)
             return view
 
         return make_view

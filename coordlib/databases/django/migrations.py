@@ -12,4 +12,5 @@ __all__ = ["deconstruct_default"]
 
 def deconstruct_default(name: str, layout: Layout) -> tuple[str, tuple[str], dict[str, Any]]:
     """Return the import path and arguments that Django writes into a migration for a field with `default=ids.mint`."""
-    return ("coordlib.contrib.django.id_default", (name,), {} if layout == DEFAULT else dataclasses.asdict(layout))
+    options = {} if layout == DEFAULT else dataclasses.asdict(layout)
+    return "coordlib.contrib.django.id_default", (name,), options

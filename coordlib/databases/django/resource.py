@@ -3,7 +3,10 @@ Django's ORM, on PostgreSQL (psycopg 3 or psycopg2) and on MySQL and MariaDB (my
 
 Django has no extension point for the beginning of a transaction, so this module replaces the lookup
 `connections[alias]`. Inside a transaction, the first lookup claims the current thread's connection, which then behaves
-as in an `atomic()` block.
+as in an `atomic()` block. It runs a *branch*, which is the distributed transaction's part in that database.
+
+`Django` is the resource that the application registers, and it begins a `DjangoBranch` for each transaction. The
+functions at the end of the module implement the lookup, and the *guard* that checks each statement before it runs.
 
 Invariant: a statement runs on the connection that Django would have used without coordlib, because only that one has
 the request's search path, role and other state. If that connection cannot be the branch's, the statement is refused.
@@ -74,7 +77,7 @@ __all__ = [
 FindTransaction = Callable[[], CurrentTransaction | None]
 
 _HARMLESS: Final = Impact.READS | Impact.SAVEPOINT | Impact.UNDOES | Impact.SETS_SESSION | Impact.ADVISORY_LOCK
-"""The impact that do not depend on when the database transaction ends."""
+"""The kinds of work that do not depend on when the database transaction ends."""
 
 _SERVERS: Final = {"psycopg": "postgresql", "psycopg2": "postgresql", "pymysql": "mysql", "MySQLdb": "mysql"}
 """The kind of server for each supported driver."""
@@ -180,11 +183,8 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         """
         # Each branch checks its connection too, because the level can also come from the server or an init_command.
         level = str(self._settings["OPTIONS"].get("isolation_level")).lower()
-        if (
-            _SERVERS.get(self.driver) == "mysql"
-            and level == "repeatable read"
-            and self.alias not in independent_aliases
-        ):
+        is_unsupported_level = _SERVERS.get(self.driver) == "mysql" and level == "repeatable read"
+        if is_unsupported_level and self.alias not in independent_aliases:
             raise ConfigError(explain_repeatable_read(self.name, self._isolation_remedy))
         if self not in _attached:
             if self.alias in aliases_of(finder):
@@ -226,12 +226,15 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         """Record the tenant that the caller has selected on its connection, for a hook."""
         connection = _callers_connection(self.alias)
         transaction = self.find_transaction()
-        if transaction is not None and transaction.is_service and (enlisted := transaction.find_branch(self)):
-            connection = Connection.of(enlisted.connection)
+        if transaction is not None and transaction.is_service:  # its branch does not use the thread's connection
+            enlisted = transaction.find_branch(self)
+            if enlisted:
+                connection = Connection.of(enlisted.connection)
         if connection is None:
             return nullcontext
         branch = connection.owner
-        return capture_tenant(connection, branch.settings.snapshot() if isinstance(branch, DjangoBranch) else {})
+        settings = branch.settings.snapshot() if isinstance(branch, DjangoBranch) else {}
+        return capture_tenant(connection, settings)
 
     def outside_request(self) -> AbstractContextManager[None]:
         """
@@ -269,7 +272,8 @@ class Django(OrmResource[BaseDatabaseWrapper]):
 
     def release_thread(self) -> None:
         """Close the current thread's database connection, unless a branch is using it."""
-        if (connection := Connection.of_thread(self.alias)).owner is None:
+        connection = Connection.of_thread(self.alias)
+        if connection.owner is None:
             connection.discard()
 
     # -- the adapter
@@ -284,7 +288,9 @@ class Django(OrmResource[BaseDatabaseWrapper]):
             if self._adapter is None or self._adapted != wanted:
                 adapter = self._make_adapter()
                 adapter.open(self.cluster)
-                previous, self._adapter, self._adapted = self._adapter, adapter, wanted
+                previous = self._adapter
+                self._adapter = adapter
+                self._adapted = wanted
                 if previous is not None:
                     previous.close()
             return self._adapter
@@ -345,7 +351,9 @@ class Django(OrmResource[BaseDatabaseWrapper]):
                 "Django's ORM cannot take part in a transaction that would commit on the thread of an event loop: in a "
                 "coroutine, write `async with cluster.transaction():`"
             )
-        if caches := _QUERY_CACHES.intersection(app.partition(".")[0] for app in conf.settings.INSTALLED_APPS):
+        installed_packages = (app.partition(".")[0] for app in conf.settings.INSTALLED_APPS)
+        caches = _QUERY_CACHES.intersection(installed_packages)
+        if caches:
             raise ConfigError(
                 f"Django's ORM cannot take part in a transaction while {min(caches)!r} is in INSTALLED_APPS: that app "
                 "only recognises atomic(), so it would cache rows that are stale or were rolled back. "
@@ -377,17 +385,20 @@ class Django(OrmResource[BaseDatabaseWrapper]):
                 f"an atomic() block of {self.alias!r} is around this transaction, and they cannot commit together: "
                 "begin the transaction first, or remove that block"
             )
-        if not self._end_empty_request(connection):
-            if connection.locked_table and not connection.needs_rollback:
-                raise UsageError(explain_earlier_lock(connection.locked_table))
-            refuse = partial(transaction.refuse, "cannot-join") if connection.needs_rollback else UsageError
-            raise refuse(
-                f"ATOMIC_REQUESTS has begun a transaction in {self.alias!r} that has already written, locked rows, "
-                "changed a local setting, opened an iterator() or read from a snapshot, so this transaction cannot "
-                "take its place. Move that work inside this transaction, for example by decorating the view with "
-                "@cluster.transactional, or decorate the view with "
-                f"@transaction.non_atomic_requests(using={self.alias!r})"
-            ) from (connection.rollback_cause if connection.needs_rollback else None)
+        if self._end_empty_request(connection):
+            return
+        why = (
+            f"ATOMIC_REQUESTS has begun a transaction in {self.alias!r} that has already written, locked rows, "
+            "changed a local setting, opened an iterator() or read from a snapshot, so this transaction cannot "
+            "take its place. Move that work inside this transaction, for example by decorating the view with "
+            "@cluster.transactional, or decorate the view with "
+            f"@transaction.non_atomic_requests(using={self.alias!r})"
+        )
+        if connection.needs_rollback:
+            raise transaction.refuse("cannot-join", why) from connection.rollback_cause
+        if connection.locked_table:
+            raise UsageError(explain_earlier_lock(connection.locked_table))
+        raise UsageError(why) from None
 
     def _end_empty_request(self, connection: Connection) -> bool:
         """
@@ -465,8 +476,11 @@ class DjangoBranch(OrmBranch[Django]):
     @property
     def _transaction(self) -> CurrentTransaction:
         """The transaction as the running call sees it. A service's branch outlives the call that began it."""
-        current = self.resource.find_transaction() if self._begun_in.is_service else None
-        return current if current is not None and current.find_branch(self.resource) is self else self._begun_in
+        if self._begun_in.is_service:
+            current = self.resource.find_transaction()
+            if current is not None and current.find_branch(self.resource) is self:
+                return current
+        return self._begun_in
 
     def _capture_origin(self) -> Origin:
         return self._transaction.capture_origin()
@@ -484,7 +498,7 @@ class DjangoBranch(OrmBranch[Django]):
         self.settings.before(statement)
         self._impact |= statement.impact
         if statement.impact & Impact.CHANGES:
-            self._transaction.written_databases[self.resource.alias] = None
+            self._transaction.written_databases[self.resource.alias] = None  # the database's address is not known
         if statement.impact & Impact.ANY_ADVISORY:
             self._transaction.before_lock_statement(statement, self.connection)
 
@@ -559,9 +573,10 @@ class DjangoBranch(OrmBranch[Django]):
 
     def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
         connection = self._connection
-        has_user = self._thread.is_alive() and not self._begun_in.is_service
+        # The connection of a hosted service, or of a thread that has exited, would never be used again.
+        will_be_reused = self._thread.is_alive() and not self._begun_in.is_service
         try:
-            if not (is_usable and has_user):
+            if not (is_usable and will_be_reused):
                 connection.discard()
             elif self._branch is not None:
                 with connection.internal_use(), _watching(self.resource.adapter, connection.driver_connection):
@@ -611,12 +626,12 @@ class SavepointBranch(FrameworkBranch):
         self.commit()
 
     def commit(self) -> None:
-        self._finish(True)
+        self._finish(commit=True)
 
     def rollback(self) -> None:
-        self._finish(False)
+        self._finish(commit=False)
 
-    def _finish(self, commit: bool) -> None:
+    def _finish(self, *, commit: bool) -> None:
         end, self._end = self._end, None
         if end is not None:
             self._connection.owner = None
@@ -624,8 +639,9 @@ class SavepointBranch(FrameworkBranch):
 
 
 def _default_name(alias: str, settings: dict[str, Any]) -> str:
-    parts = {"NAME": ":", "HOST": "@", "PORT": ":"}
-    return alias + "".join(f"{mark}{settings[key]}" for key, mark in parts.items() if settings[key])
+    """Return "alias:NAME@HOST:PORT", without the parts that are not set."""
+    separators = {"NAME": ":", "HOST": "@", "PORT": ":"}
+    return alias + "".join(f"{separator}{settings[key]}" for key, separator in separators.items() if settings[key])
 
 
 def _check_durable_block(connection: Connection) -> bool:
@@ -637,6 +653,7 @@ def _check_durable_block(connection: Connection) -> bool:
 
 
 def _watching(adapter: Adapter, driver_connection: object) -> AbstractContextManager[None]:
+    """Put a timeout on the statements that a block runs on `driver_connection`, if that is open."""
     return watching_if_open(partial(adapter.fileno, driver_connection), CONNECT_S)
 
 
@@ -676,14 +693,17 @@ def guard_connections(find_any_transaction: FindTransaction) -> Guard:
 
 
 def _look_up(guard: Guard, alias: str) -> Connection:
+    """Return the connection for `connections[alias]`."""
     own = Connection.of_thread(alias)
     own.guard = guard
     # In an event loop Django runs no statements, and only looks at the features of a connection.
     if own.is_internal or asyncio._get_running_loop() is not None:
         return own
-    if (last_used := _last_used.get({})).get(alias) is not own:
+    last_used = _last_used.get({})
+    if last_used.get(alias) is not own:
         _last_used.set({**last_used, alias: own})
-    if (used := _used_by_callback.get()) is not None and own not in used:
+    used = _used_by_callback.get()
+    if used is not None and own not in used:  # this is the callback's first use of it; see `Django.around_callback`
         used.add(own)
         _discard_if_broken(own)
     return _connection_for(own)
@@ -703,17 +723,22 @@ def _connection_for(own: Connection) -> Connection:
     This is normally `own`, the current thread's connection. In a hosted service, each branch has a separate connection.
     """
     alias = own.wrapper.alias
-    for resource in () if alias in independent_aliases else _attached:
-        if resource.alias == alias and (transaction := resource.find_transaction()) is not None:
-            enlisted = Connection.of(transaction.branch_in(resource).connection)
-            if enlisted is own or transaction.is_service:
-                return enlisted
-            raise transaction.refuse(
-                "wrong-context",
-                f"this transaction uses {alias!r} on another thread, and Django has a separate connection for each "
-                "thread. Do all of its database work on one thread: in a coroutine, "
-                "use the ORM's async methods or sync_to_async()",
-            )
+    resources = () if alias in independent_aliases else _attached
+    for resource in resources:
+        if resource.alias != alias:
+            continue
+        transaction = resource.find_transaction()
+        if transaction is None:
+            continue
+        enlisted = Connection.of(transaction.branch_in(resource).connection)
+        if enlisted is own or transaction.is_service:
+            return enlisted
+        raise transaction.refuse(
+            "wrong-context",
+            f"this transaction uses {alias!r} on another thread, and Django has a separate connection for each "
+            "thread. Do all of its database work on one thread: in a coroutine, "
+            "use the ORM's async methods or sync_to_async()",
+        )
     if own.owner is not None:
         raise refusal(None, _TAKEN.format(alias))
     return own
@@ -740,6 +765,7 @@ def _guard(find_any_transaction: FindTransaction, connection: Connection, sql: o
 def _guard_outside(
     find_any_transaction: FindTransaction, connection: Connection, sql: object
 ) -> AbstractContextManager[None]:
+    """Return a context manager for running `sql` on a connection that no branch is using. See `databases.outside`."""
     transaction = find_any_transaction()
     alias = connection.wrapper.alias
     is_plain = transaction is None and current_job.get() is None
@@ -747,8 +773,9 @@ def _guard_outside(
         return nullcontext()
     dialect = Dialect.named(connection.wrapper.vendor)
     statement = describe(sql, dialect)
-    resources = [each for each in _attached if each.alias == alias]
-    if transaction is None and running_batch() is not None and (resources or alias in configured_aliases()):
+    resources = [resource for resource in _attached if resource.alias == alias]
+    is_beside_batch = transaction is None and running_batch() is not None  # a projection is applying its events
+    if is_beside_batch and (resources or alias in configured_aliases()):
         return beside_batch(connection.driver_connection, dialect, statement)
     if not resources:
         problem = f"the database {alias!r} is not registered"
@@ -756,7 +783,7 @@ def _guard_outside(
             "Register it with coordlib.contrib.django.register_databases() and the setting COORDLIB_DATABASES, or "
             f"exempt it with coordlib.independent({alias!r})"
         )
-    elif any(each.find_transaction() for each in resources):
+    elif any(resource.find_transaction() for resource in resources):
         problem = f"this is a second connection to {alias!r}"
         remedy = "Use the one in django.db.connections"
     else:
@@ -772,11 +799,14 @@ def _describe(connection: Connection, sql: object) -> Statement:
 
 def _is_harmless(connection: Connection, sql: object) -> bool:
     """Return True if the text of a statement gives no reason to keep the transaction of `ATOMIC_REQUESTS` open."""
-    if (statement := _describe(connection, sql)) is PLAIN_READ:
+    statement = _describe(connection, sql)
+    if statement is PLAIN_READ:
         return True
     # PostgreSQL reports a function's writes, but not its variables, and a bare call is likely to set one.
     can_ask_server = statement.is_table_query and connection.wrapper.vendor == "postgresql"
-    allowed = _HARMLESS | Impact.MAY_WRITE if can_ask_server else _HARMLESS
+    allowed = _HARMLESS
+    if can_ask_server:
+        allowed |= Impact.MAY_WRITE
     return statement.impact in allowed and all(setting.name for setting in statement.settings)
 
 
@@ -807,7 +837,9 @@ def _watch_request(view: View, atomic_aliases: list[str]) -> View:
 
 def _callers_connection(alias: str) -> Connection | None:
     """Return the current thread's connection or, in a coroutine, the one that its `sync_to_async` calls have used."""
-    return Connection.peek(alias) if asyncio._get_running_loop() is None else _last_used.get({}).get(alias)
+    if asyncio._get_running_loop() is None:
+        return Connection.peek(alias)
+    return _last_used.get({}).get(alias)
 
 
 def explain_early_release(aliases: Iterable[str]) -> str:

@@ -1,4 +1,10 @@
-"""The setting `COORDLIB_LOCKED_TABLES`, and its execute wrapper. The rules are in `coordlib.databases.row_locks`."""
+"""
+The setting `COORDLIB_LOCKED_TABLES`, which makes Django lock rows before the application reads them by key.
+
+The rules are in `coordlib.databases.row_locks`. This module reads the tables' keys from the models' `_meta`, and
+applies the rules from an execute wrapper on each connection. Two signal handlers also refuse to save an object that was
+loaded where its row could not be locked.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +26,7 @@ from django.db.models.signals import post_init, pre_save
 __all__ = ["lock_tables"]
 
 _tables: dict[str, LockedTables] = {}  # by alias
-_lockable: set[str] = set()  # any other alias may be a replica
+_lockable: set[str] = set()  # the aliases in which rows are locked; any other may be a replica
 
 
 def lock_tables(names: object, aliases: Sequence[str]) -> None:
@@ -33,15 +39,12 @@ def lock_tables(names: object, aliases: Sequence[str]) -> None:
         return
     metas = [_meta_of(name) for name in names]
     keys = {_table_of(meta): _keys_of(meta) for meta in metas}
-    ancestors = [model._meta for meta in metas for model in meta.get_parent_list()]
+    ancestors: list[Any] = []
+    for meta in metas:
+        ancestors.extend(model._meta for model in meta.get_parent_list())
     parents = {_table_of(meta): _parents_of(meta) for meta in (*metas, *ancestors)}
-    lockable = [each for each in aliases if Connection.peek(each).wrapper.vendor in ("postgresql", "mysql")]
-    if not lockable:
-        raise ConfigError("COORDLIB_LOCKED_TABLES needs a registered database in PostgreSQL, MySQL or MariaDB")
-    for alias in lockable:
-        level = db.connections.settings[alias]["OPTIONS"].get("isolation_level")
-        if isinstance(name := getattr(level, "name", level), str):  # otherwise the first lock asks the server
-            check_isolation(name)
+    lockable = _lockable_aliases(aliases)
+
     _lockable.update(lockable)
     _tables.update(dict.fromkeys(db.connections.settings, LockedTables(keys, parents)))
     connection_created.connect(_add_wrapper)
@@ -53,40 +56,69 @@ def lock_tables(names: object, aliases: Sequence[str]) -> None:
             pre_save.connect(_check_object, model)
 
 
+def _lockable_aliases(aliases: Sequence[str]) -> list[str]:
+    """Return the aliases that have row locks. Raise `ConfigError` if none does, or an isolation level is unsuitable."""
+    lockable = [alias for alias in aliases if Connection.peek(alias).wrapper.vendor in ("postgresql", "mysql")]
+    if not lockable:
+        raise ConfigError("COORDLIB_LOCKED_TABLES needs a registered database in PostgreSQL, MySQL or MariaDB")
+    for alias in lockable:
+        level = db.connections.settings[alias]["OPTIONS"].get("isolation_level")
+        level_name = getattr(level, "name", level)  # it is an enum for PostgreSQL, and a string for MySQL
+        if isinstance(level_name, str):  # otherwise the first lock asks the server
+            check_isolation(level_name)
+    return lockable
+
+
 def _all_models() -> list[Any]:
     # `get_models()` would leave out a model whose app_label is not an installed application.
-    return [model for app in apps.all_models.values() for model in app.values()]
+    models: list[Any] = []
+    for app_models in apps.all_models.values():
+        models.extend(app_models.values())
+    return models
 
 
 def _tables_of(model: Any) -> set[str]:
-    return {_table_of(each._meta) for each in (model, *model._meta.get_parent_list())}
+    """Return the tables of `model` and of the models that it inherits from."""
+    lineage = (model, *model._meta.get_parent_list())
+    return {_table_of(each._meta) for each in lineage}
 
 
 def _meta_of(table: str) -> Any:
-    models = [each._meta for each in _all_models() if not each._meta.proxy]
-    if (meta := next((each for each in models if each.db_table == table), None)) is None:
-        similar = [each.db_table for each in models if table.lower().rpartition(".")[2] == each.model_name]
-        raise ConfigError(
-            f"COORDLIB_LOCKED_TABLES names {table!r}, which is not the db_table of any model"
-            + "".join(f". Did you mean {each!r}?" for each in similar[:1])
-        )
-    return meta
+    """Return the `_meta` of the model whose `db_table` is `table`. Raise `ConfigError` if there is none."""
+    metas = [model._meta for model in _all_models() if not model._meta.proxy]
+    for meta in metas:
+        if meta.db_table == table:
+            return meta
+    message = f"COORDLIB_LOCKED_TABLES names {table!r}, which is not the db_table of any model"
+    _, _, model_name = table.lower().rpartition(".")  # the setting may have a model's label, such as "shop.Item"
+    similar = [meta.db_table for meta in metas if meta.model_name == model_name]
+    if similar:
+        message += f". Did you mean {similar[0]!r}?"
+    raise ConfigError(message)
 
 
 def _table_of(meta: Any) -> str:
-    return str(meta.db_table).rpartition(".")[2].strip('"')
+    """Return the name of a model's table, without its schema and its quotes."""
+    _, _, table = str(meta.db_table).rpartition(".")
+    return table.strip('"')
+
+
+def _schema_of(meta: Any) -> str:
+    schema, _, _ = str(meta.db_table).rpartition(".")
+    return schema
 
 
 def _parents_of(meta: Any) -> list[Parent]:
-    schema = meta.db_table.rpartition(".")[0]
+    """Return the other tables in the same schema that a model directly inherits from."""
     return [
         Parent(_table_of(model._meta), {link.target_field.column: link.column})
         for model, link in meta.parents.items()
-        if model._meta.db_table != meta.db_table and model._meta.db_table.rpartition(".")[0] == schema
+        if model._meta.db_table != meta.db_table and _schema_of(model._meta) == _schema_of(meta)
     ]
 
 
 def _keys_of(meta: Any) -> list[tuple[str, ...]]:
+    """Return the columns of a model's primary key, and then those of its other unique keys."""
     keys = [
         [field.name for field in getattr(meta.pk, "fields", [meta.pk])],  # a CompositePrimaryKey has several
         *([field.name] for field in meta.local_concrete_fields if field.unique and not field.primary_key),
@@ -113,6 +145,7 @@ def _lock_and_execute(execute: Callable[..., Any], sql: object, parameters: Any,
 
 
 def _note_object(sender: Any, instance: Any, **_: object) -> None:
+    """Remember a new object if it may come from a query that could not lock its table. See `_check_object`."""
     block = current_block.get()
     if block is not None and block.last_unlocked and block.last_unlocked & _tables_of(sender):
         block.unlocked_objects[id(instance)] = instance
@@ -139,6 +172,8 @@ def _check_object(sender: Any, instance: Any, using: str, **_: object) -> None:
 
 
 class _OrmConnection(NamedTuple):
+    """The implementation of `coordlib.databases.row_locks.OrmConnection` for Django."""
+
     connection: Connection
     has_numbered_parameters: bool = False
 

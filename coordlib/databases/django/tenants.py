@@ -1,8 +1,11 @@
 """
 Giving a hook the tenant that was selected on Django's connection when the hook was registered.
 
-A callee's hooks run on another thread, and therefore on another connection. The tenant may be an attribute of Django's
-connection, as in django-tenants, or PostgreSQL's search path, its role, or a variable for row-level security.
+A *hook* is a function that runs after a transaction has committed or aborted. In a *callee*, which is a service that
+has joined its caller's transaction, hooks run on another thread, and therefore on another connection.
+
+The tenant may be an attribute of Django's connection, as in django-tenants, or PostgreSQL's search path, its role, or a
+variable for row-level security. `SettingsRecorder` reads such settings, and `capture_tenant` applies them to the hook.
 """
 
 from __future__ import annotations
@@ -26,11 +29,12 @@ from django.db.backends.signals import connection_created
 __all__ = ["SettingsRecorder", "capture_tenant"]
 
 Settings = dict[str, str | None]
+"""The values of PostgreSQL's settings by name. None stands for a custom variable that has never been set."""
 
 _READ: Final = "SELECT name, current_setting(name, true) FROM unnest(%s::text[]) AS name"
 _WRITE: Final = "SELECT set_config(name, value, false) FROM unnest(%s::text[], %s::text[]) AS settings (name, value)"
-_CUSTOM_NAME: Final = re.compile(r"\w+(\.\w+)+")
-_MAY_SET: Final = Impact.SETS | Impact.UNDOES | Impact.MAY_WRITE
+_CUSTOM_NAME: Final = re.compile(r"\w+(\.\w+)+")  # an application's own variable, such as app.tenant_id
+_MAY_SET: Final = Impact.SETS | Impact.UNDOES | Impact.MAY_WRITE  # the kinds of statement that can change a setting
 
 
 class SettingsRecorder:
@@ -42,12 +46,15 @@ class SettingsRecorder:
 
     def __init__(self, connection: Connection, *, is_callee: bool) -> None:
         self._connection = connection
-        self._is_needed = is_callee  # an initiator's hooks get the same connection
-        self._names = {"search_path", "role", "timezone"}  # and the custom variables, which the server cannot list
-        self._unread: Settings | None = None
+        # An initiator's hooks get the same connection, so they need a record only once a session setting has changed.
+        self._is_needed = is_callee
+        # The settings to read. The server cannot list custom variables, so `before` adds them as they are set.
+        self._names = {"search_path", "role", "timezone"}
+        self._unread: Settings | None = None  # the result of `snapshot`, until it has been filled in
 
     @property
     def is_pending(self) -> bool:
+        """Whether a snapshot still has to be filled in."""
         return self._unread is not None and self._is_needed
 
     def snapshot(self) -> Settings:
@@ -57,11 +64,16 @@ class SettingsRecorder:
         return self._unread
 
     def before(self, statement: Statement) -> None:
-        self._is_needed |= bool(statement.impact & Impact.SETS_SESSION)
+        """Fill in the snapshot if `statement` may change a setting, and note the custom variables that it sets."""
+        if statement.impact & Impact.SETS_SESSION:
+            self._is_needed = True
         if statement.impact & _MAY_SET:
-            self._read()
+            self._fill_snapshot()
         for setting in statement.settings:
-            names = () if setting.is_local else [setting.name] if setting.name else self._parameters()
+            if setting.is_local:
+                continue
+            # If the text does not reveal the name, it may be any of the parameters.
+            names = [setting.name] if setting.name else self._parameters()
             self._names.update(name for name in names if isinstance(name, str) and _CUSTOM_NAME.fullmatch(name))
 
     def _parameters(self) -> Iterable[object]:
@@ -71,18 +83,24 @@ class SettingsRecorder:
         return parameters if isinstance(parameters, list | tuple) else ()
 
     def finish(self) -> None:
-        self._read()
+        self._fill_snapshot()
         self._unread = None
 
-    def _read(self) -> None:
+    def _fill_snapshot(self) -> None:
         connection = self._connection
-        driver = self._connection.driver_connection
-        if self._unread is None or not self._is_needed or connection.wrapper.vendor != "postgresql" or driver is None:
+        driver = connection.driver_connection
+        snapshot = self._unread
+        if snapshot is None or not self._is_needed:
             return
-        if driver.info.transaction_status == TransactionStatus.INTRANS:
-            settings, self._unread = self._unread, None
-            with connection.internal_use():
-                settings.update(each for each in _read_settings(driver, self._names).items() if each[1] is not None)
+        if connection.wrapper.vendor != "postgresql" or driver is None:
+            return
+        if driver.info.transaction_status != TransactionStatus.INTRANS:
+            return
+        self._unread = None
+        with connection.internal_use():
+            for name, value in _read_settings(driver, self._names).items():
+                if value is not None:
+                    snapshot[name] = value
 
 
 def capture_tenant(connection: Connection, settings: Settings) -> HookContext:
@@ -97,11 +115,12 @@ def _tenant_of(wrapper: Any) -> tuple[object, bool] | None:
 
 @contextmanager
 def _selected(original: Any, tenant: tuple[object, bool] | None, settings: Settings) -> Iterator[None]:
+    """Select `tenant` and `settings` on the current thread's counterpart of the connection `original`, for a block."""
     if asyncio._get_running_loop() is not None:  # a coroutine has no connection of its own
         yield
         return
     wrapper = Connection.peek(original.alias).wrapper
-    previous: Settings = {}
+    previous: Settings = {}  # the earlier values of the settings that `apply` has changed
 
     def apply(connection: Any, **_: object) -> None:
         if connection is wrapper:
@@ -113,7 +132,8 @@ def _selected(original: Any, tenant: tuple[object, bool] | None, settings: Setti
         if wrapper is not original:  # this is another thread
             _drop_inherited_caches()
         if tenant is not None:
-            stack.callback(wrapper.set_tenant, *_tenant_of(wrapper) or ())
+            previous_tenant = _tenant_of(wrapper) or ()
+            stack.callback(wrapper.set_tenant, *previous_tenant)
             wrapper.set_tenant(*tenant)
         if settings:
             stack.callback(_write_settings, wrapper, previous)  # a request may get the connection next

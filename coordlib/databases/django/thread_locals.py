@@ -29,6 +29,7 @@ from coordlib.operations.aio import running_loop
 __all__ = ["THREAD_LOCALS", "declared_thread_locals"]
 
 _Values = list[tuple[threading.local, dict[str, Any]]]
+"""Each thread-local, with the attributes that it has on one thread."""
 
 
 def declared_thread_locals() -> list[threading.local]:
@@ -42,15 +43,15 @@ def declared_thread_locals() -> list[threading.local]:
 @lru_cache(maxsize=64)
 def _import_thread_local(path: str) -> threading.local:
     try:
-        found = resolve_name(path)
+        imported = resolve_name(path)
     except (ImportError, AttributeError, ValueError) as error:
         raise ConfigError(f"COORDLIB_THREAD_LOCALS lists {path!r}, which cannot be imported: {error}") from error
-    if not isinstance(found, threading.local):
+    if not isinstance(imported, threading.local):
         raise ConfigError(
             f"COORDLIB_THREAD_LOCALS lists {path!r}, which is not a threading.local. Remove it: hooks already get "
             "context variables, and asgiref's Local unless that is thread_critical"
         )
-    return found
+    return imported
 
 
 class _ThreadLocals:
@@ -63,17 +64,19 @@ class _ThreadLocals:
     def explain_undeclared(self) -> str:
         if hasattr(settings, "COORDLIB_THREAD_LOCALS"):
             return ""
-        found = _search(_application_packages(), len(sys.modules))
-        in_use = [path for path, local in found.items() if any(map(_used_to_be_copied, vars(local).values()))]
+        candidates = _search(_application_packages(), module_count=len(sys.modules))
+        in_use = [path for path, local in candidates.items() if any(map(_used_to_be_copied, vars(local).values()))]
         if not in_use:
             return ""
-        unused = [path for path, local in found.items() if not vars(local)]
-        return (
+        message = (
             "a hook that runs on another thread gets only the thread-locals that are declared, so this one could lose "
             f"its tenant. Add COORDLIB_THREAD_LOCALS = {json.dumps(in_use)} to the settings, or an empty list if hooks "
             "need none. Do not list one that holds a connection"
-            + (f". These are empty now, but other requests may need them listed too: {unused}" if unused else "")
         )
+        unused = [path for path, local in candidates.items() if not vars(local)]
+        if unused:
+            message += f". These are empty now, but other requests may need them listed too: {unused}"
+        return message
 
 
 THREAD_LOCALS: Final = _ThreadLocals()
@@ -81,11 +84,15 @@ THREAD_LOCALS: Final = _ThreadLocals()
 
 def _values_of(local: threading.local) -> dict[str, Any]:
     """Return the current thread's values. Containers are copied, because middleware often empties them afterwards."""
-    return {name: copy(value) if type(value) in (dict, list, set) else value for name, value in vars(local).items()}
+    values = {}
+    for name, value in vars(local).items():
+        values[name] = copy(value) if type(value) in (dict, list, set) else value
+    return values
 
 
 @contextmanager
 def _restored(captured: _Values, origin: threading.Thread) -> Iterator[None]:
+    """Give the current thread the values that were captured on the thread `origin`, until the block ends."""
     # The original thread has its own values, and those of an event loop's thread are shared by all of its tasks.
     if threading.current_thread() is origin or running_loop() is not None:
         yield
@@ -111,7 +118,11 @@ def _application_packages() -> frozenset[str]:
 
 @lru_cache(maxsize=1)
 def _search(packages: frozenset[str], module_count: int) -> dict[str, threading.local]:
-    """Return the thread-locals among the globals of `packages`. `module_count` repeats the search after an import."""
+    """
+    Return the thread-locals among the globals of `packages`, by their import paths.
+
+    `module_count` is only part of the cache's key, so that the search is repeated after an import.
+    """
     paths: dict[threading.local, str] = {}
     for module_name, module in sys.modules.copy().items():
         if module_name.partition(".")[0] in packages and type(module) is ModuleType:
@@ -122,4 +133,5 @@ def _search(packages: frozenset[str], module_count: int) -> dict[str, threading.
 
 
 def _used_to_be_copied(value: object) -> bool:
+    """Return True for a request, a model instance, or anything that cannot be closed like a connection."""
     return issubclass(type(value), HttpRequest | Model) or not hasattr(type(value), "close")
