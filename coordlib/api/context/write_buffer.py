@@ -1,12 +1,12 @@
 """
 One transaction's reads and writes of the replicated state. The writes are buffered and sent with the commit.
 
-All reads use one snapshot revision (`_pin`), which the first read determines. Reading a key that has changed since that
+All reads use one snapshot revision (`_snapshot`), which the first read determines. Reading a key that has changed since that
 revision is a conflict, so the application never sees values from different revisions. Reading a key a second time needs
 no request, and a transaction sees its own writes.
 
-**Invariant: every read in the read set has the result that it would have had at `_pin`.** If a reply does not show that
-its result was the same at `_pin`, as with a counter, a stream or a missing key, the snapshot advances to the revision
+**Invariant: every read in the read set has the result that it would have had at `_snapshot`.** If a reply does not show that
+its result was the same at `_snapshot`, as with a counter, a stream or a missing key, the snapshot advances to the revision
 of that reply. It may do so only if all earlier reads are still valid there. A small transaction sends their conditions.
 A large one asks what has changed instead, so that its cost is linear in its reads.
 
@@ -149,10 +149,10 @@ class WriteBuffer:
         self._ticket = None if is_read_only else ticket
         if self._ticket is not None:
             self._ticket.may_wait = True
-        self._subject: Part | None = None  # the subject of the conflict that a read ran into
+        self._subject_of_conflict: Part | None = None  # the subject of the conflict that a read ran into
         self._node = node
         self._refuse_write = refuse_write
-        self._pin: int | None = None
+        self._snapshot: int | None = None
         self._has_older_reads = False  # some reads predate the last lock that was acquired
         self._has_old_member = False  # a member of 0.4 has refused a query
         self._retry_locks: dict[asyncio.AbstractEventLoop, asyncio.Lock] = {}
@@ -163,9 +163,9 @@ class WriteBuffer:
         self._scans: dict[Scan, dict[bytes, bytes]] = {}
         self._last_scans: dict[tuple[bytes, Span], dict[bytes, bytes]] = {}  # of each range, whatever the limit
         # The items of each map that scans have found since the last lock was acquired.
-        self._scanned: defaultdict[bytes, dict[bytes, bytes]] = defaultdict(dict)
+        self._scanned_since_lock: defaultdict[bytes, dict[bytes, bytes]] = defaultdict(dict)
         self._writes = WriteSet()
-        self._parts: dict[Part, Part] = {}  # writes to anything but maps
+        self._other_writes: dict[Part, Part] = {}  # writes to anything but maps
         self._guards: dict[tuple[bytes, int], None] = {}
         self._process = fork.process()
 
@@ -181,8 +181,8 @@ class WriteBuffer:
 
     def lock_taken(self) -> None:
         """Record that a lock was acquired, so that earlier reads are revalidated if repeated under the lock."""
-        self._has_older_reads = self._pin is not None
-        self._scanned = defaultdict(dict)
+        self._has_older_reads = self._snapshot is not None
+        self._scanned_since_lock = defaultdict(dict)
         self.forbid_queueing()
 
     def forbid_queueing(self) -> None:
@@ -215,8 +215,8 @@ class WriteBuffer:
         self._check_usable()
         if (name, key) in self._writes:
             return self._writes[name, key].value
-        if key in self._scanned[name]:
-            return self._scanned[name][key]
+        if key in self._scanned_since_lock[name]:
+            return self._scanned_since_lock[name][key]
         stored = yield from self._stored_gen(name, [key])
         return stored[key]
 
@@ -234,8 +234,8 @@ class WriteBuffer:
         if self._has_older_reads and (
             self._reads.has_whole_map(name) or any((name, key) in self._values for key in keys)
         ):
-            yield from self._pin_gen()
-        scanned = self._scanned[name]
+            yield from self._advance_gen()
+        scanned = self._scanned_since_lock[name]
         unknown = [key for key in keys if key not in scanned and (name, key) not in self._values]
         if unknown and self._is_worth_loading(name):
             yield from self._load_counted_gen(name)
@@ -265,20 +265,20 @@ class WriteBuffer:
         question = _keys_query(name, keys)
         subjects = [Maps.get_versioned.part(name, key) for key in keys]
         _, index, *results = yield from self._read_gen([], question, subjects)
-        if self._pin is None:
-            self._pin = index
+        if self._snapshot is None:
+            self._snapshot = index
         rows = _rows_of(question, results)
         map_revision = results[-1]
-        may_have_changed = index > self._pin and not 0 < map_revision <= self._pin
+        may_have_changed = index > self._snapshot and not 0 < map_revision <= self._snapshot
         if may_have_changed and name in self._sizes:
             yield from self._load_counted_gen(name)
             return len(keys)
         for subject, (value, mod) in zip(subjects, rows, strict=False):
-            if mod > self._pin:
+            if mod > self._snapshot:
                 raise self.conflict_over(subject)
             # A missing key may have existed in the snapshot, and another task may have advanced it past this reply.
-            if (value is None and may_have_changed) or index < self._pin:
-                results = yield from self._pin_gen(question, subjects)
+            if (value is None and may_have_changed) or index < self._snapshot:
+                results = yield from self._advance_gen(question, subjects)
                 rows = _rows_of(question, results)
                 break
         for key, (value, mod) in zip(keys, rows, strict=False):
@@ -299,33 +299,35 @@ class WriteBuffer:
         """
         self._check_usable()
         if question not in self._answers:
-            results = yield from self._pin_gen(question, [question])
+            results = yield from self._advance_gen(question, [question])
             self._answers[question] = results
             self._reads.add_question(question, condition(*results))
         elif self._has_older_reads:
-            yield from self._pin_gen()
+            yield from self._advance_gen()
         return self._answers[question]
 
-    def _pin_gen(
-        self, question: Part | None = None, subjects: Sequence[Part] = (), more: Sequence[Part] = ()
+    def _advance_gen(
+        self, question: Part | None = None, subjects: Sequence[Part] = (), extra_conditions: Sequence[Part] = ()
     ) -> OpGen[list[Any]]:
         """
         Advance the transaction's snapshot to the current revision, and return the results of the query `question`.
 
-        Raise `TransactionConflict` if an earlier read is out of date, or if one of the conditions in `more` fails. See
+        Raise `TransactionConflict` if an earlier read is out of date, or if one of the conditions in `extra_conditions` fails. See
         `_read_gen` for `subjects`.
         """
         results = None
         if len(self._reads) <= RECHECKS_MAX:
-            results = yield from self._pin_by_conditions_gen(question, subjects, more)
+            results = yield from self._advance_by_conditions_gen(question, subjects, extra_conditions)
         if results is None:
-            results = yield from self._pin_by_changes_gen(question, subjects, more)
+            results = yield from self._advance_by_changes_gen(question, subjects, extra_conditions)
         if results is None:
-            results = yield from self._alone_gen(self._retry_pin_gen(question, subjects, more))
+            results = yield from self._one_task_at_a_time_gen(
+                self._retry_advance_gen(question, subjects, extra_conditions)
+            )
         self._has_older_reads = False
         return results
 
-    def _alone_gen(self, retry: OpGen[list[Any]]) -> OpGen[list[Any]]:
+    def _one_task_at_a_time_gen(self, retry: OpGen[list[Any]]) -> OpGen[list[Any]]:
         """Run `retry` in one task at a time, because tasks that retry together invalidate each other's checks."""
         loop = running_loop()
         if loop is None:
@@ -338,55 +340,57 @@ class WriteBuffer:
             if is_locked:
                 lock.release()
 
-    def _retry_pin_gen(self, question: Part | None, subjects: Sequence[Part], more: Sequence[Part]) -> OpGen[list[Any]]:
+    def _retry_advance_gen(
+        self, question: Part | None, subjects: Sequence[Part], extra_conditions: Sequence[Part]
+    ) -> OpGen[list[Any]]:
         results = None
         while results is None:
             self.check_open()
-            results = yield from self._pin_by_changes_gen(question, subjects, more)
+            results = yield from self._advance_by_changes_gen(question, subjects, extra_conditions)
             if results is None:
-                results = yield from self._pin_by_conditions_gen(question, subjects, more)
+                results = yield from self._advance_by_conditions_gen(question, subjects, extra_conditions)
         return results
 
-    def _pin_by_conditions_gen(
-        self, question: Part | None, subjects: Sequence[Part], more: Sequence[Part]
+    def _advance_by_conditions_gen(
+        self, question: Part | None, subjects: Sequence[Part], extra_conditions: Sequence[Part]
     ) -> OpGen[list[Any] | None]:
         """Advance the snapshot by checking every read. Return None if another task has read in the meantime."""
         count = len(self._reads)
         reads = self._reads.conditions()
-        if len(reads) + len(more) > CONDITIONS_MAX and not self._has_old_member:
+        if len(reads) + len(extra_conditions) > CONDITIONS_MAX and not self._has_old_member:
             raise self.conflict(
                 f"something that the transaction has read may have changed, and more than {CONDITIONS_MAX} reads "
                 "cannot be checked one by one. Read a range instead of single keys"
             )
-        failed, index, *results = yield from self._read_gen([*reads.values(), *more], question, subjects)
+        failed, index, *results = yield from self._read_gen([*reads.values(), *extra_conditions], question, subjects)
         if failed >= 0:
-            raise self.conflict_over([*reads, *more][failed])
-        if len(self._reads) != count and index != self._pin:
+            raise self.conflict_over([*reads, *extra_conditions][failed])
+        if len(self._reads) != count and index != self._snapshot:
             return None
-        self._pin = index
+        self._snapshot = index
         return results
 
-    def _pin_by_changes_gen(
-        self, question: Part | None, subjects: Sequence[Part], more: Sequence[Part]
+    def _advance_by_changes_gen(
+        self, question: Part | None, subjects: Sequence[Part], extra_conditions: Sequence[Part]
     ) -> OpGen[list[Any] | None]:
         """Advance the snapshot if the member shows that no change has affected a read. Otherwise, return None."""
         if self._has_old_member:
             return None
-        assert self._pin is not None
-        since = self._pin
+        assert self._snapshot is not None
+        since = self._snapshot
         query = Transactions.changes.part(since, CHANGES_PER_READ_MAX * max(len(self._reads), RECHECKS_MAX), question)
         try:
-            failed, index, changed, *results = yield from self._read_gen(list(more), query, subjects)
+            failed, index, changed, *results = yield from self._read_gen(list(extra_conditions), query, subjects)
         except RemoteProtocolError as error:
             if error.details.get("number") != Transactions.changes.number:
                 raise
             self._has_old_member = True
             return None
-        if failed >= 0 or changed is None or not since <= self._pin <= index:
+        if failed >= 0 or changed is None or not since <= self._snapshot <= index:
             return None
         if any(self._reads.depends_on(tuple(subject)) for subject in changed):
             return None
-        self._pin = index
+        self._snapshot = index
         return results
 
     def _read_gen(
@@ -419,7 +423,7 @@ class WriteBuffer:
         if not self._reads.has_whole_map(name):
             yield from self._count_gen(name)
         elif self._has_older_reads:
-            yield from self._pin_gen()
+            yield from self._advance_gen()
         size = self._sizes[name] if name in self._sizes else len(self._scans[name, EVERYTHING, None])
         while keys := self._writes.assumed_new(name):  # other tasks may write in the meantime
             stored = yield from self._stored_gen(name, keys)
@@ -428,16 +432,16 @@ class WriteBuffer:
 
     def _count_gen(self, name: bytes) -> OpGen[None]:
         """Read the number of keys that a map has in the snapshot."""
-        pin = self._pin
-        if pin is None:
-            (size,) = yield from self._pin_gen(Maps.size.part(name))
-            assert self._pin is not None
-            condition = Maps.range_is_at.part(name, self._pin)
+        snapshot = self._snapshot
+        if snapshot is None:
+            (size,) = yield from self._advance_gen(Maps.size.part(name))
+            assert self._snapshot is not None
+            condition = Maps.range_is_at.part(name, self._snapshot)
         else:
-            condition = Maps.range_is_at.part(name, pin)
+            condition = Maps.range_is_at.part(name, snapshot)
             failed, _, size = yield from self._read_gen([condition], Maps.size.part(name))
-            if failed >= 0 or self._pin != pin or not size:  # as in `_read_range_gen`
-                yield from self._pin_gen(more=[condition])
+            if failed >= 0 or self._snapshot != snapshot or not size:  # as in `_read_range_gen`
+                yield from self._advance_gen(extra_conditions=[condition])
         self._sizes[name] = size
         self._reads.add_scan((name, EVERYTHING, None), condition)
 
@@ -445,7 +449,7 @@ class WriteBuffer:
         """Fetch the items that `len_gen` has counted. As with any repeated read, a later change is not a conflict."""
         ask = partial(ask_gen, self._node, RequestKind.QUERY)
         try:
-            _, flat = yield from scan_gen(ask, name, EVERYTHING, None, keys_only=False, revision=self._pin)
+            _, flat = yield from scan_gen(ask, name, EVERYTHING, None, keys_only=False, revision=self._snapshot)
         except RevisionCompacted as error:
             raise self.conflict_over((name, EVERYTHING, None)) from error
         self._scans[name, EVERYTHING, None] = dict(zip(flat[::2], flat[1::2], strict=True))
@@ -453,7 +457,7 @@ class WriteBuffer:
     def scan_gen(self, name: bytes, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[dict[bytes, bytes]]:
         """Return up to `limit` items of a range in key order, including this transaction's own changes."""
         self._check_usable()
-        scanned = self._scanned[name]
+        scanned = self._scanned_since_lock[name]
         own = self._writes.values_in(name, span)
         # Fetch extra items, because this transaction may have deleted some of the first ones.
         wanted = None if limit is None else limit + len(own)
@@ -463,7 +467,7 @@ class WriteBuffer:
         if scan not in self._scans:
             yield from self._read_range_gen(name, span, wanted)
         elif self._has_older_reads:
-            yield from self._pin_gen()
+            yield from self._advance_gen()
         found = dict(self._scans[scan])
         scanned.update(found)
         for key, value in own.items():
@@ -475,11 +479,11 @@ class WriteBuffer:
 
     def _read_range_gen(self, name: bytes, span: Span, limit: int | None) -> OpGen[None]:
         """Read a range from the cluster, continuing after the items that the last scan of that range has found."""
-        if self._pin is None:
+        if self._snapshot is None:
             # A scan returns the map's revision, which may be old, whereas the snapshot needs the current revision.
-            yield from self._pin_gen()
-        pin = self._pin
-        assert pin is not None
+            yield from self._advance_gen()
+        snapshot = self._snapshot
+        assert snapshot is not None
         start, stop = span
         items = dict(islice(self._last_scans.get((name, span), {}).items(), limit))
         rest = (max(items) + b"\0", stop) if items else span
@@ -489,10 +493,10 @@ class WriteBuffer:
         items.update(zip(flat[::2], flat[1::2], strict=True))
         if items and len(items) == limit:
             stop = max(items) + b"\0"  # later keys were not read
-        condition = Maps.range_is_at.part(name, pin, start, stop)
-        if self._pin != pin or not 0 < revision <= pin:
+        condition = Maps.range_is_at.part(name, snapshot, start, stop)
+        if self._snapshot != snapshot or not 0 < revision <= snapshot:
             # The map has changed since the snapshot revision, or is empty now and may not have been empty then.
-            yield from self._pin_gen(more=[condition])
+            yield from self._advance_gen(extra_conditions=[condition])
         self._scans[name, span, limit] = items
         self._last_scans[name, span] = items
         self._reads.add_scan((name, span, limit), condition)
@@ -501,7 +505,7 @@ class WriteBuffer:
         self, subject: Part, problem: str = "was changed while the transaction was running"
     ) -> TransactionAborted:
         """Return the `TransactionConflict` for one of the transaction's reads."""
-        self._subject = subject
+        self._subject_of_conflict = subject
         source, source_with_key = describe_read(subject)
         fault = TransactionFault("conflict", f"{source} {problem}", f"{source_with_key} {problem}")
         return self._work.error_for(fault, self._node.clock())
@@ -538,11 +542,11 @@ class WriteBuffer:
         one.
         """
         self._check_write(guard)
-        self._parts[question] = part
+        self._other_writes[question] = part
 
     def written(self, question: Part) -> Part | None:
         """Return the buffered write to the state that the query `question` reads, or None if there is none."""
-        return self._parts.get(question)
+        return self._other_writes.get(question)
 
     def _check_write(self, guard: tuple[bytes, int] | None) -> None:
         self._check_usable()
@@ -590,11 +594,11 @@ class WriteBuffer:
     # -- savepoints and the end
 
     def copy_writes(self) -> SavedWrites:
-        return self._writes.copy(), self._guards.copy(), self._parts.copy()
+        return self._writes.copy(), self._guards.copy(), self._other_writes.copy()
 
     def restore_writes(self, copy: SavedWrites) -> None:
         """Undo the writes made since `copy_writes` returned `copy`. The commit still validates all reads."""
-        self._writes, self._guards, self._parts = copy
+        self._writes, self._guards, self._other_writes = copy
         if self.on_write is not None:
             self.on_write()
 
@@ -608,16 +612,16 @@ class WriteBuffer:
 
     @property
     def has_writes(self) -> bool:
-        return bool(self._writes or self._parts)
+        return bool(self._writes or self._other_writes)
 
     def has_written(self, subject: Part) -> bool:
         """Return True if a buffered write would change the result of the query `subject`."""
-        return subject in self._parts or subject[1:] in self._writes
+        return subject in self._other_writes or subject[1:] in self._writes
 
     @property
     def subject_of_conflict(self) -> Part | None:
         """The read that has caused the latest conflict, if there is one."""
-        return self._subject
+        return self._subject_of_conflict
 
     def read_at(self, index: int) -> Part:
         """Return the read that is checked by the condition at `index` in the result of `change`."""
@@ -634,5 +638,5 @@ class WriteBuffer:
         if not self.has_writes and not has_branches:
             return StateChange(guards=tuple(self._guards))
         conditions = self._reads.conditions().values()
-        writes = [*self._writes.parts(), *self._parts.values()]
+        writes = [*self._writes.parts(), *self._other_writes.values()]
         return StateChange(guards=tuple(self._guards), conditions=tuple(conditions), writes=tuple(writes))

@@ -315,7 +315,7 @@ class RecoveryAgent:
         """Start the agent's thread, or wake it if it is already running."""
         with self._lock:
             if self._thread is None and not self._is_closed:
-                self._thread = DaemonThread(self._work, name="coordlib-transactions")
+                self._thread = DaemonThread(self._poll_until_closed, name="coordlib-transactions")
                 self._thread.start()
         self._wake.put(None)
 
@@ -336,7 +336,7 @@ class RecoveryAgent:
             except CoordError as error:
                 log.info("%s", error, extra={"event": "transaction.agent"})
 
-    def _work(self) -> None:
+    def _poll_until_closed(self) -> None:
         while not self._is_closed:
             self._flush()
             if self.service_branches is not None:

@@ -204,10 +204,10 @@ class Host:
         self._driver = node.driver
         coordinator = self._coordinator = node.component(Coordinator)
         self._agent = coordinator.agent
-        self._name = self._agent.process_name
+        self._process_name = self._agent.process_name
         self.service_branches = ServiceBranches(
-            self._name,
-            node_tag(self._name),
+            self._process_name,
+            node_tag(self._process_name),
             self._agent,
             threading.RLock(),
             is_conflict=coordinator.is_conflict,
@@ -216,9 +216,9 @@ class Host:
             on_end=self._end_branch,
         )
         self._hosted: dict[str, _HostedService] = {}
-        self._pool = WorkerPool("coordlib-services", sys.maxsize)  # for messages that bypass the queue
+        self._bypass_pool = WorkerPool("coordlib-services", sys.maxsize)  # for messages that bypass the queue
         # Start one thread now, because closing may need it at exit, when Python 3.12 refuses to start any.
-        self._pool.submit(lambda: None)
+        self._bypass_pool.submit(lambda: None)
         self._activities = node.activities
         self._branch_activities: dict[Key, Activity] = {}
         self._journal: MemoryJournal | None = None
@@ -268,7 +268,7 @@ class Host:
         return _HostedService(name, handler, operations, resource, is_async=is_async)
 
     def _register_gen(self, name: str) -> OpGen[None]:
-        body = Services.register.encode(name, self._name)
+        body = Services.register.encode(name, self._process_name)
         yield from ask_gen(self._node, RequestKind.COMMAND, body)
 
     def _register_again_gen(self, name: str, session: int) -> OpGen[None]:
@@ -301,7 +301,7 @@ class Host:
             self._driver.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
             return
         hosted = self._hosted.get(call.service)
-        pool = hosted.pool if hosted is not None and call.may_wait else self._pool
+        pool = hosted.pool if hosted is not None and call.may_wait else self._bypass_pool
         if call.verb == Verb.CALL and sum(each.backlog for each in self._pools()) >= CALLS_MAX:
             self._refuse(inbound, f"the host of the service already has {CALLS_MAX} unanswered calls")
             return
@@ -324,7 +324,7 @@ class Host:
         return call.verb == Verb.CALL and not is_own and not self._agent.is_live(call.gtid)
 
     def _pools(self) -> list[WorkerPool]:
-        return [self._pool, *(hosted.pool for hosted in list(self._hosted.values()))]
+        return [self._bypass_pool, *(hosted.pool for hosted in list(self._hosted.values()))]
 
     def _refuse(self, inbound: InboundCall, reason: str) -> None:
         error = Overloaded(f"{reason}; back off and retry")
@@ -372,11 +372,13 @@ class Host:
             return ServiceReply(Status.REFUSED, f"service {call.service!r} is not hosted here").encode()
         if hosted is None or call.gtid:
             session = self._driver.view.session_id
-            operation = self.service_branches.handle_gen(call, remaining_ms, self._execute, inbound.caller, session)
+            operation = self.service_branches.handle_gen(
+                call, remaining_ms, self._joined_call_step, inbound.caller, session
+            )
             answer: ServiceReply = self._node.run(operation)
             return answer.encode()
         try:
-            result = self._run(hosted, call.operation, call.payload)
+            result = self._call_and_log(hosted, call.operation, call.payload)
         except Exception as error:
             return self._report_error(call, error).as_reply().encode()
         return ServiceReply(Status.RETURNED, result).encode()
@@ -390,10 +392,10 @@ class Host:
         found = None if hosted is None else hosted.operations.get(operation)
         return found is not None and inspect.iscoroutinefunction(found.function)
 
-    def _execute(self, branch: ServiceBranch, operation: str, payload: bytes) -> Do:
-        return Do(lambda: self._run_joined(branch, operation, payload))
+    def _joined_call_step(self, branch: ServiceBranch, operation: str, payload: bytes) -> Do:
+        return Do(lambda: self._call_in_transaction(branch, operation, payload))
 
-    def _run_joined(self, branch: ServiceBranch, operation: str, payload: bytes) -> bytes:
+    def _call_in_transaction(self, branch: ServiceBranch, operation: str, payload: bytes) -> bytes:
         hosted = self._hosted[branch.service]
         runs_in_loop = self._runs_in_loop(branch.service, operation)
         open_callee = partial(ServiceCallee, self._node, branch, is_async=hosted.is_async, runs_in_loop=runs_in_loop)
@@ -402,12 +404,12 @@ class Host:
             bqual = branch.name_branch(hosted.resource.tag)
             branch.enlist(JournalBranch(hosted.resource, branch.gtid, bqual, branch.deadline_ms, transaction))
         with transaction:
-            result = self._run(hosted, operation, payload, branch)
+            result = self._call_and_log(hosted, operation, payload, branch)
         if self._node.clock() >= branch.expires_ms:
             log_late_call(branch, f"{hosted.name}.{operation}", self._node.clock())
         return result
 
-    def _run(
+    def _call_and_log(
         self, hosted: _HostedService, operation: str, payload: bytes, branch: ServiceBranch | None = None
     ) -> bytes:
         """
@@ -416,7 +418,7 @@ class Host:
         Log the traceback of an unexpected exception, because the caller will not receive it.
         """
         try:
-            return self._call(hosted, operation, payload)
+            return self._call_method(hosted, operation, payload)
         except Exception as error:
             if branch is not None:
                 self._coordinator.explain_timeout(branch, error)
@@ -441,7 +443,7 @@ class Host:
         else:
             log.warning("%s", message, exc_info=error, extra=extra)
 
-    def _call(self, hosted: _HostedService, operation: str, payload: bytes) -> bytes:
+    def _call_method(self, hosted: _HostedService, operation: str, payload: bytes) -> bytes:
         found = hosted.operations.get(operation)
         if found is None:
             known = ", ".join(map(repr, sorted(hosted.operations))) or "none"

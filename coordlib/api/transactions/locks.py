@@ -106,9 +106,9 @@ class TransactionLocks:
         # The locks that `reacquire_gen` has taken, and that this run has not asked for yet.
         self._unclaimed: set[Acquisition] = set()
         # The keys and the timeout of each lock that `reacquire_gen` could not get.
-        self._timed_out: set[tuple[tuple[bytes, ...], float | None]] = set()
+        self._timed_out_requests: set[tuple[tuple[bytes, ...], float | None]] = set()
         # The keys of those locks. Another run would not get them either, so further waits for them are not cut short.
-        self._busy: set[tuple[bytes, ...]] = set()
+        self._busy_keys: set[tuple[bytes, ...]] = set()
 
     @property
     def is_empty(self) -> bool:
@@ -147,8 +147,8 @@ class TransactionLocks:
             yield from _identify_cluster_gen(acquisition.spec.node)
         self._check_overlaps(acquisition.spec)
         template = acquisition.repeat()
-        if (request := (acquisition.spec.keys, acquisition.timeout)) in self._timed_out:
-            self._timed_out.remove(request)
+        if (request := (acquisition.spec.keys, acquisition.timeout)) in self._timed_out_requests:
+            self._timed_out_requests.remove(request)
             acquisition.limit_wait(0)  # its timeout was used up at the start of this run
         try:
             granted = yield from self._wait_for_other_tasks_gen(acquisition)
@@ -175,8 +175,8 @@ class TransactionLocks:
             yield from self._request_gen(acquisition)
         except LockTimeout:
             # Let the function get this error where it expects it.
-            self._timed_out.add((acquisition.spec.keys, acquisition.timeout))
-            self._busy.add(acquisition.spec.keys)
+            self._timed_out_requests.add((acquisition.spec.keys, acquisition.timeout))
+            self._busy_keys.add(acquisition.spec.keys)
         else:
             self._unclaimed.add(acquisition)
             scope.buffer.lock_taken()
@@ -270,7 +270,7 @@ class TransactionLocks:
         """
         left_ms = self._work.expires_ms - self._node.clock()
         is_out_of_order = any(other.spec.keys[-1] >= spec.keys[0] for other in self._kept.copy())
-        if spec.keys in self._busy or not self._history.may_run_again(self._work):
+        if spec.keys in self._busy_keys or not self._history.may_run_again(self._work):
             # Leave the other transaction time to commit.
             limit_ms = left_ms // 2 if is_out_of_order else left_ms
         elif is_out_of_order or self._work.participants:

@@ -311,25 +311,25 @@ class _ServiceBase:
         began_ms = self._node.clock()
         step = participant.call(operation, payload, work.expires_ms)
         work.calls.note_sent(participant, current_context.get().independent_calls_id)
-        is_lost = False
+        may_have_arrived = False
         while True:
             try:
                 answer = yield from _send_gen(step)
                 if answer.status != Status.BUSY:
                     break
-                is_lost = True  # the host is still running the first attempt
+                may_have_arrived = True  # the host is still running the first attempt
             except ServiceUnreachable as error:
-                if is_lost and self._is_out_of_time(work):
+                if may_have_arrived and self._is_out_of_time(work):
                     raise self._timed_out(work, operation, began_ms) from error
-                if not is_lost:
+                if not may_have_arrived:
                     raise
                 why = f"the host of {self._name}.{operation} became unreachable before it had answered"
                 raise work.abort_later("doomed", why, self._node.clock()) from error
             except (CallLost, CallTimeout, Overloaded) as error:
                 # Send it again. The host recognizes the sequence number, so the operation does not run twice.
-                is_lost = is_lost or not isinstance(error, Overloaded)
+                may_have_arrived = may_have_arrived or not isinstance(error, Overloaded)
                 if self._is_out_of_time(work):
-                    problem = "did not answer in time" if is_lost else "was overloaded until the timeout"
+                    problem = "did not answer in time" if may_have_arrived else "was overloaded until the timeout"
                     raise self._timed_out(work, operation, began_ms, problem) from error
             except BaseException:
                 # The caller was cancelled and may continue, but we do not know whether the operation ran.
