@@ -1,10 +1,15 @@
 """
 The context in which an operation runs: the current transaction, and the lock that guards a write.
 
-Start with `scope`, which decides what code is inside a transaction. `write_buffer` holds that transaction's reads and
-writes. `guards` ties a write to a lock, and `retry_queue` orders the callers that conflict. `independence` and
-`declarations` let the application opt out, `deferral` holds messages back until the commit, and `ranks` decides which
-transaction goes first when capacity is short. `hooks` holds what waits for the outcome, and `hook_runner` calls it.
+Maps, streams and locks use this package to find out whether their caller is in a transaction. `api.transactions` begins
+and ends transactions, and its docstring tells apart the objects that make up one. Start reading with `scope`.
 
-Maps, streams and locks depend on this package, whereas `api.transactions` begins and ends transactions.
+* `scope` decides which code is inside a transaction, and holds what that code shares.
+* `write_buffer` performs a transaction's reads and holds back its writes. It records them in `read_set` and
+  `write_set`. `retry_queue` makes conflicting transactions take turns, and `savepoints` checks partial rollbacks.
+* `hooks` holds the functions that wait for the end of a transaction. `hook_runner` calls them, with the context
+  variables that `variables` has captured. `deferral` uses hooks to hold messages back until the commit.
+* `independence` and `declarations` let the application exempt some work from a transaction, or from one of its checks.
+* `ranks` decides which transaction goes first when database connections are short.
+* `guards` makes a write depend on a lock still being held.
 """

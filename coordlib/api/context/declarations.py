@@ -30,5 +30,6 @@ def independent_calls() -> Iterator[None]:
 
     .. versionadded:: 0.2
     """
-    with changed_context(independent_calls_id=current_context.get().independent_calls_id or object()):
+    block_id = current_context.get().independent_calls_id or object()  # a nested block shares the outer block's id
+    with changed_context(independent_calls_id=block_id):
         yield

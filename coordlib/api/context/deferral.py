@@ -1,9 +1,12 @@
 """
 Holding back messages, such as tasks and mail, until the caller's transaction has committed.
 
-A message follows the outcome even if it comes from a job in a thread pool, from a task that has outlived the block, or
-from the part of an ASGI request that runs after the vote. Under WSGI and Django, a streamed body is an ordinary request
-again: neither its rows nor its messages wait.
+The adapters for task queues and mail ask `is_deferring`, and pass the sending of a message to `defer`. That registers
+it as an on-commit hook, so the message is sent if the transaction commits, and dropped otherwise.
+
+This also applies to code that works for the transaction without being inside its block: a job in a thread pool, a task
+that has outlived the block, and the part of an ASGI request that runs after the callee has voted. Under WSGI and
+Django, however, a streamed body runs outside the transaction, so neither its rows nor its messages wait for the commit.
 """
 
 from __future__ import annotations
@@ -79,27 +82,39 @@ def check_not_deferred(task_id: str, timeout_error: type[UsageError] | None = No
     """
     Raise `TransactionRefused` if the caller's transaction is holding back the task `task_id`.
 
-    If `timeout_error` is given, raise that instead, and let a caller that expects a timeout continue.
+    A refusal prevents the commit. If `timeout_error` is given, raise that instead, which leaves the transaction able to
+    commit, so that a caller that expects a timeout can continue.
     """
-    if (scope := deferring_scope()) is not None and task_id in scope.hooks.task_ids:
-        raise (timeout_error or partial(scope.refuse, "needs-commit"))(
-            f"task {task_id} is only published after the commit, so its result cannot arrive before that. Wait after "
-            "the transaction, or queue the task in `with coordlib.independent():` to send it at once"
-        )
+    scope = deferring_scope()
+    if scope is None or task_id not in scope.hooks.task_ids:
+        return
+    why = (
+        f"task {task_id} is only published after the commit, so its result cannot arrive before that. Wait after "
+        "the transaction, or queue the task in `with coordlib.independent():` to send it at once"
+    )
+    if timeout_error is not None:
+        raise timeout_error(why)
+    raise scope.refuse("needs-commit", why)
 
 
 def defer_hook(node: Node, hook: Hook, *, is_async: bool) -> bool:
     """Add an on-commit hook to the caller's transaction. Return False if there is no transaction."""
     check_hook("on_commit", hook, is_async=is_async)
-    if (other := scope_of_other_object(node)) is not None:
-        if is_async and not other.is_async:  # there is no event loop for the hook
+    other_scope = scope_of_other_object(node)
+    if other_scope is not None:
+        # The caller's transaction belongs to another cluster object, which may be of the other flavour.
+        if is_async and not other_scope.is_async:  # there is no event loop for the hook
             check_for_escape(node, "on_commit()")
-        # A Cluster's hook may block.
-        other.add_hook("on_commit", hook, asyncio.to_thread if other.is_async and not is_async else None)
+        may_block_loop = other_scope.is_async and not is_async
+        in_thread = asyncio.to_thread if may_block_loop else None
+        other_scope.add_hook("on_commit", hook, in_thread)
         return True
-    if (scope := current_scope(node)) is None or scope.is_inherited:
+    scope = current_scope(node)
+    if scope is None or scope.is_inherited:
         check_for_escape(node, "on_commit()")
-        voted = deferring_scope()  # the rest of a request runs after its vote, but possibly before the decision
-        return voted is not None and voted.node is node and voted.defer(hook)
+        voted_scope = deferring_scope()  # the rest of a request runs after its vote, but possibly before the decision
+        if voted_scope is None or voted_scope.node is not node:
+            return False
+        return voted_scope.defer(hook)
     scope.add_hook("on_commit", hook)
     return True

@@ -1,4 +1,9 @@
-"""Calling a transaction's hooks, on whichever thread or task has reached their moment."""
+"""
+Calling a transaction's hooks, before the commit or after the outcome.
+
+A hook does not always run on the thread that began the transaction. On any other thread, `HookRunner` treats it like a
+web request, so that the database connections which an ORM opens for it are cleaned up afterwards.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ log = logging.getLogger("coordlib")
 
 class HookRunner:
     """
-    The caller of hooks. On any thread but the transaction's own, it manages an ORM's connections as a request would.
+    An object that calls the hooks of one transaction.
 
     Args:
         thread: The thread that began the transaction.
@@ -60,19 +65,26 @@ class HookRunner:
         """Call `hook`, and let its exception propagate."""
         in_thread = None if hook.in_thread is None else partial(hook.in_thread, hook)
         if self._is_async:
-            with like_a_request(), nullcontext() if in_thread else hook.origin.restored():
-                result = (in_thread or hook.function)()
-                if inspect.isawaitable(result):
-                    yield Do(lambda: None, lambda: result)
+            with like_a_request():
+                # A hook that is passed to a thread restores its origin there.
+                origin = nullcontext() if in_thread else hook.origin.restored()
+                call = in_thread or hook.function
+                with origin:
+                    result = call()
+                    if inspect.isawaitable(result):
+                        yield Do(run=lambda: None, arun=lambda: result)  # awaits the result
             return
         # Under `async with` this runs on a thread, because the hook may block.
         result = yield Do(partial(self._call_blocking, hook), in_thread)
         if inspect.iscoroutine(result):
             result.close()
             error = FlavourError("a hook returned a coroutine, which was not run: use an AsyncCluster")
-            raise as_refusal("unsupported", error) if self._is_in_transaction else error
+            if self._is_in_transaction:
+                raise as_refusal("unsupported", error)
+            raise error
 
     def _call_blocking(self, hook: Hook) -> object:
+        """Call `hook` on the current thread, and clean up after the ORMs if that is not the transaction's thread."""
         try:
             with ExitStack() as stack:
                 if threading.current_thread() is not self._thread:

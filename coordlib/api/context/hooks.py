@@ -1,6 +1,10 @@
 """
 What waits for the end of a transaction: the application's hooks, deferred messages, and background tasks.
 
+A *hook* is a function to call at one `Moment`: before the commit, after the commit, or after an abort. A deferred
+message is an on-commit hook that publishes it. A *waiter* is a future with which a background task waits for the
+outcome.
+
 Invariant: whatever `Hooks` has accepted runs at most once, and only for its outcome. Other threads may add to it until
 that outcome is known.
 """
@@ -37,7 +41,9 @@ class PendingHook:
     A hook that has been registered.
 
     Attributes:
-        in_thread: The means by which a coroutine calls the hook, if it blocks or needs a particular thread.
+        origin: The context variables and settings of the code that registered the hook, which are restored for it.
+        in_thread: A function such as `asyncio.to_thread`, through which a coroutine must call the hook if it blocks or
+            needs a particular thread.
         message: The name of the message that the hook publishes, or "" for a hook of the application.
     """
 
@@ -92,9 +98,11 @@ class Hooks:
         return waiter
 
     def _append(self, items: list[T], item: T) -> bool:
+        """Append `item` and return True, unless the outcome is already known."""
         with self._lock:
             self.on_added()
-            if is_in_time := self._work.has_committed is None:
+            is_in_time = self._work.has_committed is None
+            if is_in_time:
                 items.append(item)
             return is_in_time
 
@@ -103,6 +111,7 @@ class Hooks:
             self.wake_waiters(is_committed=False)
 
     def wake_waiters(self, *, is_committed: bool, start: int = 0) -> None:
+        """Remove the waiters from position `start` onwards, and give them the outcome."""
         with self._lock:
             waiters, self._waiters[start:] = self._waiters[start:], []
         for waiter in waiters:
@@ -110,13 +119,16 @@ class Hooks:
 
     @property
     def need_outcome(self) -> bool:
+        """True if a hook or a waiter depends on whether the transaction commits."""
         with self._lock:
             return bool(self._pending["on_commit"] or self._pending["on_abort"] or self._waiters)
 
     def log_dropped(self, why: str) -> None:
         """Name the messages and waiters that are dropped although the transaction may commit."""
-        for name in filter(None, [*(hook.message for hook in self._pending["on_commit"]), *self._waiter_names]):
-            _log_dropped(name, why)
+        message_names = [hook.message for hook in self._pending["on_commit"]]
+        for name in message_names + self._waiter_names:
+            if name:
+                _log_dropped(name, why)
 
     def take(self, moment: Moment) -> list[PendingHook]:
         """Remove and return the hooks for `moment`, in the order in which the application has registered them."""
@@ -159,7 +171,7 @@ def start_hook(result: Awaitable[object]) -> None:
     """
     Await the result of an on-commit hook in a new task, and log its exception.
 
-    Raise `FlavourError` without a loop.
+    Raise `FlavourError` if no event loop is running.
     """
 
     async def finish() -> None:
@@ -170,5 +182,6 @@ def start_hook(result: Awaitable[object]) -> None:
 
     if (loop := running_loop()) is None:
         raise FlavourError("a hook returned a coroutine, which was not run: call on_commit() in the event loop")
-    _hook_tasks.add(task := loop.create_task(finish()))
+    task = loop.create_task(finish())
+    _hook_tasks.add(task)
     task.add_done_callback(_hook_tasks.discard)

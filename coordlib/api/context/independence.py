@@ -13,7 +13,8 @@ __all__ = ["IndependentBlock"]
 class IndependentBlock:
     """A context manager that hides the caller's transactions, joined request, pool job and projection batch."""
 
-    # A generator would also be accepted as a decorator, which has no effect on an `async def`.
+    # This is a class because `@contextmanager` would also allow its use as a decorator, which would silently have no
+    # effect on an `async def`.
 
     def __enter__(self) -> None:
         self._change = changed_context(block=None, request=None, rank_min=rank_in_context())

@@ -44,7 +44,7 @@ def rank_of_call(caller: Work, *, holds_lock: bool) -> int:
     # call: a lock, or the rows of an earlier call that has prepared.
     if holds_lock:
         rank += 1
-    prepared_calls = [each for each in caller.participants if each.prepared]
+    prepared_calls = [participant for participant in caller.participants if participant.prepared]
     return rank + len(prepared_calls)
 
 
@@ -59,7 +59,7 @@ def rank_callee(branch: ServiceBranch, sent_rank: int) -> None:
 
 
 def rank_service(branch: ServiceBranch) -> None:
-    """Set the rank of a hosted service's work. Its messages do not carry its caller's, which is presumably lower."""
+    """Give a hosted service's work a fixed, high rank, because a call to a service does not carry the caller's rank."""
     branch.rank = _SERVICE_RANK
 
 

@@ -1,4 +1,10 @@
-"""What a transaction has read, and the conditions that those reads are still valid. `write_buffer` does the reading."""
+"""
+What a transaction has read, and the conditions under which those reads are still valid.
+
+There are three kinds of reads: a single key of a map, a *scan* of a range of keys, and a *question*, which is a query
+about a counter or a stream. Each has a *condition*, with which a member checks that the result has not changed. Queries
+and conditions are `Part` tuples, which hold a method's number and its arguments. `write_buffer` does the reading.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +26,7 @@ KEY_LENGTH_SHOWN: Final = 40
 
 def describe_read(subject: Part) -> tuple[str, str]:
     """Return the name of what a scan, a query or a condition reads, first without and then with the key, if any."""
-    if isinstance(subject[0], bytes):
+    if isinstance(subject[0], bytes):  # a `Scan` starts with the map's name, and the others with a number
         source = f"map {_text(subject[0])!r}"
         return source, source
     number, name, *arguments = subject
@@ -29,7 +35,12 @@ def describe_read(subject: Part) -> tuple[str, str]:
         if len(key) > KEY_LENGTH_SHOWN:
             key = f"{key[:KEY_LENGTH_SHOWN]}..."
         return f"a key of map {_text(name)!r}", f"key {key} of map {_text(name)!r}"
-    kind = {Maps.range_is_at.number: "map", Counters.value.number: "counter"}.get(number, "stream")
+    if number == Maps.range_is_at.number:
+        kind = "map"
+    elif number == Counters.value.number:
+        kind = "counter"
+    else:
+        kind = "stream"
     source = f"{kind} {_text(name)!r}"
     return source, source
 
@@ -59,10 +70,10 @@ class ReadSet:
     """The conditions of one transaction's reads. The set only grows, and `len()` gives the number of reads."""
 
     def __init__(self) -> None:
-        self._scans: dict[Scan, Part] = {}
-        self._spans: defaultdict[bytes, _Spans] = defaultdict(_Spans)
-        self._keys: dict[tuple[bytes, bytes], int] = {}
-        self._questions: dict[Part, Part] = {}
+        self._scans: dict[Scan, Part] = {}  # the condition of each scan
+        self._spans: defaultdict[bytes, _Spans] = defaultdict(_Spans)  # the ranges that scans have covered, by map
+        self._keys: dict[tuple[bytes, bytes], int] = {}  # the revision of each (map, key)
+        self._questions: dict[Part, Part] = {}  # the condition of each question
 
     def __len__(self) -> int:
         return len(self._scans) + len(self._keys) + len(self._questions)
@@ -73,7 +84,7 @@ class ReadSet:
 
     def add_scan(self, scan: Scan, condition: Part) -> None:
         """Add a scan, whose `condition` is a `Maps.range_is_at` for the keys that it has covered."""
-        _, name, _, start, stop = condition
+        _number, name, _revision, start, stop = condition
         self._scans[scan] = condition
         self._spans[name].add(start, stop)
 
@@ -95,6 +106,6 @@ class ReadSet:
         keys = {
             Maps.get_versioned.part(name, key): Maps.key_is_at.part(name, key, revision)
             for (name, key), revision in self._keys.items()
-            if not self.has_whole_map(name)
+            if not self.has_whole_map(name)  # otherwise the scan's condition covers the key
         }
         return self._scans | keys | self._questions

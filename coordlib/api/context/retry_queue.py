@@ -29,7 +29,10 @@ from coordlib.wire.messages import RequestKind
 __all__ = ["RetryTicket"]
 
 HOLD_MS_MAX: Final = 5000
+"""The maximum time for which a holder may keep a queue lock before a waiter takes it away."""
+
 SUBJECTS_MAX: Final = 16
+"""The maximum number of subjects that one call queues for. It ignores any others."""
 
 
 def _lock_of(subject: Part) -> bytes:
@@ -41,13 +44,13 @@ class RetryTicket:
     """
     The queueing state of one call to a `@transactional` function, kept across its retries.
 
-    A subject is something that calls conflict over, such as a map key. Its queue lock is a cluster lock that lets those
-    calls run one at a time. A call acquires the queue locks for all its subjects at once, so calls cannot deadlock.
+    A call acquires the queue locks for all its subjects at once, so calls cannot deadlock.
 
     Args:
         ignored: The subjects for which a read never joins the queue.
 
     Attributes:
+        subjects: The subjects that this call has queued for.
         may_wait: True if the current attempt may wait at a read. It is False while the attempt holds something that the
             holder of the queue lock might need.
         may_restart: True if an attempt that cannot wait should be abandoned, so that the next attempt can queue.
@@ -55,13 +58,14 @@ class RetryTicket:
 
     def __init__(self, node: Node, timeout_ms: int, ignored: set[Part]) -> None:
         self.subjects: list[Part] = []
-        self.may_wait = self.may_restart = True
+        self.may_wait = True
+        self.may_restart = True
         self._node = node
         self._ignored = ignored
         self._hold_ms = min(timeout_ms // 4, HOLD_MS_MAX)  # how long a holder may keep the lock
         # Leaves time for an attempt without the queue lock.
         self._deadline_ms = node.clock() + timeout_ms - self._hold_ms
-        self._withdrawal: Withdrawal | None = None
+        self._withdrawal: Withdrawal | None = None  # undoes the request for the queue locks, while there is one
 
     def checks_for(self, subjects: Iterable[Part]) -> dict[Part, Part]:
         """
@@ -69,7 +73,8 @@ class RetryTicket:
 
         Omit the subjects that do not need this check.
         """
-        if self.subjects or not (self.may_wait or self.may_restart):
+        can_queue = self.may_wait or self.may_restart
+        if self.subjects or not can_queue:
             return {}
         return {subject: Locks.is_free.part(_lock_of(subject)) for subject in subjects if subject not in self._ignored}
 
@@ -81,14 +86,17 @@ class RetryTicket:
         """
         if subject not in self.subjects and len(self.subjects) < SUBJECTS_MAX:
             self.subjects.append(subject)
-            self.end()
+            self.end()  # the locks are requested again, together with the new one
         if self._withdrawal is not None or self._node.clock() >= self._deadline_ms:
             return False
         locks = sorted(set(map(_lock_of, self.subjects)))
         ask = Request(RequestKind.COMMAND, Locks.claim.encode(locks), self._deadline_ms)
-        self._node, self._withdrawal = shard, Withdrawal(ask, partial(Locks.release.encode, locks[0]))
+        withdrawal = Withdrawal(ask, partial(Locks.release.encode, locks[0]))
+        self._node = shard
+        self._withdrawal = withdrawal
         with suppress(CoordError):
-            is_granted, _, _ = commands.decode_reply((yield ask))
+            reply = yield ask
+            is_granted, _, _ = commands.decode_reply(reply)
             while not is_granted and shard.clock() < self._deadline_ms:
                 is_granted = yield from self._wait_gen(ask, locks)
         return True

@@ -1,4 +1,10 @@
-"""Detecting when the rollback of a `Transaction.savepoint` would undo the work of another task."""
+"""
+Detecting when the rollback of a `Transaction.savepoint` would undo the work of another task.
+
+Tasks share their transaction's writes, so a rollback discards everything since the savepoint began, whichever task
+wrote it. Each context therefore remembers the savepoints that it is inside. When it changes the transaction, all other
+open savepoints are marked, and `Scope.savepoint` prevents the commit if one of those is rolled back.
+"""
 
 from __future__ import annotations
 

@@ -1,10 +1,15 @@
 """
 The scope of a transaction: which code is inside it, and what that code shares.
 
-A context variable holds the caller's `RequestContext`. That has a stack with one `TransactionBlock` for each
-`with cluster.transaction()` that the caller is in. Each block points to the `Scope` of its transaction, and a nested
-block that joins the outer one points to the same scope. Tasks and `asyncio.to_thread` copy the context, so they are
-inside the same transaction. New threads are not.
+Three classes work together:
+
+* A `Scope` is the state that all the code in one transaction shares in this process.
+* A `TransactionBlock` stands for one `with cluster.transaction()`. It points to its scope and to the enclosing block,
+  so the blocks form a stack. A nested block that joins the outer one points to the same scope.
+* The `RequestContext`, which is kept in a context variable, holds the caller's innermost block. Tasks and
+  `asyncio.to_thread` copy the context, so they are inside the same transaction. New threads are not.
+
+The functions at the end of the module, such as `current_scope`, search that stack for the caller's transaction.
 
 Invariant: code never writes to a transaction that can no longer commit without getting an error. That is why a task
 that outlives its block stays in the closed scope, instead of falling back to writing directly.
@@ -119,7 +124,8 @@ class Scope:
         self.buffer = buffer
         self.role = role
         self.is_async = is_async
-        self.blocks_event_loop = self.has_blocked_loop = False
+        self.blocks_event_loop = False
+        self.has_blocked_loop = False
         self.loop: asyncio.AbstractEventLoop | None = None
         self.inner_blocks: set[object] = set()
         self.revision = 0
@@ -204,7 +210,7 @@ class Scope:
     def has_unfinished_sessions(self) -> bool:
         """Return True if the application has begun work in an ORM session and neither committed nor discarded it."""
         branches = framework_branches(self.work.participants)
-        return self._has_pending_changes() or any(each.has_unfinished_work for each in branches)
+        return self._has_pending_changes() or any(branch.has_unfinished_work for branch in branches)
 
     def _has_pending_changes(self) -> bool:
         return self.sessions is not None and self.sessions.has_pending_changes()
@@ -215,13 +221,18 @@ class Scope:
             self.work.doom(UNCOMMITTED)
 
     def expire_sessions(self) -> None:
-        """Keep the rows of a prepared branch, which may yet be rolled back, from reaching a session's next user."""
+        """Expire the sessions' loaded objects, so that their next user sees no rows that may yet be rolled back."""
         if self.sessions is not None:
             self.sessions.expire_objects()
 
     @contextmanager
     def serving_request(self) -> Iterator[None]:
-        """Keep the sessions beyond the vote, because a streamed body or a background task may use loaded objects."""
+        """
+        Mark a block as serving this scope's HTTP request, which may continue after the callee has voted.
+
+        The sessions only expire at the end of the block, because a streamed body or a background task may still use the
+        objects that they have loaded.
+        """
         with changed_context(request=self):
             self.is_serving = True
             try:
@@ -253,7 +264,7 @@ class Scope:
 
     @property
     def has_running_jobs(self) -> bool:
-        return not all(each.done() for each in self._jobs.copy())
+        return not all(job.done() for job in self._jobs.copy())
 
     def add_job(self, future: Future[Any]) -> None:
         self._jobs.add(future)
@@ -262,8 +273,9 @@ class Scope:
     def wait_for_commit(self) -> bool:
         """Wait for the outcome until shortly after the deadline, and return True if the transaction has committed."""
         if self.work.has_committed is None:
-            self.work.observers.append((concluded := threading.Event()).set)
-            if self.work.has_committed is None:
+            concluded = threading.Event()
+            self.work.observers.append(concluded.set)
+            if self.work.has_committed is None:  # the outcome may have arrived before the observer was added
                 concluded.wait(self.outcome_timeout_seconds)
         return bool(self.work.has_committed)
 
@@ -284,13 +296,17 @@ class Scope:
         Raises:
             TransactionRefused: The hook could miss a value that the application has not declared.
         """
-        states = [*process_hook_states, self.request_state] if self.request_state else [*process_hook_states]
+        states = [*process_hook_states]
+        if self.request_state:
+            states.append(self.request_state)
         if not is_self_contained and not self._runs_hooks_on_this_thread():
             for state in states:
                 if why := state.explain_undeclared():
                     raise self.refuse("configuration", why)
         declared = [state.capture() for state in states]
-        return Origin(capture_variables(), *declared, *(each.capture_settings() for each in frameworks))
+        variables = capture_variables()
+        settings = [framework.capture_settings() for framework in frameworks]
+        return Origin(variables, *declared, *settings)
 
     def _runs_hooks_on_this_thread(self) -> bool:
         is_own_thread = self.role is ScopeRole.INITIATOR and threading.current_thread() is self._thread
@@ -339,7 +355,9 @@ class Scope:
         """
         hooks: list[PendingHook] = []
         while True:
-            if hooks := hooks or self.hooks.take("before_commit"):
+            if not hooks:
+                hooks = self.hooks.take("before_commit")
+            if hooks:
                 yield from self._hook_runner().call_gen(hooks.pop(0))
             elif step := next_flush(self.work.participants):
                 self.buffer.check_open()  # at the timeout, the database has closed the connection
@@ -365,8 +383,10 @@ class Scope:
             self.hooks.log_dropped("the outcome of its transaction is not known yet")
             return
         moment: Moment = "on_commit" if is_committed else "on_abort"
-        if is_in_request := current_context.get().request is self:
-            _update_context(request=None)  # or the messages that a hook sends would be dropped too
+        is_in_request = current_context.get().request is self
+        if is_in_request:
+            # Leave the request, or the messages that a hook sends would depend on this transaction's outcome too.
+            _update_context(request=None)
         try:
             for hook in self.hooks.take(moment):
                 yield from self._hook_runner().call_and_log_gen(moment, hook)
@@ -386,7 +406,9 @@ class Scope:
         self.buffer.check_open()
         if self._savepoints is None:
             self._savepoints = Savepoints()
-            self.buffer.on_write = self.hooks.on_added = partial(_note_change, self._savepoints)
+            note_change = partial(_note_change, self._savepoints)
+            self.buffer.on_write = note_change
+            self.hooks.on_added = note_change
         writes = self.buffer.copy_writes()
         discard_hooks = self.hooks.savepoint()
         savepoint = self._savepoints.begin()
@@ -403,6 +425,8 @@ class Scope:
 
 
 class _RefusingIfCallee:
+    """The context manager that `Scope.refusing_if_callee` returns."""
+
     def __init__(self, scope: Scope) -> None:
         self._scope = scope
 
@@ -500,10 +524,15 @@ class TransactionBlock:
     def _is_inherited_by_thread(self) -> bool:
         """Return True if the current context is the copy that Python made when it started this thread."""
         thread = threading.current_thread()
-        if thread is self._thread or (context := thread._context) is None:  # type: ignore[attr-defined]
+        if thread is self._thread:
             return False
-        _probe.set(mark := object())  # there is no other way to identify the current context
-        return context.get(_probe) is mark
+        initial_context = thread._context  # type: ignore[attr-defined]
+        if initial_context is None:
+            return False
+        # The only way to identify the current context is to set a variable, and see whether that context has it.
+        mark = object()
+        _probe.set(mark)
+        return initial_context.get(_probe) is mark
 
 
 class RequestContext(NamedTuple):
@@ -572,15 +601,20 @@ def leave_finished_transactions() -> None:
 
     A running one stays, because an outer middleware may have begun it.
     """
-    while (block := current_context.get().block) is not None and not block.scope.is_open:
+    block = current_context.get().block
+    while block is not None and not block.scope.is_open:
         _update_context(block=block.outer, request=None, independent_calls_id=None)
-    if (request := current_context.get().request) is not None and not request.is_serving:
+        block = current_context.get().block
+    request = current_context.get().request
+    if request is not None and not request.is_serving:
         _update_context(request=None)
 
 
 def _innermost_block() -> TransactionBlock | None:
-    while (block := current_context.get().block) is not None and block.remove_if_stale():
-        pass
+    """Pop any stale blocks from the caller's stack, and return the block that is then on top."""
+    block = current_context.get().block
+    while block is not None and block.remove_if_stale():
+        block = current_context.get().block
     return block
 
 
@@ -597,7 +631,9 @@ def innermost_scope() -> Scope | None:
 def request_scope() -> Scope | None:
     """Return the scope of the transaction that the current HTTP request has joined, or None if there is none."""
     scope = innermost_scope()
-    return scope if scope is not None and scope.role is ScopeRole.HTTP_CALLEE and scope.is_open else None
+    if scope is not None and scope.role is ScopeRole.HTTP_CALLEE and scope.is_open:
+        return scope
+    return None
 
 
 def current_scope(node: Node) -> Scope | None:
@@ -614,12 +650,14 @@ def current_scope(node: Node) -> Scope | None:
 
 def live_scope(node: Node) -> Scope | None:
     """
-    Return the scope that keeps the locks of `node`: its own cluster object's if there is one, or else the innermost.
+    Return the scope that retains the locks which the caller acquires through `node`, or None.
 
-    This skips a dropped transaction, and leaves it to the next operation to report it.
+    That is the caller's transaction on the same cluster object if there is one, and otherwise its innermost one. Unlike
+    `current_scope`, this never raises: it skips a dropped transaction, and leaves the next operation to report it.
     """
-    while (block := current_context.get().block) is not None and not block.is_dropped and block.remove_if_stale():
-        pass
+    block = current_context.get().block
+    while block is not None and not block.is_dropped and block.remove_if_stale():
+        block = current_context.get().block
     innermost = None
     while block is not None:
         if not block.is_dropped:
@@ -642,12 +680,19 @@ def current_buffer(node: Node) -> WriteBuffer | None:
 def scope_of_other_object(node: Node) -> Scope | None:
     """Return the caller's open transaction, if it has one but none on the cluster object of `node`."""
     scope = innermost_scope()
-    return scope if scope is not None and scope.is_open and current_scope(node) is None else None
+    if scope is not None and scope.is_open and current_scope(node) is None:
+        return scope
+    return None
 
 
 def check_for_escape(node: Node, action: str = "a write") -> None:
-    """Refuse `action` through `node` if it would escape from a transaction, in a thread pool or another object."""
-    if (job := running_job()) is not None and innermost_scope() is None:
+    """
+    Refuse `action` through `node` if it would take effect regardless of the transaction that the caller works for.
+
+    That happens in a job which a transaction has submitted to a thread pool, and on another cluster object.
+    """
+    job = running_job()
+    if job is not None and innermost_scope() is None:
         job.check(action)
     if (scope := scope_of_other_object(node)) is not None:
         raise scope.refuse(

@@ -20,6 +20,7 @@ ADOPT_VARIABLES: Final = PrivateName(
     "Gives a hook the values of `Local`, such as the request's language, which would be ignored in another thread.",
 )
 
+# The prefixes of the names of variables that a hook does not get.
 _NOT_CARRIED: Final = (
     "coordlib",  # transactions and locks, which have ended by the time the hook runs
     "current_async_library_cvar",  # sniffio's and asgiref's descriptions of the running thread
@@ -41,10 +42,13 @@ def capture_variables() -> Callable[[], AbstractContextManager[None]]:
 
 @contextmanager
 def _restored(values: dict[ContextVar[Any], object]) -> Iterator[None]:
+    # The default `...` stands for a variable that has no value here.
     tokens = [variable.set(value) for variable, value in values.items() if variable.get(...) is not value]
     try:
-        if (asgiref := sys.modules.get(ADOPT_VARIABLES.module)) and (adopt := ADOPT_VARIABLES.read(asgiref)):
-            adopt(copy_context())
+        if asgiref := sys.modules.get(ADOPT_VARIABLES.module):
+            adopt = ADOPT_VARIABLES.read(asgiref)
+            if adopt:
+                adopt(copy_context())
         yield
     finally:
         with suppress(ValueError):  # a destroyed task unwinds in another context

@@ -1,14 +1,22 @@
 """
 One transaction's reads and writes of the replicated state. The writes are buffered and sent with the commit.
 
-All reads use one snapshot revision (`_snapshot`), which the first read determines. Reading a key that has changed since that
-revision is a conflict, so the application never sees values from different revisions. Reading a key a second time needs
-no request, and a transaction sees its own writes.
+All reads see the state at one revision, the *snapshot*, which the first read determines. Reading a key that has changed
+since then is a conflict, so the application never sees values from different revisions. Reading a key a second time
+needs no request, and a transaction sees its own writes.
 
-**Invariant: every read in the read set has the result that it would have had at `_snapshot`.** If a reply does not show that
-its result was the same at `_snapshot`, as with a counter, a stream or a missing key, the snapshot advances to the revision
-of that reply. It may do so only if all earlier reads are still valid there. A small transaction sends their conditions.
-A large one asks what has changed instead, so that its cost is linear in its reads.
+**Invariant: every read in the read set has the result that it would have had at `_snapshot`.**
+
+Members answer from their current state. For a key that exists, the reply says when it last changed, which shows whether
+the snapshot had the same value. For a counter, a stream or a missing key, the reply may not show that. The snapshot
+then *advances* to the revision of the reply, which is only allowed if all earlier reads are still valid there. There
+are two ways to find that out:
+
+* A small transaction sends a *condition* for each of its reads (see `read_set`), and the member checks them.
+* A large one asks what has changed since the snapshot, so that its total cost stays linear in its number of reads.
+
+A *question* is a query in the form of a `Part`, which is sent along with such a check. Its *subjects* identify the
+keys, counters or streams that it reads.
 
 All keys and values in this module are already encoded (see `codec`). The commit itself is in `api.transactions`.
 """
@@ -47,7 +55,7 @@ from coordlib.wire.messages import RequestKind
 
 __all__ = ["KEYS_IN_QUERY_MAX", "WriteBuffer", "scan_gen"]
 
-SCAN_ATTEMPTS_MAX: Final = 5
+SCAN_ATTEMPTS_MAX: Final = 5  # a scan starts again if its revision is compacted between two pages
 KEYS_IN_QUERY_MAX: Final = 256  # 1 MiB of the longest keys
 CONDITIONS_MAX: Final = Limits().tx_conditions_max
 RECHECKS_MAX: Final = 8  # with more reads than this, a transaction asks what has changed
@@ -74,23 +82,24 @@ def scan_gen(
     Args:
         revision: The past revision to read, or None to read the current one.
     """
-    step = 1 if keys_only else 2
+    entries_per_key = 1 if keys_only else 2
     for attempt in range(SCAN_ATTEMPTS_MAX):
-        found: list[bytes] = []
+        entries: list[bytes] = []
         start, stop = span
-        expected = revision
+        scan_revision = revision  # if it is None, the first page determines it
         try:
             while True:
-                left = None if limit is None else limit - len(found) // step
-                body = Maps.scan.encode(name, start, stop, left, revision=expected, is_keys_only=keys_only)
+                keys_left = None if limit is None else limit - len(entries) // entries_per_key
+                body = Maps.scan.encode(name, start, stop, keys_left, revision=scan_revision, is_keys_only=keys_only)
                 fields = yield from ask(body)
                 page = ScanPage(*fields)
-                expected = page.revision
-                found += page.flat
+                scan_revision = page.revision
+                entries += page.flat
                 if not page.has_more:
-                    return page.revision, found
+                    return page.revision, entries
                 if page.flat:
-                    start = page.flat[-step] + b"\0"
+                    last_key = page.flat[-entries_per_key]
+                    start = last_key + b"\0"  # the first possible key after it
         except RevisionCompacted:
             # The map has changed so much since the first page that its history no longer includes that revision.
             if revision is not None or attempt == SCAN_ATTEMPTS_MAX - 1:
@@ -141,7 +150,9 @@ class WriteBuffer:
     ) -> None:
         self.is_read_only = is_read_only
         self.is_closed = False
-        self._work = work or TransactionRecord(b"", "", b"", NO_DEADLINE, FOREVER_MS)
+        self._work = work or TransactionRecord(
+            gtid=b"", node="", node_tag=b"", deadline_ms=NO_DEADLINE, expires_ms=FOREVER_MS
+        )
         self.expires_ms = self._work.expires_ms
         self.shard = node
         self.refuse_use: Callable[[], None] | None = None
@@ -149,25 +160,31 @@ class WriteBuffer:
         self._ticket = None if is_read_only else ticket
         if self._ticket is not None:
             self._ticket.may_wait = True
-        self._subject_of_conflict: Part | None = None  # the subject of the conflict that a read ran into
+        self._subject_of_conflict: Part | None = None
         self._node = node
         self._refuse_write = refuse_write
-        self._snapshot: int | None = None
+        self._process = fork.process()
+
+        # The snapshot.
+        self._snapshot: int | None = None  # its revision, or None before the first read
         self._has_older_reads = False  # some reads predate the last lock that was acquired
         self._has_old_member = False  # a member of 0.4 has refused a query
-        self._retry_locks: dict[asyncio.AbstractEventLoop, asyncio.Lock] = {}
+        self._retry_locks: dict[asyncio.AbstractEventLoop, asyncio.Lock] = {}  # see `_one_task_at_a_time_gen`
+
+        # The reads, and their results in the snapshot.
         self._reads = ReadSet()
         self._values: dict[Place, bytes | None] = {}  # of the keys that were read by name
-        self._sizes: dict[bytes, int] = {}
-        self._answers: dict[Part, list[Any]] = {}
-        self._scans: dict[Scan, dict[bytes, bytes]] = {}
+        self._sizes: dict[bytes, int] = {}  # of the maps that were counted without fetching their items
+        self._answers: dict[Part, list[Any]] = {}  # to the questions of `ask_gen`
+        self._scans: dict[Scan, dict[bytes, bytes]] = {}  # the items that each scan has found
         self._last_scans: dict[tuple[bytes, Span], dict[bytes, bytes]] = {}  # of each range, whatever the limit
         # The items of each map that scans have found since the last lock was acquired.
         self._scanned_since_lock: defaultdict[bytes, dict[bytes, bytes]] = defaultdict(dict)
+
+        # What the commit will apply.
         self._writes = WriteSet()
-        self._other_writes: dict[Part, Part] = {}  # writes to anything but maps
-        self._guards: dict[tuple[bytes, int], None] = {}
-        self._process = fork.process()
+        self._other_writes: dict[Part, Part] = {}  # writes to anything but maps; see `write`
+        self._guards: dict[tuple[bytes, int], None] = {}  # an ordered set of (lock, fencing token)
 
     def use(self, node: Node) -> None:
         """
@@ -223,35 +240,39 @@ class WriteBuffer:
     def get_many_gen(self, name: bytes, keys: Sequence[bytes]) -> OpGen[list[bytes | None]]:
         """Return what `get_gen` would return for each of `keys`, but read them in batches."""
         self._check_usable()
-        found = {key: self._writes[name, key].value for key in keys if (name, key) in self._writes}
-        unwritten = [key for key in keys if key not in found]
+        values = {key: self._writes[name, key].value for key in keys if (name, key) in self._writes}
+        unwritten = [key for key in keys if key not in values]
         if unwritten:
-            found |= yield from self._stored_gen(name, unwritten)
-        return [found[key] for key in keys]
+            stored = yield from self._stored_gen(name, unwritten)
+            values |= stored
+        return [values[key] for key in keys]
 
     def _stored_gen(self, name: bytes, keys: list[bytes]) -> OpGen[dict[bytes, bytes | None]]:
         """Return the values that `keys` have in the snapshot, and fetch those that are not known yet."""
-        if self._has_older_reads and (
-            self._reads.has_whole_map(name) or any((name, key) in self._values for key in keys)
-        ):
-            yield from self._advance_gen()
+        if self._has_older_reads:
+            is_repeated = self._reads.has_whole_map(name) or any((name, key) in self._values for key in keys)
+            if is_repeated:
+                yield from self._advance_gen()  # the lock's previous holder may have changed the value
         scanned = self._scanned_since_lock[name]
         unknown = [key for key in keys if key not in scanned and (name, key) not in self._values]
         if unknown and self._is_worth_loading(name):
             yield from self._load_counted_gen(name)
-        fetched = 0
-        while (name, EVERYTHING, None) not in self._scans:
-            if fetched == len(unknown):
+        # Fetch the unknown keys in batches, unless the whole map has been loaded, which any batch may cause.
+        whole_map = (name, EVERYTHING, None)
+        fetched_count = 0
+        while whole_map not in self._scans:
+            if fetched_count == len(unknown):
                 return {key: scanned[key] if key in scanned else self._values[name, key] for key in keys}
             self.check_open()
-            count = 1 if self._has_old_member else KEYS_IN_QUERY_MAX
+            batch_size = 1 if self._has_old_member else KEYS_IN_QUERY_MAX
+            batch = unknown[fetched_count : fetched_count + batch_size]
             try:
-                fetched += yield from self._fetch_gen(name, unknown[fetched : fetched + count])
+                fetched_count += yield from self._fetch_gen(name, batch)
             except RemoteProtocolError as error:
                 if error.details.get("number") != Maps.get_many_versioned.number:
                     raise
-                self._has_old_member = True
-        items = self._scans[name, EVERYTHING, None]
+                self._has_old_member = True  # it does not know that query, so continue key by key
+        items = self._scans[whole_map]
         return {key: items.get(key) for key in keys}
 
     def _is_worth_loading(self, name: bytes) -> bool:
@@ -264,26 +285,30 @@ class WriteBuffer:
         """Read as many of the first `keys` as fit in one reply, and return their number."""
         question = _keys_query(name, keys)
         subjects = [Maps.get_versioned.part(name, key) for key in keys]
-        _, index, *results = yield from self._read_gen([], question, subjects)
+        _, reply_revision, *results = yield from self._read_gen([], question, subjects)
         if self._snapshot is None:
-            self._snapshot = index
+            self._snapshot = reply_revision
         rows = _rows_of(question, results)
-        map_revision = results[-1]
-        may_have_changed = index > self._snapshot and not 0 < map_revision <= self._snapshot
+        map_revision = results[-1]  # the replies to both kinds of `_keys_query` end with it
+        # An empty map has revision 0, which does not show when it became empty.
+        is_map_unchanged = 0 < map_revision <= self._snapshot
+        may_have_changed = reply_revision > self._snapshot and not is_map_unchanged
         if may_have_changed and name in self._sizes:
+            # Counting the map has read all of its keys, so get the values that they had then.
             yield from self._load_counted_gen(name)
             return len(keys)
-        for subject, (value, mod) in zip(subjects, rows, strict=False):
-            if mod > self._snapshot:
+        for subject, (value, mod_revision) in zip(subjects, rows, strict=False):
+            if mod_revision > self._snapshot:
                 raise self.conflict_over(subject)
-            # A missing key may have existed in the snapshot, and another task may have advanced it past this reply.
-            if (value is None and may_have_changed) or index < self._snapshot:
+            may_have_been_deleted = value is None and may_have_changed
+            is_reply_outdated = reply_revision < self._snapshot  # another task has advanced the snapshot
+            if may_have_been_deleted or is_reply_outdated:
                 results = yield from self._advance_gen(question, subjects)
                 rows = _rows_of(question, results)
                 break
-        for key, (value, mod) in zip(keys, rows, strict=False):
+        for key, (value, mod_revision) in zip(keys, rows, strict=False):
             self._values[name, key] = value
-            self._reads.add_key(name, key, mod)
+            self._reads.add_key(name, key, mod_revision)
         return len(rows)
 
     def ask_gen(self, question: Part, condition: Callable[..., Part]) -> OpGen[list[Any]]:
@@ -306,13 +331,15 @@ class WriteBuffer:
             yield from self._advance_gen()
         return self._answers[question]
 
+    # -- advancing the snapshot
+
     def _advance_gen(
         self, question: Part | None = None, subjects: Sequence[Part] = (), extra_conditions: Sequence[Part] = ()
     ) -> OpGen[list[Any]]:
         """
         Advance the transaction's snapshot to the current revision, and return the results of the query `question`.
 
-        Raise `TransactionConflict` if an earlier read is out of date, or if one of the conditions in `extra_conditions` fails. See
+        Raise `TransactionConflict` if an earlier read is out of date, or if one of the `extra_conditions` fails. See
         `_read_gen` for `subjects`.
         """
         results = None
@@ -321,9 +348,8 @@ class WriteBuffer:
         if results is None:
             results = yield from self._advance_by_changes_gen(question, subjects, extra_conditions)
         if results is None:
-            results = yield from self._one_task_at_a_time_gen(
-                self._retry_advance_gen(question, subjects, extra_conditions)
-            )
+            retry = self._retry_advance_gen(question, subjects, extra_conditions)
+            results = yield from self._one_task_at_a_time_gen(retry)
         self._has_older_reads = False
         return results
 
@@ -333,7 +359,7 @@ class WriteBuffer:
         if loop is None:
             return (yield from retry)
         lock = self._retry_locks.setdefault(loop, asyncio.Lock())
-        is_locked = yield Do(lambda: False, lock.acquire)  # a blocking call cannot wait for a task
+        is_locked = yield Do(run=lambda: False, arun=lock.acquire)  # a blocking call cannot wait for a task
         try:
             return (yield from retry)
         finally:
@@ -343,6 +369,7 @@ class WriteBuffer:
     def _retry_advance_gen(
         self, question: Part | None, subjects: Sequence[Part], extra_conditions: Sequence[Part]
     ) -> OpGen[list[Any]]:
+        """Try both ways of advancing the snapshot in turn, until one succeeds or raises."""
         results = None
         while results is None:
             self.check_open()
@@ -355,19 +382,21 @@ class WriteBuffer:
         self, question: Part | None, subjects: Sequence[Part], extra_conditions: Sequence[Part]
     ) -> OpGen[list[Any] | None]:
         """Advance the snapshot by checking every read. Return None if another task has read in the meantime."""
-        count = len(self._reads)
+        read_count = len(self._reads)
         reads = self._reads.conditions()
         if len(reads) + len(extra_conditions) > CONDITIONS_MAX and not self._has_old_member:
             raise self.conflict(
                 f"something that the transaction has read may have changed, and more than {CONDITIONS_MAX} reads "
                 "cannot be checked one by one. Read a range instead of single keys"
             )
-        failed, index, *results = yield from self._read_gen([*reads.values(), *extra_conditions], question, subjects)
-        if failed >= 0:
-            raise self.conflict_over([*reads, *extra_conditions][failed])
-        if len(self._reads) != count and index != self._snapshot:
+        conditions = [*reads.values(), *extra_conditions]
+        failed_index, reply_revision, *results = yield from self._read_gen(conditions, question, subjects)
+        if failed_index >= 0:
+            checked = [*reads, *extra_conditions]
+            raise self.conflict_over(checked[failed_index])
+        if len(self._reads) != read_count and reply_revision != self._snapshot:
             return None
-        self._snapshot = index
+        self._snapshot = reply_revision
         return results
 
     def _advance_by_changes_gen(
@@ -378,19 +407,23 @@ class WriteBuffer:
             return None
         assert self._snapshot is not None
         since = self._snapshot
-        query = Transactions.changes.part(since, CHANGES_PER_READ_MAX * max(len(self._reads), RECHECKS_MAX), question)
+        changes_max = CHANGES_PER_READ_MAX * max(len(self._reads), RECHECKS_MAX)
+        query = Transactions.changes.part(since, changes_max, question)
         try:
-            failed, index, changed, *results = yield from self._read_gen(list(extra_conditions), query, subjects)
+            reply = yield from self._read_gen(list(extra_conditions), query, subjects)
+            failed_index, reply_revision, changed, *results = reply
         except RemoteProtocolError as error:
             if error.details.get("number") != Transactions.changes.number:
                 raise
             self._has_old_member = True
             return None
-        if failed >= 0 or changed is None or not since <= self._snapshot <= index:
+        if failed_index >= 0 or changed is None:  # `changed` is None if the member cannot list all changes
+            return None
+        if not since <= self._snapshot <= reply_revision:  # another task has moved the snapshot out of that interval
             return None
         if any(self._reads.depends_on(tuple(subject)) for subject in changed):
             return None
-        self._snapshot = index
+        self._snapshot = reply_revision
         return results
 
     def _read_gen(
@@ -399,23 +432,32 @@ class WriteBuffer:
         """
         Check `conditions` and run the query `question` in one request.
 
+        Return the index of the first condition that has failed (or -1), the member's current revision, and then the
+        results of the query.
+
         If conflicting transactions are queueing for one of the `subjects` that it reads (see `retry_queue`), wait in
         that queue first. Raise `TransactionConflict` if this transaction is not allowed to wait.
         """
         ticket = self._ticket
-        checks = {} if ticket is None else ticket.checks_for(subjects)
-        if ticket is not None and checks:
-            # The checks have a list of their own, so that they do not count towards the limit on conditions.
-            body = Transactions.read.encode(list(checks.values()), Transactions.read.part(conditions, question))
-            queued, _, *reply = yield from ask_gen(self._node, RequestKind.QUERY, body)
-            if queued < 0 or reply[0] >= 0:
+        queue_checks = {} if ticket is None else ticket.checks_for(subjects)
+        if ticket is not None and queue_checks:
+            # The read is nested in another one, so that the checks do not count towards the limit on conditions.
+            inner_read = Transactions.read.part(conditions, question)
+            body = Transactions.read.encode(list(queue_checks.values()), inner_read)
+            queued_index, _, *reply = yield from ask_gen(self._node, RequestKind.QUERY, body)
+            if queued_index < 0:  # there is no queue
+                return reply
+            failed_index = reply[0]
+            if failed_index >= 0:  # the conditions have failed already, so waiting would not help
                 return reply
             self.check_open()
-            subject = list(checks)[queued]
+            subject = list(queue_checks)[queued_index]
             if not ticket.may_wait:
                 raise self.conflict_over(subject, "is being updated by a queue of other transactions")
             yield from ticket.take_gen(self.shard, subject)
         return (yield from ask_gen(self._node, RequestKind.QUERY, Transactions.read.encode(conditions, question)))
+
+    # -- counting and scanning
 
     def len_gen(self, name: bytes) -> OpGen[int]:
         """Return the number of keys, including this transaction's own changes. This counts as reading every key."""
@@ -439,8 +481,10 @@ class WriteBuffer:
             condition = Maps.range_is_at.part(name, self._snapshot)
         else:
             condition = Maps.range_is_at.part(name, snapshot)
-            failed, _, size = yield from self._read_gen([condition], Maps.size.part(name))
-            if failed >= 0 or self._snapshot != snapshot or not size:  # as in `_read_range_gen`
+            failed_index, _, size = yield from self._read_gen([condition], Maps.size.part(name))
+            # Check again if the map has changed, another task has advanced the snapshot, or the map is empty now and
+            # may not have been empty then.
+            if failed_index >= 0 or self._snapshot != snapshot or not size:
                 yield from self._advance_gen(extra_conditions=[condition])
         self._sizes[name] = size
         self._reads.add_scan((name, EVERYTHING, None), condition)
@@ -449,33 +493,34 @@ class WriteBuffer:
         """Fetch the items that `len_gen` has counted. As with any repeated read, a later change is not a conflict."""
         ask = partial(ask_gen, self._node, RequestKind.QUERY)
         try:
-            _, flat = yield from scan_gen(ask, name, EVERYTHING, None, keys_only=False, revision=self._snapshot)
+            _, entries = yield from scan_gen(ask, name, EVERYTHING, None, keys_only=False, revision=self._snapshot)
         except RevisionCompacted as error:
             raise self.conflict_over((name, EVERYTHING, None)) from error
-        self._scans[name, EVERYTHING, None] = dict(zip(flat[::2], flat[1::2], strict=True))
+        self._scans[name, EVERYTHING, None] = dict(zip(entries[::2], entries[1::2], strict=True))
 
     def scan_gen(self, name: bytes, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[dict[bytes, bytes]]:
         """Return up to `limit` items of a range in key order, including this transaction's own changes."""
         self._check_usable()
         scanned = self._scanned_since_lock[name]
-        own = self._writes.values_in(name, span)
+        own_writes = self._writes.values_in(name, span)
         # Fetch extra items, because this transaction may have deleted some of the first ones.
-        wanted = None if limit is None else limit + len(own)
-        scan = (name, span, wanted)
-        if scan not in self._scans and scan == (name, EVERYTHING, None) and name in self._sizes:
+        fetch_limit = None if limit is None else limit + len(own_writes)
+        scan = (name, span, fetch_limit)
+        is_counted_map = scan == (name, EVERYTHING, None) and name in self._sizes
+        if is_counted_map and scan not in self._scans:
             yield from self._load_counted_gen(name)
         if scan not in self._scans:
-            yield from self._read_range_gen(name, span, wanted)
+            yield from self._read_range_gen(name, span, fetch_limit)
         elif self._has_older_reads:
             yield from self._advance_gen()
-        found = dict(self._scans[scan])
-        scanned.update(found)
-        for key, value in own.items():
+        items = dict(self._scans[scan])
+        scanned.update(items)
+        for key, value in own_writes.items():
             if value is None:
-                found.pop(key, None)
+                items.pop(key, None)
             else:
-                found[key] = value
-        return dict(sorted(found.items())[:limit])
+                items[key] = value
+        return dict(sorted(items.items())[:limit])
 
     def _read_range_gen(self, name: bytes, span: Span, limit: int | None) -> OpGen[None]:
         """Read a range from the cluster, continuing after the items that the last scan of that range has found."""
@@ -485,12 +530,13 @@ class WriteBuffer:
         snapshot = self._snapshot
         assert snapshot is not None
         start, stop = span
-        items = dict(islice(self._last_scans.get((name, span), {}).items(), limit))
-        rest = (max(items) + b"\0", stop) if items else span
-        left = None if limit is None else limit - len(items)
+        earlier_items = self._last_scans.get((name, span), {})
+        items = dict(islice(earlier_items.items(), limit))
+        unread_span = (max(items) + b"\0", stop) if items else span
+        keys_left = None if limit is None else limit - len(items)
         ask = partial(ask_gen, self._node, RequestKind.QUERY)
-        revision, flat = yield from scan_gen(ask, name, rest, left, keys_only=False)
-        items.update(zip(flat[::2], flat[1::2], strict=True))
+        revision, entries = yield from scan_gen(ask, name, unread_span, keys_left, keys_only=False)
+        items.update(zip(entries[::2], entries[1::2], strict=True))
         if items and len(items) == limit:
             stop = max(items) + b"\0"  # later keys were not read
         condition = Maps.range_is_at.part(name, snapshot, start, stop)
@@ -532,7 +578,9 @@ class WriteBuffer:
             earlier = self._writes[name, key]
             ttl_ms = earlier.ttl_ms or ttl_ms
             keeps_expiry = earlier.keeps_expiry
-        self._writes.add(name, key, Write(value, None if value is None else ttl_ms, keeps_expiry))
+        if value is None:
+            ttl_ms = None
+        self._writes.add(name, key, Write(value, ttl_ms, keeps_expiry))
 
     def write(self, question: Part, part: Part, guard: tuple[bytes, int] | None = None) -> None:
         """
@@ -549,6 +597,7 @@ class WriteBuffer:
         return self._other_writes.get(question)
 
     def _check_write(self, guard: tuple[bytes, int] | None) -> None:
+        """Check that the transaction may write, report the change to `on_write`, and record the write's guard."""
         self._check_usable()
         if self.is_read_only:
             raise self._refuse_write()
@@ -558,6 +607,7 @@ class WriteBuffer:
             self._guards[guard] = None
 
     def guard(self, guard: tuple[bytes, int]) -> None:
+        """Make the commit depend on a lock still being held. `guard` is the lock's name and fencing token."""
         self._check_usable()
         if self.on_write is not None:
             self.on_write()
@@ -616,7 +666,8 @@ class WriteBuffer:
 
     def has_written(self, subject: Part) -> bool:
         """Return True if a buffered write would change the result of the query `subject`."""
-        return subject in self._other_writes or subject[1:] in self._writes
+        arguments = subject[1:]  # for a query of one key, these are the map's name and the key
+        return subject in self._other_writes or arguments in self._writes
 
     @property
     def subject_of_conflict(self) -> Part | None:

@@ -25,7 +25,12 @@ class Write(NamedTuple):
 
 
 class WriteSet:
-    """The last write of each key, indexed so that neither a scan nor `len()` has to visit all of them."""
+    """
+    The last write of each key, indexed so that neither a scan nor `len()` has to visit all of them.
+
+    For `len()`, it counts how much each map has grown. A write does not reveal whether its key existed before, so every
+    key is assumed to be new until `compare` has been given its stored value.
+    """
 
     def __init__(self) -> None:
         self._writes: dict[Place, Write] = {}  # oldest first
@@ -79,12 +84,14 @@ class WriteSet:
 
     def parts(self) -> list[Part]:
         """Return the writes for the commit, oldest first."""
-        return [
-            Maps.delete_key.part(name, key)
-            if write.value is None
-            else Maps.put_key.part(name, key, write.value, write.ttl_ms, write.keeps_expiry)
-            for (name, key), write in self._writes.items()
-        ]
+        parts = []
+        for (name, key), write in self._writes.items():
+            if write.value is None:
+                part = Maps.delete_key.part(name, key)
+            else:
+                part = Maps.put_key.part(name, key, write.value, write.ttl_ms, write.keeps_expiry)
+            parts.append(part)
+        return parts
 
     def copy(self) -> WriteSet:
         copy = WriteSet()
