@@ -1,17 +1,29 @@
 """
-The caller's side of transactions and services. The commit protocol itself is in `coordlib.txn`.
+Transactions and services as the application uses them. The commit protocol itself is in `coordlib.txn`.
 
-A transaction is composed of three parts:
+The process that begins a transaction is its *initiator*. Another process that joins it, to serve a call of a service or
+an HTTP request, is a *callee*. Several objects could be called "the transaction", and each has one job:
 
-* Its **scope** (`coordlib.api.context.scope`) says which code is inside it, and holds its hooks and pending writes.
-* Its **life cycle** (`lifecycle`) is the state machine that runs from the start of a block to its end.
-* Its **finisher** does the work at the end. An `initiator` commits, a `callee` votes, and a nested block only joins.
+* `Transaction` is the public object, the `tx` of `with cluster.transaction() as tx`. It only delegates to the others.
+  `AsyncTransaction` and `CalleeTransaction` are its variants, and `AutoEnlister` is the same kind of facade for an ORM.
+* `Lifecycle` is the state machine of one `with` block, from its start to its end.
+* `Finisher` is what that block does at its end: an initiator commits, a callee votes, and a nested block does neither.
+* `TransactionBlock` is that block's entry in a context variable, through which running code finds its scope.
+* `Scope` is what all blocks and tasks of the transaction share in this process: its hooks, and the next two objects.
+* `WriteBuffer` holds its reads and pending writes of maps, counters and streams.
+* `Work` is what the commit protocol knows: the id, the deadline and the participants. It is a `TransactionRecord` in
+  the initiator, and a `ServiceBranch` in a callee.
 
-`transaction` has the public classes, which are a thin layer over these parts, and `decorators` runs a function again
-after a conflict. `enlisting` adds databases to a transaction, and `locks` retains its locks.
+`TransactionBlock`, `Scope` and `WriteBuffer` are in `coordlib.api.context`, and `Work` is in `coordlib.txn`.
 
-`services` calls other applications, and `hosting` answers those calls. `exports` carries a transaction over HTTP.
-`admission` limits the transactions that run at once, and `stalls` looks after those whose event loop is blocked.
+The modules of this package, in an order for reading:
 
-Each process has one `coordinator`, which assigns transaction ids (`gtids`) and finishes interrupted commits (`agent`).
+* `transaction` has the public classes, and `lifecycle` their state machine. `initiator` and `callee` are the finishers.
+* `enlisting` adds databases to a transaction, `locks` retains its locks, and `failures` reports why it has failed.
+* `decorators` runs a function again after a conflict.
+* `services` calls other applications, and `hosting` answers those calls. `signatures` and `service_errors` convert
+  their values and exceptions. `exports` carries a transaction over HTTP.
+* `admission` limits the transactions that run at once, and `stalls` looks after those whose event loop is blocked.
+* `coordinator` is shared by all transactions of a cluster object. It assigns their ids (`gtids`), and has the `agent`
+  that finishes interrupted commits. `migrations` waits for that agent before a schema migration.
 """

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
@@ -57,8 +58,10 @@ class Admission:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        # An initiator is a plain request, for which a callee may be waiting without any rank to show it.
-        self._callee_slots, self._initiator_slots = ConnectionLimit(0, NO_SLOT), ConnectionLimit(0, NO_SLOT)
+        # The two roles have separate slots, because a callee may wait for an initiator through a plain request, which
+        # carries no rank. `wait_gen` sets their number.
+        self._callee_slots = ConnectionLimit(0, NO_SLOT)
+        self._initiator_slots = ConnectionLimit(0, NO_SLOT)
         self._spare_connections: dict[tuple[str, int], threading.Semaphore] = {}  # by resource and pool size
         self._unadmitted = threading.Semaphore(UNADMITTED_MAX)
         self._blocking = LoopBlocking.NEVER
@@ -66,18 +69,26 @@ class Admission:
 
     def wait_gen(self, work: Work) -> OpGen[None]:
         """Wait for a slot, if any pool has a limit. Raise `TransactionAborted` at the deadline."""
-        capacities = [size for each in self._node.declared_resources() if (size := each.capacity())]
+        capacities = []
+        for resource in self._node.declared_resources():
+            if capacity := resource.capacity():
+                capacities.append(capacity)
         if not capacities:
             return
         slots = self._initiator_slots if isinstance(work, TransactionRecord) else self._callee_slots
-        if (slot_count := max(1, min(capacities) * 3 // 4)) != slots.permits:
+        slot_count = max(1, min(capacities) * 3 // 4)
+        if slot_count != slots.permits:
             slots.resize(slot_count)
-        arguments = max(0, work.expires_ms - self._node.clock()) / 1000, work.rank
+        timeout_seconds = max(0, work.expires_ms - self._node.clock()) / 1000
+        rank = work.rank
+
+        def acquire_blocking() -> Callable[[], None] | None:
+            if running_loop():
+                return None  # continue without a slot, because its holders may need this event loop
+            return slots.acquire(timeout_seconds, rank)
+
         try:
-            release = yield Do(
-                lambda: None if running_loop() else slots.acquire(*arguments),
-                partial(slots.aacquire, *arguments),
-            )
+            release = yield Do(acquire_blocking, partial(slots.aacquire, timeout_seconds, rank))
         except WaitTimeout:
             error = work.abort_later("deadline", NO_SLOT, self._node.clock())
             log.warning("%s", error, extra={"event": "transaction.no-capacity", "gtid": text_of(error.gtid)})
@@ -87,7 +98,11 @@ class Admission:
                 work.reservations.add_slot(release)
 
     def admit_callee(self, work: Work) -> None:
-        """Set aside connections for a joined request that has a slot, for as long as it seems to need them."""
+        """
+        Set aside connections for a joined request that has a slot.
+
+        If it has not used a database after `IDLE_SECONDS`, it may lose them and the slot again.
+        """
         reservations = work.reservations
         if reservations.state is SlotState.HELD:
             self._reserve_connections(reservations)
@@ -164,9 +179,12 @@ class Admission:
 
     def _reserve_connection(self, reservations: Reservations, resource: Resource[Any]) -> None:
         """Set aside one of the pool's connections, or let the pool open another one if only its last is left."""
-        if capacity := resource.capacity():
-            if (pool := (resource.name, capacity)) not in self._spare_connections:
-                self._spare_connections.setdefault(pool, threading.Semaphore(capacity - 1))  # the first thread wins
-            spare = self._spare_connections[pool]
-            release = spare.release if spare.acquire(blocking=False) else resource.extend_pool()
-            reservations.add_connection(resource.name, release)
+        capacity = resource.capacity()
+        if not capacity:
+            return
+        pool = (resource.name, capacity)
+        if pool not in self._spare_connections:
+            self._spare_connections.setdefault(pool, threading.Semaphore(capacity - 1))  # the first thread wins
+        spare = self._spare_connections[pool]
+        release = spare.release if spare.acquire(blocking=False) else resource.extend_pool()
+        reservations.add_connection(resource.name, release)

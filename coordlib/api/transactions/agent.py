@@ -1,6 +1,9 @@
 """
 The background work for transactions: finishing interrupted commits, and recovering the branches of dead processes.
 
+A *branch* is the part of a transaction in one resource, such as a database. It is *in doubt* while it is prepared and
+its outcome is not known here.
+
 The agent's thread starts when it is first needed. A process with a member always runs it, so that some process always
 sweeps. Once a second it hands the work that is due to a pool, so that a database that hangs does not delay anything
 else. The work itself is in `coordlib.txn.recovery`:
@@ -64,12 +67,13 @@ SEARCH_AGAIN_MS: Final = 2_000
 
 FORGET_BATCH_MAX: Final = 512
 FORGET_EVERY_MS: Final = 500
+"""Finished branches are forgotten in batches: once this time has passed since the last one, or when a batch is full."""
 
 UNFINISHED_MAX: Final = 10_000
 """The maximum number of transactions queued for finishing. Any others are left to the periodic recovery searches."""
 
-HELPERS: Final = 8
-RECOVERY_THREADS: Final = 8
+HELPERS: Final = 8  # the threads for searches, sweeps and other background jobs
+RECOVERY_THREADS: Final = 8  # the threads that finish interrupted commits
 
 
 def _log_failure(error: BaseException) -> None:
@@ -91,7 +95,7 @@ class _FinishedBranches:
     """
 
     def __init__(self, node: Node, count: Callable[[str], None]) -> None:
-        self.pending: list[tuple[bytes, bytes]] = []
+        self.pending: list[tuple[bytes, bytes]] = []  # the gtid and bqual of each branch
         self.is_sending = False
         self._node = node
         self._count = count
@@ -119,6 +123,7 @@ class _FinishedBranches:
                     raise
 
     def send_gen(self, deadline_ms: int) -> OpGen[None]:
+        """Send one batch, and then further ones for as long as they are full."""
         has_more = True
         while has_more:
             with self._lock:
@@ -195,7 +200,8 @@ class RecoveryAgent:
         Raise `UsageError` if that resource is of another class.
         """
         with self._lock:
-            if type(self.resources.get(resource.name, resource)) is not type(resource):
+            earlier = self.resources.get(resource.name)
+            if earlier is not None and type(earlier) is not type(resource):
                 raise UsageError(f"another resource named {resource.name!r} is already registered here")
             self.resources[resource.name] = resource
             self._search_state(resource).due_ms = 0
@@ -211,13 +217,14 @@ class RecoveryAgent:
                 f"{resource!r} is not registered: pass it to cluster.resource(...) first, "
                 "so that recovery finds its branches"
             )
-        if registered is not resource and not (
-            isinstance(resource, FrameworkResource) and resource.rely_on(registered)
-        ):
-            raise UsageError(
-                f"{resource!r} is not registered, because another resource has taken its name. Use the one that was "
-                "registered last, and give different databases different names"
-            )
+        if registered is resource:
+            return
+        if isinstance(resource, FrameworkResource) and resource.rely_on(registered):
+            return
+        raise UsageError(
+            f"{resource!r} is not registered, because another resource has taken its name. Use the one that was "
+            "registered last, and give different databases different names"
+        )
 
     # -- transactions
 
@@ -229,6 +236,7 @@ class RecoveryAgent:
         self._running.discard(gtid)
 
     def is_live(self, gtid: bytes) -> bool:
+        """Return True if this process is still working on the transaction, as its initiator or as a callee."""
         if gtid in self._running:
             return True
         return self.service_branches is not None and self.service_branches.is_live(gtid)
@@ -238,6 +246,7 @@ class RecoveryAgent:
         return process_name_of(self._node.driver.view.session_id)
 
     def forget(self, branches: Sequence[tuple[bytes, bytes]]) -> None:
+        """Arrange for finished branches to be removed from the log's records."""
         if self._finished.add(branches):
             self._flush()
         elif self._thread is None:
@@ -277,15 +286,17 @@ class RecoveryAgent:
 
     def stats(self) -> dict[str, Any]:
         """Return this process's transaction counters, including the number of transactions known to be in doubt."""
-        waiting = {doubt.branch.gtid for search in list(self._searches.values()) for doubt in search.in_doubt}
+        in_doubt: set[bytes] = set()
+        for search in list(self._searches.values()):
+            in_doubt.update(doubt.branch.gtid for doubt in search.in_doubt)
         if self.service_branches is not None:
-            waiting.update(self.service_branches.prepared())
-        oldest_ms = min(map(mint_ms_of, waiting), default=0)
+            in_doubt.update(self.service_branches.prepared())
+        oldest_ms = min(map(mint_ms_of, in_doubt), default=0)
         return {
             "live": len(self._running | self._unfinished),
             "backlog": self._helpers.backlog + self._loop_waiters.backlog + self._recovery_pool.backlog,
-            "in_doubt": len(waiting),
-            "in_doubt_oldest_ms": max(0, self.gtids.estimate_ms() - oldest_ms) if waiting else 0,
+            "in_doubt": len(in_doubt),
+            "in_doubt_oldest_ms": max(0, self.gtids.estimate_ms() - oldest_ms) if in_doubt else 0,
             "counters": dict(sorted(self.context.counters.copy().items())),
         }
 
@@ -306,7 +317,9 @@ class RecoveryAgent:
 
     def _task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            return
+        if (error := task.exception()) is not None:
             _log_failure(error)
 
     # -- the thread
@@ -340,23 +353,36 @@ class RecoveryAgent:
         while not self._is_closed:
             self._flush()
             if self.service_branches is not None:
-                for branch in self.service_branches.due():
-                    self._inquire_later(self.service_branches, branch)
-                if not self._is_checking_callers and (sessions := self.service_branches.callers_to_check()):
-                    self._is_checking_callers = True
-                    self.call_later(partial(self._check_callers, self.service_branches, sessions))
-            for resource in list(self.resources.values()):
-                search = self._search_state(resource)
-                if search.due_ms <= self.clock():
-                    search.due_ms = FOREVER_MS  # until this search has ended
-                    self.call_later(partial(self._search_and_reschedule, resource))
-            if self._sweep_due_ms <= self.clock():
-                self._sweep_due_ms = FOREVER_MS
-                self.call_later(self._sweep_and_reschedule)
+                self._start_due_inquiries(self.service_branches)
+            self._start_due_searches()
+            self._start_sweep_if_due()
             with suppress(queue.Empty):
                 self._wake.get(timeout=POLL_SECONDS)
 
+    def _start_due_inquiries(self, branches: ServiceBranches) -> None:
+        """Look after this process's branches as a callee: inquire about those that are due, and check their callers."""
+        for branch in branches.due():
+            self._inquire_later(branches, branch)
+        if self._is_checking_callers:
+            return
+        if sessions := branches.callers_to_check():
+            self._is_checking_callers = True
+            self.call_later(partial(self._check_callers, branches, sessions))
+
+    def _start_due_searches(self) -> None:
+        for resource in list(self.resources.values()):
+            search = self._search_state(resource)
+            if search.due_ms <= self.clock():
+                search.due_ms = FOREVER_MS  # until this search has ended
+                self.call_later(partial(self._search_and_reschedule, resource))
+
+    def _start_sweep_if_due(self) -> None:
+        if self._sweep_due_ms <= self.clock():
+            self._sweep_due_ms = FOREVER_MS  # until this sweep has ended
+            self.call_later(self._sweep_and_reschedule)
+
     def _inquire_later(self, branches: ServiceBranches, branch: ServiceBranch) -> None:
+        """Run the inquiry about `branch` in the background, on its own thread if it may wait for an event loop."""
         inquiry = branches.inquire_gen(branch)
         if branch.on_outcome or needs_event_loop(branch.participants):
             with suppress(RuntimeError):  # no thread can be started
@@ -374,9 +400,11 @@ class RecoveryAgent:
     def _search_and_reschedule(self, resource: Recoverable) -> None:
         is_settled = False
         try:
-            is_settled = self._node.is_launched() and self.search(resource)
+            if self._node.is_launched():
+                is_settled = self.search(resource)
         finally:
-            self._search_state(resource).due_ms = self.clock() + (SEARCH_EVERY_MS if is_settled else SEARCH_AGAIN_MS)
+            interval_ms = SEARCH_EVERY_MS if is_settled else SEARCH_AGAIN_MS
+            self._search_state(resource).due_ms = self.clock() + interval_ms
 
     def _sweep_and_reschedule(self) -> None:
         try:
@@ -411,12 +439,13 @@ class RecoveryAgent:
                     resource.deliver_outcomes()
                 in_doubt = self._node.run(recover_gen(resource, self, stalled))
             except Exception as error:
-                is_of_journal = isinstance(resource, JournalResource) and isinstance(error, StorageFailed)
-                if isinstance(error, ClusterClosed | ForkedError | FatalError) and not is_of_journal:
+                # A journal's `StorageFailed` is about its own file, and does not mean that the node has stopped.
+                is_journal_failure = isinstance(resource, JournalResource) and isinstance(error, StorageFailed)
+                if isinstance(error, ClusterClosed | ForkedError | FatalError) and not is_journal_failure:
                     raise
                 _log_search(resource, search, str(error) or type(error).__name__)
                 return False
-            _log_search(resource, search, "")
+            _log_search(resource, search, error="")
             if in_doubt:
                 self._node.run(self.gtids.ensure_time_gen())  # for their age in `stats`
             _log_in_doubt(resource, search.in_doubt, in_doubt)

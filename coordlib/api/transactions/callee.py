@@ -5,6 +5,9 @@ A callee's work is a `ServiceBranch`, whichever way the call arrived. The two ki
 service may be called several times, and votes later, when the initiator asks it. An HTTP callee serves one request, and
 sends its vote with the response. `coordlib.txn.service_branches` prepares both, and commits or rolls them back when the
 outcome is known.
+
+The initiator only sends the outcome to branches that have voted yes. A callee that has written nothing may still need
+the outcome, for its hooks for example. It then enlists a `Listener`, a participant without data that votes yes.
 """
 
 from __future__ import annotations
@@ -89,7 +92,7 @@ class _Subscribers:
         activity = Activity(self._activities, ActivityKind.HOOK, "the hooks of a transaction")
         self._activities.add(activity)  # before the branch's own activity ends
 
-        def call() -> None:
+        def run_hooks() -> None:
             try:
                 for scope, loop in self.scopes.copy().items():
                     Context().run(self._run, activity, scope.outcome_hooks_gen(is_committed), loop)
@@ -97,11 +100,11 @@ class _Subscribers:
                 activity.end()
 
         # A thread that is reused would pass one tenant's thread-locals on to the next.
-        thread = DaemonThread(call, name="coordlib-hooks")
+        thread = DaemonThread(run_hooks, name="coordlib-hooks")
         try:
             thread.start()
         except RuntimeError:  # Python is shutting down
-            call()
+            run_hooks()
         else:
             thread.join(HOOKS_SECONDS)
 
@@ -147,7 +150,8 @@ class _Callee:
         self._driver = sender(node)
         # The locks belong to the branch, so they outlast this call and are released when the branch ends.
         locks = branch.locks if isinstance(branch.locks, TransactionLocks) else TransactionLocks(node, branch)
-        self._locks = branch.locks = locks
+        self._locks = locks
+        branch.locks = locks
         enter_keeper(locks)
         triggers.MAY_BE_CALLEE.fire()
         uwsgi.warn_of_abrupt_stop()
@@ -158,6 +162,7 @@ class _Callee:
         yield from ()
 
     def _depend_on(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Record that the block runs in `loop`, and have that loop watched in case it gets blocked."""
         self.scope.loop = loop
         self._node.component(Coordinator).stalls.watch(loop, self._branch, self._locks)
 
@@ -165,7 +170,8 @@ class _Callee:
         """Arrange for the hooks to be called when the outcome arrives."""
         subscribers = self._branch.on_outcome
         if not isinstance(subscribers, _Subscribers):
-            subscribers = self._branch.on_outcome = _Subscribers(self._node)
+            subscribers = _Subscribers(self._node)
+            self._branch.on_outcome = subscribers
         subscribers.scopes[self.scope] = self._hook_loop
 
 
@@ -173,14 +179,18 @@ class ServiceCallee(_Callee):
     """The `Finisher` for one call of a hosted service. It leaves the branch open for further calls and for the vote."""
 
     def __init__(self, node: Node, branch: ServiceBranch, *, is_async: bool, runs_in_loop: bool) -> None:
-        super().__init__(node, branch, ScopeRole.SERVICE, failures=branch, hook_loop=node.loop if is_async else None)
+        hook_loop = node.loop if is_async else None
+        super().__init__(node, branch, ScopeRole.SERVICE, failures=branch, hook_loop=hook_loop)
         rank_service(branch)
         if runs_in_loop:
             self._depend_on(node.loop)
 
     def flush_gen(self) -> OpGen[None]:
         branch = self._branch
-        while self._node.clock() < branch.expires_ms and (flush := next_flush(branch.participants)):
+        while self._node.clock() < branch.expires_ms:
+            flush = next_flush(branch.participants)
+            if not flush:
+                break
             yield flush
         self.scope.check_sessions()
         if self.scope.hooks.need_outcome or self.scope.has_running_jobs:
@@ -207,7 +217,7 @@ class ServiceCallee(_Callee):
 
 
 class _Ballot(Protocol):
-    """The means by which a callee's vote reaches its caller."""
+    """The object that takes a callee's vote back to its caller. `exports` implements it."""
 
     def explain_oversize(self, vote: ServiceReply) -> str:
         """Return an error message if the response has no room for `vote`, or "" otherwise."""
@@ -233,12 +243,16 @@ class _RequestFailure:
         if isinstance(why, BaseException):
             self._coordinator.explain_timeout(self._branch, why)
             is_conflict = self._coordinator.is_conflict(why)
-            self._branch.has_conflict |= is_conflict
+            if is_conflict:
+                self._branch.has_conflict = True
             is_expected = is_conflict or timeout_note_of(why)
-            why = quote_error(why).splitlines()[0]  # this goes to the caller, in a header
-            if not is_expected:
-                why = f"it raised {why}"  # see `loggable`
-        self.reason = self.reason or why or "it failed"
+            first_line = quote_error(why).splitlines()[0]  # this goes to the caller, in a header
+            # `loggable` recognises this prefix, and keeps the message of the application's exception out of the log.
+            reason = first_line if is_expected else f"it raised {first_line}"
+        else:
+            reason = why
+        if not self.reason:
+            self.reason = reason or "it failed"
 
     def fail_request(self, error: Exception) -> None:
         self.fail(error)
@@ -283,9 +297,11 @@ class HttpCallee(_Callee):
             self._failure.fail(error)
             self._branch.doom(self._failure.reason)  # a flush may have stopped halfway
             raise
-        if (has_locks := bool(self._locks.collect())) or self.scope.hooks.need_outcome or self.scope.has_running_jobs:
+        has_locks = bool(self._locks.collect())
+        if has_locks or self.scope.hooks.need_outcome or self.scope.has_running_jobs:
             # Locks, hooks and jobs need the outcome, which is only sent to branches that vote yes.
-            self._branch.enlist(Listener(self._branch.name_branch(LISTENERS.tag), self._session, has_locks=has_locks))
+            bqual = self._branch.name_branch(LISTENERS.tag)
+            self._branch.enlist(Listener(bqual, self._session, has_locks=has_locks))
 
     def finish_gen(self) -> OpGen[None]:
         return self._node.instruments.measure(self._vote_gen(), "transactions.vote", gtid=self._branch.gtid)
@@ -298,6 +314,7 @@ class HttpCallee(_Callee):
             yield from self.finish_gen()
 
     def _vote_gen(self) -> OpGen[None]:
+        """Prepare the branch and cast its vote. Unless that is yes, the branch has ended, so run the on-abort hooks."""
         self._is_voting = True
         triggers.SERVING_CALL.fire()  # the handler may just have imported a task queue
         self.scope.hooks.on_added = self._subscribe  # the rest of the request may still send messages

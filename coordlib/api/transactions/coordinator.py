@@ -1,4 +1,9 @@
-"""The per-process coordinator that is shared by all transactions of a cluster object."""
+"""
+The coordinator, which holds what all transactions of a cluster object share.
+
+It gives a transaction its global id (gtid) once a database or a service takes part. Because it knows the registered
+resources, it can also tell whether a driver's exception means a conflict or a timeout, and in which database.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +68,7 @@ class Coordinator:
         if isinstance(error, BaseExceptionGroup):
             # In a TaskGroup, one task's conflict may have made the others fail.
             return error.subgroup(IndeterminateError) is None and any(map(self.is_conflict, error.exceptions))
-        checks = [each.is_conflict for each in list(self.agent.resources.values())]
+        checks = [resource.is_conflict for resource in list(self.agent.resources.values())]
         for cause in causes_of(error):
             if isinstance(cause, IndeterminateError):
                 return False  # it may have committed, and another run would then do the work twice
@@ -77,9 +82,13 @@ class Coordinator:
         """Return the cause of an abort for an error that `is_conflict` accepts, such as a driver's."""
         # The application may have wrapped the error in one of its own.
         causes = [cause for cause in causes_of(error) if self.is_conflict(cause)] or [error]
-        source = next((cause for cause in causes if isinstance(cause, TransactionConflict)), causes[-1])
+        # Prefer coordlib's own error, and otherwise take the innermost one.
+        own_conflicts = [cause for cause in causes if isinstance(cause, TransactionConflict)]
+        source = own_conflicts[0] if own_conflicts else causes[-1]
         names = self._name_resources(work, lambda resource: resource.is_conflict(source))
-        return f"{names} had a conflict: {quote_error(source)}" if names else text_of_error(source)
+        if not names:
+            return text_of_error(source)
+        return f"{names} had a conflict: {quote_error(source)}"
 
     def explain_timeout(self, work: Work, error: BaseException) -> None:
         """Add an explanation to `error` if the timeout of the transaction `work` has caused it."""
@@ -97,9 +106,14 @@ class Coordinator:
 
     def _name_resources(self, work: Work, accepts: Callable[[Recoverable], bool]) -> str:
         """Name the resources that `accepts` selects, or return "". Those that `work` has enlisted take precedence."""
-        names = {each.name for each in list(self.agent.resources.values()) if accepts(each)}
-        enlisted = {each.branch.resource.name for each in work.participants if isinstance(each, LocalParticipant)}
-        return " or ".join(f"resource {name!r}" for name in sorted(names & enlisted or names))
+        accepted = {resource.name for resource in list(self.agent.resources.values()) if accepts(resource)}
+        enlisted = {
+            participant.branch.resource.name
+            for participant in work.participants
+            if isinstance(participant, LocalParticipant)
+        }
+        names = (accepted & enlisted) or accepted
+        return " or ".join(f"resource {name!r}" for name in sorted(names))
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
         self.stalls.close(timeout_seconds)

@@ -1,4 +1,13 @@
-"""`@cluster.transactional`: run a function in a transaction, and run it again after a conflict until its timeout."""
+"""
+`@cluster.transactional`: run a function in a transaction, and run it again after a conflict until its timeout.
+
+One *call* of the function consists of one or more *runs*, each in a new transaction. The wrappers contain only the
+loop, and `_Call` makes the decisions. Before another run, the call waits in the way that suits the conflict:
+
+* After a conflict over a lock, the next run begins by acquiring the locks that it will need (see `locks`).
+* Otherwise, the call queues behind the other calls that conflict with it (see `api.context.retry_queue`).
+* If it cannot queue, or has queued already, it pauses for a time that grows with each pause.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +42,7 @@ T = TypeVar("T")
 
 BACK_OFF_MS: Final = 1
 BACK_OFF_MS_MAX: Final = 100
-UNWRITTEN_MAX: Final = 1024
+UNWRITTEN_MAX: Final = 1024  # a function's set of `unwritten` subjects (see `_Call`) is emptied at this size
 _EXAMPLE: Final = "@cluster.transactional or @cluster.transactional(timeout=5)"
 _NOT_RUN_AGAIN: Final = "@transactional did not retry, because an ORM took part and retries= was not given."
 
@@ -56,9 +65,15 @@ class Transactional:
 
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
         is_coroutine = check_function(function, _EXAMPLE, needs_async=self.is_async)
-        transaction_class = AsyncTransaction if self.is_async else Transaction
-        subject: Part = tuple(getattr(function, name, "") for name in ("__module__", "__qualname__"))
-        new_call = functools.partial(_Call, self, subject, set())
+        # The function's own name is the subject for conflicts whose cause is unknown.
+        subject: Part = (getattr(function, "__module__", ""), getattr(function, "__qualname__", ""))
+        unwritten: set[Part] = set()
+        new_call = functools.partial(_Call, self, subject, unwritten)
+        if is_coroutine:
+            return self._wrap_coroutine_function(function, new_call)
+        return self._wrap_plain_function(function, new_call)
+
+    def _wrap_plain_function(self, function: Callable[P, T], new_call: Callable[[], _Call]) -> Callable[P, T]:
 
         @functools.wraps(function)
         def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -82,6 +97,11 @@ class Transactional:
             finally:
                 call.end()
 
+        return wrapper
+
+    def _wrap_coroutine_function(self, function: Callable[P, T], new_call: Callable[[], _Call]) -> Callable[P, T]:
+        transaction_class = AsyncTransaction if self.is_async else Transaction
+
         @functools.wraps(function)
         async def async_wrapper(*args: P.args, **kwargs: P.kwargs) -> Any:
             call = new_call()
@@ -93,7 +113,8 @@ class Transactional:
                                 call.queue_only_between_runs()
                             for node, name, step in call.lock_steps():
                                 await node.arun(step, "locks.acquire", name)
-                            return check_result(function, await cast(Awaitable[Any], function(*args, **kwargs)))
+                            result = await cast(Awaitable[Any], function(*args, **kwargs))
+                            return check_result(function, result)
                     except Exception as error:
                         if not call.should_run_again(error):
                             raise
@@ -104,7 +125,7 @@ class Transactional:
             finally:
                 call.end()
 
-        return cast(Callable[P, T], async_wrapper) if is_coroutine else wrapper
+        return cast(Callable[P, T], async_wrapper)
 
 
 class _Call:
@@ -130,10 +151,11 @@ class _Call:
         self._initiator: TransactionInitiator | None = None  # None if the last run joined another transaction
         self._conflict: Exception | None = None  # the most recent one
         self._expires_ms = 0  # the deadline for all runs, set after the first conflict
-        self._spent_ms = 0  # before the latest run
-        self._retries = self._pauses = 0
+        self._spent_ms = 0  # the time that had been used when the latest run began
+        self._retries = 0
+        self._pauses = 0
         self._locks = LockHistory()
-        # It spans the pauses between the runs, so that `close()` does not take a retry for new work.
+        # The activity includes the pauses between the runs, so that `close()` does not mistake a retry for new work.
         expires_ms = self._node.clock() + decorator.options.timeout_ms
         self._activity = Activity(self._node.activities, ActivityKind.APPLICATION, "a transaction", expires_ms)
         self._ticket: RetryTicket | None = None
@@ -144,6 +166,7 @@ class _Call:
             self._ticket.may_restart = decorator.retries is None
 
     def next_run(self) -> Lifecycle:
+        """Clean up after the previous run, if there was one, and return the life cycle for the next."""
         if self._lifecycle is not None:
             self._lifecycle.abandon()  # in case an exception from a signal handler kept the last run from ending
         else:
@@ -155,13 +178,15 @@ class _Call:
         return self._lifecycle
 
     def _begin(self) -> Finisher:
+        """Begin the transaction of a run with the time that is left, or join the caller's transaction."""
         options = self._decorator.options
         is_async = self._decorator.is_async
         if self._expires_ms:
             self._spent_ms = options.timeout_ms - (self._expires_ms - self._node.clock())
             options = options._replace(spent_ms=self._spent_ms)
         retries = self._decorator.retries
-        self._locks.begin_run(None if retries is None else retries - self._retries)
+        retries_left = None if retries is None else retries - self._retries
+        self._locks.begin_run(retries_left)
         finisher = join_or_begin(self._node, options, is_async=is_async, ticket=self._ticket, history=self._locks)
         if isinstance(finisher, TransactionInitiator):
             self._initiator = finisher
@@ -181,7 +206,10 @@ class _Call:
         if self._initiator is None:
             return []
         locks = self._initiator.locks
-        return [(each.spec.node, each.name, locks.reacquire_gen(each)) for each in self._locks.new_acquisitions()]
+        return [
+            (acquisition.spec.node, acquisition.name, locks.reacquire_gen(acquisition))
+            for acquisition in self._locks.new_acquisitions()
+        ]
 
     def should_run_again(self, error: Exception) -> bool:
         """
@@ -212,7 +240,8 @@ class _Call:
                 error.add_note(_NOT_RUN_AGAIN)
             return False
         self._conflict = error
-        self._expires_ms = self._expires_ms or record.expires_ms
+        if not self._expires_ms:
+            self._expires_ms = record.expires_ms
         self._retries += 1
         if self._node.clock() >= self._expires_ms:
             raise self._out_of_time()
@@ -232,16 +261,25 @@ class _Call:
             return  # the next run waits for its locks instead
         buffer = self._initiator.scope.buffer
         subject = buffer.subject_of_conflict or self._subject
-        if self._ticket is None or not (yield from self._ticket.take_gen(buffer.shard, subject)):
+        has_queued = False
+        if self._ticket is not None:
+            has_queued = yield from self._ticket.take_gen(buffer.shard, subject)
+        if not has_queued:
             # The other writer does not queue, so back off to avoid loading the cluster with futile runs.
             pause_ms = backoff(self._pauses, BACK_OFF_MS, BACK_OFF_MS_MAX)
             self._pauses += 1
-            yield Pause(max(1, min(pause_ms, self._expires_ms - self._node.clock())) / 1000)
+            left_ms = self._expires_ms - self._node.clock()
+            yield Pause(max(1, min(pause_ms, left_ms)) / 1000)
         if self._node.clock() >= self._expires_ms:
             raise self._out_of_time()
 
     def _out_of_time(self, timeout: TransactionFault | None = None) -> Exception:
-        """Return the last conflict as the error for a call that has timed out. `timeout` has ended the latest run."""
+        """
+        Return the error for a call that has run out of time, which is based on its last conflict.
+
+        Args:
+            timeout: The fault of the latest run, if that run was itself ended by the timeout.
+        """
         assert self._initiator is not None and self._conflict is not None
         record = self._initiator.record
         conflict = self._conflict
@@ -254,8 +292,11 @@ class _Call:
             # The conflicts took less time than the latest run.
             summary = timeout.summary
             cause_with_key = ""
-        count = f". @transactional had {self._retries} conflict{'s' if self._retries > 1 else ''} in all"
-        fault = TransactionFault("deadline", summary + count, cause_with_key and cause_with_key + count)
+        noun = "conflicts" if self._retries > 1 else "conflict"
+        tally = f". @transactional had {self._retries} {noun} in all"
+        if cause_with_key:
+            cause_with_key += tally
+        fault = TransactionFault("deadline", summary + tally, cause_with_key)
         record.fault = fault
         error = record.error_for(fault, self._node.clock(), TransactionConflict)
         if isinstance(conflict, TransactionConflict):
@@ -273,18 +314,26 @@ class _Call:
         """Clean up after the last attempt, even if it was interrupted, and unblock any calls queued behind this one."""
         if self._lifecycle is not None:
             self._lifecycle.abandon()
-        self._lifecycle = self._conflict = None  # both refer back to this object
+        # Break the reference cycles: both of these refer back to this object.
+        self._lifecycle = None
+        self._conflict = None
         self._activity.end()
         if self._initiator is not None:
             self._initiator.end_measurement()
         if self._ticket is None or not self._ticket.subjects:
             return
         self._ticket.end()
+        self._update_unwritten(self._ticket.subjects)
+
+    def _update_unwritten(self, subjects: list[Part]) -> None:
+        """Record for later calls which of the `subjects` that this call has queued for it did not write in the end."""
         if len(self._unwritten) >= UNWRITTEN_MAX:
             self._unwritten.clear()
-        last = self._initiator
-        for subject in self._ticket.subjects:
-            if last is not None and last.record.outcome is State.COMMITTED and last.scope.buffer.has_written(subject):
+        last_run = self._initiator
+        for subject in subjects:
+            if last_run is None or last_run.record.outcome is not State.COMMITTED:
+                self._unwritten.add(subject)
+            elif last_run.scope.buffer.has_written(subject):
                 self._unwritten.discard(subject)
             else:
                 self._unwritten.add(subject)

@@ -1,5 +1,9 @@
 """
-Adding a database to a transaction, as a new branch.
+Adding a database to a transaction, which is called *enlisting* it.
+
+A *resource* is a database that is registered with the cluster object, and a *branch* is one transaction's work in it.
+The application enlists a resource with `Transaction.enlist`, and an ORM does so by itself through an `AutoEnlister`.
+Either way, the first use opens a branch, and later uses get the same one.
 
 The parameter `using` is the application's own connection, or `...` if there is none.
 None is refused, because it is what Django has in place of a connection that is not open.
@@ -49,13 +53,16 @@ def install_patches() -> None:
 
 @cache
 def _guard_thread_pools() -> None:
+    """Patch the thread pools. The cache makes later calls do nothing."""
     guard_thread_pools(_find_submitter)
 
 
 def _find_submitter() -> Scope | None:
-    # A dropped transaction is reported by the next operation, and not by submit().
+    """Return the transaction of a caller that is submitting a job to a thread pool, or None."""
     block = current_context.get().block
-    return None if block is None or block.is_dropped else innermost_scope()
+    if block is None or block.is_dropped:  # a dropped transaction is reported by the next operation, not by submit()
+        return None
+    return innermost_scope()
 
 
 def enlist(scope: Scope, resource: Resource[Any] | Branch[Any], using: object) -> object:
@@ -83,24 +90,28 @@ async def aenlist(scope: Scope, resource: Resource[Any] | Branch[Any], using: ob
 
 
 def _open_branch(scope: Scope, resource: Resource[Any], using: object) -> Branch[Any]:
+    """Begin a branch in `resource` and add it to the transaction. Return it, or the one that another thread added."""
     coordinator = scope.node.component(Coordinator)
     if not scope.work.gtid:
         scope.node.run(coordinator.ensure_gtid_gen(scope))
     arguments = _begin_arguments(coordinator, scope, resource)
-    scope.has_blocked_loop |= running_loop() is not None
+    if running_loop() is not None:
+        scope.has_blocked_loop = True
     if using is ... and coordinator.admission.applies_to(scope):
         scope.node.run(coordinator.admission.admit_late_gen(scope, resource))
     branch = resource.begin(*arguments) if using is ... else resource.enlist(using, *arguments)
     _check_is_branch(resource, branch)
     added = None
     try:
-        return (added := _add(scope, branch))
+        added = _add(scope, branch)
+        return added
     finally:
-        if added is not branch:
+        if added is not branch:  # it was refused, or another thread was faster
             branch.rollback()
 
 
 async def _aopen_branch(scope: Scope, resource: Resource[Any], using: object) -> Branch[Any]:
+    """Do what `_open_branch` does, but without blocking the event loop."""
     coordinator = scope.node.component(Coordinator)
     if not scope.work.gtid:
         await scope.node.arun(coordinator.ensure_gtid_gen(scope))
@@ -109,7 +120,10 @@ async def _aopen_branch(scope: Scope, resource: Resource[Any], using: object) ->
         await scope.node.arun(coordinator.admission.admit_late_gen(scope, resource))
     branch: Branch[Any]
     if isinstance(resource, AsyncResource):
-        branch = await (resource.abegin(*arguments) if using is ... else resource.aenlist(using, *arguments))
+        if using is ...:
+            branch = await resource.abegin(*arguments)
+        else:
+            branch = await resource.aenlist(using, *arguments)
     elif using is ...:
         branch = await _open_in_thread(scope, partial(resource.begin, *arguments))
     else:
@@ -117,10 +131,14 @@ async def _aopen_branch(scope: Scope, resource: Resource[Any], using: object) ->
     _check_is_branch(resource, branch)
     added = None
     try:
-        return (added := _add(scope, branch))
+        added = _add(scope, branch)
+        return added
     finally:
-        if added is not branch:
-            await (branch.arollback() if isinstance(branch, AsyncBranch) else asyncio.to_thread(branch.rollback))
+        if added is not branch:  # it was refused, or another task was faster
+            if isinstance(branch, AsyncBranch):
+                await branch.arollback()
+            else:
+                await asyncio.to_thread(branch.rollback)
 
 
 @dataclass(frozen=True)
@@ -208,30 +226,35 @@ class AutoEnlister:
         return _branch_of(self.scope, resource)
 
     def branch_in(self, resource: Resource[Any]) -> Branch[Any]:
-        self.scope.has_blocked_loop |= running_loop() is not None
+        if running_loop() is not None:
+            self.scope.has_blocked_loop = True
         self.check_open()
         if (branch := _branch_of(self.scope, resource)) is not None:
             return branch
         with self.scope.refusing_if_callee():
-            return _open_branch(self.scope, resource, ...)
+            return _open_branch(self.scope, resource, using=...)
 
     async def abranch_in(self, resource: Resource[Any]) -> Branch[Any]:
         self.check_open()
         if (branch := _branch_of(self.scope, resource)) is not None:
             return branch
         with self.scope.refusing_if_callee():
-            return await _aopen_branch(self.scope, resource, ...)
+            return await _aopen_branch(self.scope, resource, using=...)
 
     def sessions(self, create: Callable[[], S]) -> S:
         with self.scope.enlisting:
             if self.scope.sessions is None:
-                self.scope.sessions = sessions = create()
+                sessions = create()
+                self.scope.sessions = sessions
                 self.scope.work.observers.append(sessions.note_outcome)
             return cast(S, self.scope.sessions)
 
     def before_lock_statement(self, statement: Statement, connection: object) -> None:
         work = self.scope.work
-        if not self.is_open or work.advisory_locks.protect(statement, connection, work.participants):
+        if not self.is_open:
+            return
+        may_commit = work.advisory_locks.protect(statement, connection, work.participants)
+        if may_commit:
             return
         if self.scope.node.clock() < work.expires_ms:  # otherwise the timeout is the reason for the abort
             work.refuse(RELEASED_EARLY)
@@ -297,7 +320,11 @@ def _begin_arguments(
     if clock() >= work.expires_ms:
         # The resource is about to fail, but is not to blame.
         work.note_expiry(f"the time ran out before the application had reached resource {resource.name!r}")
-    return work.gtid, work.name_branch(resource.tag), lambda: max(0, work.expires_ms - clock()) / 1000
+
+    def remaining_seconds() -> float:
+        return max(0, work.expires_ms - clock()) / 1000
+
+    return work.gtid, work.name_branch(resource.tag), remaining_seconds
 
 
 def _add(scope: Scope, branch: Branch[Any]) -> Branch[Any]:
@@ -357,4 +384,6 @@ async def _open_in_thread(scope: Scope, open_branch: Callable[[], Branch[Any]]) 
 
 def _connection_of(scope: Scope, branch: Branch[Any]) -> object:
     """Return the connection or session that the application works with."""
-    return branch.session_for(AutoEnlister(scope)) if isinstance(branch, FrameworkBranch) else branch.connection
+    if isinstance(branch, FrameworkBranch):
+        return branch.session_for(AutoEnlister(scope))
+    return branch.connection

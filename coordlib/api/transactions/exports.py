@@ -8,6 +8,9 @@ Exporting a transaction with a request, and joining it in the process that serve
         call.receive(response.vote)                                  response = handle(request)
                                                                  response.vote = tx.vote
 
+The caller sends a *header* that names its transaction. The callee prepares its databases, and answers with a *vote*
+that says whether it can commit. Both are *sealed*, which means signed with a key derived from the cluster's secret.
+
 `callee.HttpCallee` makes the vote, `coordlib.txn.exports` defines the header and the vote, and `coordlib.contrib` has
 the adapters for HTTP.
 """
@@ -16,7 +19,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Any, Final, Self, TypeVar, cast
+from typing import Any, Final, NamedTuple, Self, TypeVar, cast
 
 from coordlib.api.activities import ActivityKind
 from coordlib.api.base import Node
@@ -145,7 +148,8 @@ class ExportedCall:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         work = self._scope.work
         is_unanswered = error is not None and self._callee.vote is None
-        self._finish_measurement(Result("no-answer" if is_unanswered else ""))
+        failure = "no-answer" if is_unanswered else ""
+        self._finish_measurement(Result(failure))
         if is_unanswered:
             work.calls.note_answered(self._callee, work.participants)  # or a retry would count as a parallel call
         if not isinstance(error, Exception) or isinstance(error, CoordError):
@@ -186,23 +190,26 @@ class ExportedCall:
         callee = self._callee
         if callee.vote is not None:
             raise UsageError("this call has its vote already: export the transaction once for each request")
-        found = _read_vote(self._scope.node, vote or "", self.header)
-        found = found or CalleeVote(Status.UNSURE, f"{callee.label} answered {description}")
-        if found.status == Status.UNSURE:
-            work.missing_vote = found.payload
-            raise VoteMissing.of(found.payload, work.gtid)
+        callee_vote = _read_vote(self._scope.node, vote or "", self.header)
+        if callee_vote is None:
+            callee_vote = CalleeVote(Status.UNSURE, f"{callee.label} answered {description}")
+        if callee_vote.status == Status.UNSURE:
+            work.missing_vote = callee_vote.payload
+            raise VoteMissing.of(callee_vote.payload, work.gtid)
         self._scope.check_active()
         work.calls.note_answered(callee, work.participants)
-        result = callee.take(found)
-        if found.status == Status.LATE:
-            raise self._timed_out(found.payload)
+        result = callee.take(callee_vote)
+        if callee_vote.status == Status.LATE:
+            raise self._timed_out(callee_vote.payload)
         if self._is_late:
-            raise self._timed_out(found.payload if found.status in (Status.NO, Status.CONFLICT) else "")
+            if callee_vote.status in (Status.NO, Status.CONFLICT):
+                raise self._timed_out(callee_vote.payload)
+            raise self._timed_out()
         if isinstance(result.error, TransactionConflict):
             raise result.error
         work.note_wait(self._description, self._scope.node.clock() - self._began_ms)
         work.note_veto(self.refusal)
-        if found.status == Status.READ_ONLY:
+        if callee_vote.status == Status.READ_ONLY:
             work.participants.remove(callee)
         if why := work.calls.explain_missed_write():
             work.refuse(why)
@@ -230,8 +237,8 @@ def export_gen(scope: Scope | None, name: str, service: str = "", path: str = ""
     """
     Export the transaction in `scope` for the request `name`. This implements `Cluster.export_transaction`.
 
-    `service` identifies the receiver, if it is known. Refuse the request if that service has writes or locks. The
-    `path` of an HTTP request only appears in error messages.
+    `service` identifies the receiver, if it is known. The request is refused if an earlier call has left writes or
+    locks in that service. The `path` of an HTTP request only appears in error messages.
     """
     if scope is None:
         raise UsageError("there is no transaction to export: call this inside a transaction")
@@ -248,7 +255,8 @@ def export_gen(scope: Scope | None, name: str, service: str = "", path: str = ""
     header = Header(cluster_tag(node.cluster_uuid), work.gtid, work.deadline_ms, remaining_ms, new_execution())
     header = header.with_rank(rank_of_call(work, holds_lock=holds_lock(node)))
     label = f"{name} {path}" if path else name
-    return ExportedCall(scope, label, seal(node.component(_Keys).all, header, name), service)
+    sealed_header = seal(node.component(_Keys).all, header, name)
+    return ExportedCall(scope, label, sealed_header, service)
 
 
 def _read_vote(node: Node, text: str, header: str) -> CalleeVote | None:
@@ -269,55 +277,84 @@ def join_gen(kind: type[C], node: Node, text: str, name: str, refusal: str = "",
     This implements `Cluster.join_transaction`. If `refusal` is given, vote no for that reason instead of joining.
     The `path` of an HTTP request only appears in the log.
     """
-    keys = node.component(_Keys).all
-    coordinator = node.component(Coordinator)
-    header = Header(*unseal(keys, Header, text, name))
-    arrived_ms = node.clock()
-    try:
-        install_patches()
-        session = yield from coordinator.gtids.session_gen()
-        left_ms = yield from coordinator.gtids.time_until_gen(session, header.deadline_ms, header.remaining_ms)
-        is_ours = header.cluster_tag == cluster_tag(node.cluster_uuid)
-    except ConfigError as error:
-        status = Status.NO
-        reason = error.code
-        why = f"ConfigError: {error}"
-    except CoordError as error:
-        status = Status.NO
-        reason = error.code
-        why = f"the callee cannot reach the cluster: {error}"
-    else:
-        if not is_ours:
+    attempt = _JoinAttempt(node, text, name)
+    result = yield from attempt.accept_gen(f"{name} {path}".rstrip(), refusal)
+    if isinstance(result, _Rejection):
+        raise attempt.error_for(result)
+    return kind(result)
+
+
+class _Rejection(NamedTuple):
+    """Why a callee cannot join a transaction."""
+
+    status: int  # the `Status` of its vote
+    reason: str  # for `TransactionAborted.reason`
+    why: str
+
+
+class _JoinAttempt:
+    """The steps from the arrival of a transaction header until its request is accepted or rejected."""
+
+    def __init__(self, node: Node, text: str, name: str) -> None:
+        """Decode the header in `text`. Raise `AuthenticationError` unless it was sealed for the request `name`."""
+        self._node = node
+        self._text = text
+        self._keys = node.component(_Keys).all
+        self._coordinator = node.component(Coordinator)
+        self._header = Header(*unseal(self._keys, Header, text, name))
+        self._arrived_ms = node.clock()
+
+    def accept_gen(self, label: str, refusal: str) -> OpGen[_Request | _Rejection]:
+        """Check that this process can take part, and wait for capacity. `label` names the request in the log."""
+        node = self._node
+        header = self._header
+        gtids = self._coordinator.gtids
+        try:
+            install_patches()
+            session = yield from gtids.session_gen()
+            left_ms = yield from gtids.time_until_gen(session, header.deadline_ms, header.remaining_ms)
+            is_our_cluster = header.cluster_tag == cluster_tag(node.cluster_uuid)
+        except ConfigError as error:
+            return _Rejection(Status.NO, error.code, f"ConfigError: {error}")
+        except CoordError as error:
+            return _Rejection(Status.NO, error.code, f"the callee cannot reach the cluster: {error}")
+        if not is_our_cluster:
             why = "the transaction belongs to another cluster with the same name and secret"
-            raise AuthenticationError(why, vote=seal(keys, CalleeVote(Status.NO, why), text))
-        expires_ms = min(arrived_ms + header.remaining_ms, node.clock() + left_ms)
-        status = Status.LATE
-        reason = "deadline"
-        why = "its header has expired"
+            raise AuthenticationError(why, vote=seal(self._keys, CalleeVote(Status.NO, why), self._text))
+
+        expires_ms = min(self._arrived_ms + header.remaining_ms, node.clock() + left_ms)
         if refusal:
-            status = Status.NO
-            reason = "refused"
-            why = refusal
-            warn_of_refusal(header.gtid, why)
-        elif not (node.activities.accepts(ActivityKind.JOINED) or coordinator.agent.is_live(header.gtid)):
-            status = Status.NO
-            reason = ClusterClosed.code
-            why = "the callee's cluster object is closing"
-        elif node.clock() < expires_ms:
-            call = ServiceCall(Verb.CALL, "", header.gtid, new_execution(), deadline_ms=header.deadline_ms)
-            process = coordinator.agent.process_name
-            branch = ServiceBranch(call, process, node_tag(process), expires_ms, expires_ms - arrived_ms)
-            rank_callee(branch, header.rank)
-            try:
-                yield from coordinator.admission.wait_gen(branch)
-            except TransactionAborted:
-                why = NO_SLOT
-            else:
-                return kind(_Request(node, branch, f"{name} {path}".rstrip(), text, session))
-    vote = seal(keys, CalleeVote(status, _truncate(why, REASON_BYTES_MAX)), text)
-    raise TransactionAborted(
-        f"{why}. {describe_abort(header.gtid, cast(AbortReason, reason))}", reason=reason, gtid=header.gtid, vote=vote
-    )
+            warn_of_refusal(header.gtid, refusal)
+            return _Rejection(Status.NO, "refused", refusal)
+        # A cluster object that is closing still serves the transactions that it already takes part in.
+        is_welcome = node.activities.accepts(ActivityKind.JOINED) or self._coordinator.agent.is_live(header.gtid)
+        if not is_welcome:
+            return _Rejection(Status.NO, ClusterClosed.code, "the callee's cluster object is closing")
+        if node.clock() >= expires_ms:
+            return _Rejection(Status.LATE, "deadline", "its header has expired")
+
+        branch = self._new_branch(expires_ms)
+        try:
+            yield from self._coordinator.admission.wait_gen(branch)
+        except TransactionAborted:
+            return _Rejection(Status.LATE, "deadline", NO_SLOT)
+        return _Request(node, branch, label, self._text, session)
+
+    def _new_branch(self, expires_ms: int) -> ServiceBranch:
+        header = self._header
+        call = ServiceCall(Verb.CALL, "", header.gtid, new_execution(), deadline_ms=header.deadline_ms)
+        process = self._coordinator.agent.process_name
+        branch = ServiceBranch(call, process, node_tag(process), expires_ms, timeout_ms=expires_ms - self._arrived_ms)
+        rank_callee(branch, header.rank)
+        return branch
+
+    def error_for(self, rejection: _Rejection) -> TransactionAborted:
+        """Return the error for a rejected request, which carries the vote to send back to the caller."""
+        gtid = self._header.gtid
+        vote = CalleeVote(rejection.status, _truncate(rejection.why, REASON_BYTES_MAX))
+        sealed_vote = seal(self._keys, vote, self._text)
+        ending = describe_abort(gtid, cast(AbortReason, rejection.reason))
+        return TransactionAborted(f"{rejection.why}. {ending}", reason=rejection.reason, gtid=gtid, vote=sealed_vote)
 
 
 def set_abort_advice(transaction: _CalleeBase, advice: str) -> None:
@@ -330,7 +367,7 @@ def _truncate(text: str, size_bytes: int) -> str:
 
 
 class _Request:
-    """An incoming request whose transaction header has been verified. It stores the signed vote once that is known."""
+    """An incoming request that has been accepted. It is the `HttpCallee`'s ballot, and stores the sealed vote."""
 
     def __init__(self, node: Node, branch: ServiceBranch, name: str, header: str, session: int) -> None:
         self.node = node
@@ -349,7 +386,8 @@ class _Request:
         return HttpCallee(self.node, branches, self.branch, self._session, self, loop)
 
     def explain_oversize(self, vote: ServiceReply) -> str:
-        if (size := len(self._seal(vote))) <= self.vote_bytes_max:
+        size = len(self._seal(vote))
+        if size <= self.vote_bytes_max:
             return ""
         return (
             f"its vote needs {size} bytes, but only {self.vote_bytes_max} fit in the 4 KiB of response headers that "
@@ -358,13 +396,14 @@ class _Request:
         )
 
     def cast(self, vote: ServiceReply, failure: str) -> None:
+        """Seal the vote for the response. The reason in a negative vote is shortened to fit."""
         if vote.status == Status.READ_ONLY and failure and self.abort_advice:
             vote = ServiceReply(Status.NO, failure)
         self._log_refusal(vote)
         if isinstance(vote.payload, str):
-            # A veto comes with its own remedy.
+            # A veto, which is a refusal by coordlib or by a further callee, already says what to do.
             advice = self.abort_advice if vote.status == Status.NO and not self.branch.veto else ""
-            # The other half is for the remaining fields, the MACs and the overhead of base64.
+            # The text may use half of the vote. The rest is for the other fields, the MACs and the overhead of base64.
             room_bytes = min(REASON_BYTES_MAX, self.vote_bytes_max // 2) - len(advice)
             vote = vote._replace(payload=_truncate(vote.payload, room_bytes) + advice)
         self.vote = self._seal(vote)
@@ -381,10 +420,14 @@ class _Request:
             log.log(level, "%s voted to abort transaction %s: %s", self._description, name, why, extra=extra)
 
     def _seal(self, reply: ServiceReply) -> str:
-        if self._last_sealed is None or self._last_sealed[0] is not reply:
-            vote = CalleeVote(reply.status, reply.payload, self._session, self.branch.execution, reply.databases_read)
-            self._last_sealed = reply, seal(self.node.component(_Keys).all, vote, self.header)
-        return self._last_sealed[1]
+        if self._last_sealed is not None:
+            last_reply, sealed = self._last_sealed
+            if last_reply is reply:
+                return sealed
+        vote = CalleeVote(reply.status, reply.payload, self._session, self.branch.execution, reply.databases_read)
+        sealed = seal(self.node.component(_Keys).all, vote, self.header)
+        self._last_sealed = reply, sealed
+        return sealed
 
 
 class _CalleeBase(_TransactionBase):

@@ -52,13 +52,17 @@ _FAILURES: Final = (
 def diagnose(coordinator: Coordinator, record: TransactionRecord, error: BaseException) -> TransactionFault | None:
     """Return the reason why `record` has ended with `error`, or None if that was the application's own doing."""
     if isinstance(error, BaseExceptionGroup):
-        faults = (diagnose(coordinator, record, member) for member in error.exceptions)
-        return next(filter(None, faults), None)
+        for member in error.exceptions:
+            if fault := diagnose(coordinator, record, member):
+                return fault
+        return None
     if isinstance(error, ServiceError):
         return record.fault  # there is none if the service has declared the exception
     if isinstance(error, TransactionAborted):
         fault = fault_of(error)
-        return record.fault if record.is_declined and fault.reason == "vote-no" else fault
+        if record.is_declined and fault.reason == "vote-no":
+            return record.fault  # a service's declared exception explains the vote, and is not a failure in itself
+        return fault
     if isinstance(error, WaitTimeout) and coordinator.context.clock() >= record.expires_ms:
         return TransactionFault("deadline", text_of_error(error))
     if isinstance(error, _FAILURES):
@@ -76,12 +80,18 @@ def report(record: TransactionRecord, error: BaseException, fault: TransactionFa
         return
     ending = record.describe_abort(fault.reason, now_ms)
     if not _mentions(error, name):
-        is_cause = _mentions(error, fault.summary)
-        add_explanation(error, ending if is_cause else f"{fault.summary}. {ending}")
-    if not (isinstance(error, TransactionRefused) and record.logged):  # otherwise the refusal has been logged
+        if _mentions(error, fault.summary):
+            add_explanation(error, ending)
+        else:
+            add_explanation(error, f"{fault.summary}. {ending}")
+    is_logged_refusal = isinstance(error, TransactionRefused) and record.logged
+    if not is_logged_refusal:
         extra = {"event": "transaction.aborted", "gtid": name, "reason": fault.reason}
         log.warning("%s. %s", fault.for_log, ending, extra=extra)
 
 
 def _mentions(error: BaseException, text: str) -> bool:
-    return any(text in str(part) for part in (getattr(error, "message", ""), *getattr(error, "__notes__", ())))
+    """Return True if `text` occurs in the `message` attribute of `error` or in one of its notes."""
+    message = getattr(error, "message", "")
+    notes = getattr(error, "__notes__", ())
+    return any(text in str(part) for part in (message, *notes))

@@ -51,11 +51,12 @@ class GtidSource:
         if session := driver.view.session_id:
             return session
         deadline_ms = self._node.clock() + self._node.request_timeout_ms
-        while not (session := self._node.driver.view.session_id):
+        while True:
+            if session := self._node.driver.view.session_id:
+                return session
             if self._node.clock() >= deadline_ms:
                 raise NoQuorum("this process has no session in the cluster at the moment; nothing was begun")
             yield Pause(SESSION_POLL_SECONDS)
-        return session
 
     def time_until_gen(self, session: int, deadline_ms: int, expected_ms: int) -> OpGen[int]:
         """
@@ -82,11 +83,13 @@ class GtidSource:
 
     def estimate_ms(self) -> int:
         """Return the estimated transaction time, or 0 if it has never been read."""
-        return self._offset_ms and self._offset_ms + self._node.clock()
+        if not self._offset_ms:
+            return 0
+        return self._offset_ms + self._node.clock()
 
     def _synchronise_gen(self, session: int) -> OpGen[None]:
         clock = yield from time_gen(self._recovery)
         self._horizon_ms = clock.horizon_ms
-        now_ms = clock.now_ms
         # The reply took time to arrive, so the estimate is slightly behind and never ahead.
-        self._offset_ms, self._synchronised_session = now_ms - self._node.clock(), session
+        self._offset_ms = clock.now_ms - self._node.clock()
+        self._synchronised_session = session

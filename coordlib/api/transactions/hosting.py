@@ -10,7 +10,8 @@ The hosting side of services: objects whose methods are called by other applicat
     cluster.host_services()
 
 A method that uses a database opens `cluster.transaction()`, which joins the caller's transaction. A service with any
-other kind of state implements the four methods of `coordlib.txn.journal.Handler`.
+other kind of state implements the four methods of `coordlib.txn.journal.Handler`, and gets a *journal* that keeps its
+prepared work. The hosted object is the service's *handler*, and its public methods are the *operations*.
 
 Each call occupies one of coordlib's threads until it is answered. For an `async def` method, that thread waits for the
 event loop. A service runs at most `THREADS` new calls at a time and queues the rest. Messages of a transaction that has
@@ -91,7 +92,7 @@ _HANDLER_METHODS: Final = frozenset(("prepare", "restore", "commit", "abort"))
 
 
 class _HostedService:
-    """A service that this process hosts."""
+    """A service that this process hosts. `resource` is its journal, or None if its handler has no `prepare`."""
 
     def __init__(
         self,
@@ -120,16 +121,19 @@ def _is_method(attribute: object, kind: type) -> bool:
         # A decorator has returned an object. If that does not reveal its function, it must at least bind `self`.
         wrapped = inspect.getattr_static(function, "__wrapped__", None)
         if not inspect.isfunction(wrapped):
-            is_standard = type(function).__module__ in ("builtins", "functools")
-            return attribute is function and inspect.ismethoddescriptor(function) and not is_standard
+            binds_self = attribute is function and inspect.ismethoddescriptor(function)
+            is_from_standard_library = type(function).__module__ in ("builtins", "functools")
+            return binds_self and not is_from_standard_library
         function = wrapped
     if not inspect.isfunction(function) or function.__name__ == "<lambda>":
         return False
-    scope = function.__qualname__.rpartition(".")[0].rpartition(".")[2]
-    if scope == "<locals>":
+    # For a qualified name such as "Shop.Inventory.reserve", the function was defined in "Inventory".
+    enclosing_path, _, _ = function.__qualname__.rpartition(".")
+    _, _, defined_in = enclosing_path.rpartition(".")
+    if defined_in == "<locals>":
         # A decorator without `functools.wraps` hides where its method was defined. Such a wrapper still takes `self`.
         return not isinstance(attribute, staticmethod)
-    return any(scope == base.__name__ for base in kind.__mro__)
+    return any(defined_in == base.__name__ for base in kind.__mro__)
 
 
 def operations_of(name: str, handler: Any, *, is_async: bool) -> dict[str, Operation]:
@@ -141,27 +145,37 @@ def operations_of(name: str, handler: Any, *, is_async: bool) -> dict[str, Opera
         FlavourError: A method is an `async def` where only a plain function can be run.
     """
     has_journal = hasattr(handler, "prepare")
-    own = getattr(handler, "__dict__", ())
-    found = {
-        key: getattr(handler, key)
-        # Only the class's methods: a callable in an attribute is usually a dependency, which callers must not reach.
-        for key, _ in inspect.getmembers_static(type(handler), partial(_is_method, kind=type(handler)))
-        if not key.startswith("_") and not (has_journal and key in _HANDLER_METHODS) and key not in own
-    }
+    instance_attributes = getattr(handler, "__dict__", ())
+    methods = {}
+    # Only the class's methods count: a callable in an attribute is usually a dependency, which callers must not reach.
+    for method_name, _ in inspect.getmembers_static(type(handler), partial(_is_method, kind=type(handler))):
+        is_for_journal = has_journal and method_name in _HANDLER_METHODS
+        if method_name.startswith("_") or is_for_journal or method_name in instance_attributes:
+            continue
+        methods[method_name] = getattr(handler, method_name)
     if not is_async:
-        for key, value in found.items():
-            if inspect.iscoroutinefunction(value):
-                raise FlavourError(
-                    f"{key} is an `async def`: host the service with an AsyncCluster, or make it a plain function"
-                )
+        _check_none_is_async(methods)
     if has_journal:
-        for key in sorted(_HANDLER_METHODS):
-            if inspect.iscoroutinefunction(getattr(handler, key, None)):
-                raise FlavourError(f"{key}() must be a plain function, because it is called from a thread")
-        missing = [method for method in sorted(_HANDLER_METHODS) if not hasattr(handler, method)]
-        if missing:
-            raise UsageError(f"service {name!r} has prepare(), so it also needs {', '.join(missing)}()")
-    return {key: Operation(key, function) for key, function in found.items()}
+        _check_journal_methods(name, handler)
+    return {method_name: Operation(method_name, method) for method_name, method in methods.items()}
+
+
+def _check_none_is_async(methods: dict[str, Any]) -> None:
+    for name, method in methods.items():
+        if inspect.iscoroutinefunction(method):
+            raise FlavourError(
+                f"{name} is an `async def`: host the service with an AsyncCluster, or make it a plain function"
+            )
+
+
+def _check_journal_methods(service: str, handler: Any) -> None:
+    """Check that `handler` has all four methods of `Handler`, and that they are plain functions."""
+    for name in sorted(_HANDLER_METHODS):
+        if inspect.iscoroutinefunction(getattr(handler, name, None)):
+            raise FlavourError(f"{name}() must be a plain function, because it is called from a thread")
+    missing = [name for name in sorted(_HANDLER_METHODS) if not hasattr(handler, name)]
+    if missing:
+        raise UsageError(f"service {service!r} has prepare(), so it also needs {', '.join(missing)}()")
 
 
 async def _contain_exit(operation: Coroutine[Any, Any, Any]) -> Any:
@@ -202,7 +216,8 @@ class Host:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._driver = node.driver
-        coordinator = self._coordinator = node.component(Coordinator)
+        coordinator = node.component(Coordinator)
+        self._coordinator = coordinator
         self._agent = coordinator.agent
         self._process_name = self._agent.process_name
         self.service_branches = ServiceBranches(
@@ -247,7 +262,8 @@ class Host:
         with self._lock:
             hosted = self._hosted.get(name)
             if hosted is None:
-                hosted = self._hosted[name] = self._load_service(name, handler, directory, is_async)
+                hosted = self._load_service(name, handler, directory, is_async)
+                self._hosted[name] = hosted
             elif hosted.handler is not handler or hosted.is_registered:
                 raise UsageError(f"service {name!r} is already hosted by this process")
         if hosted.resource is not None:
@@ -260,7 +276,7 @@ class Host:
     def _load_service(self, name: str, handler: Any, directory: str | None, is_async: bool) -> _HostedService:
         operations = operations_of(name, handler, is_async=is_async)
         if not hasattr(handler, "prepare"):
-            return _HostedService(name, handler, operations, None, is_async=is_async)
+            return _HostedService(name, handler, operations, resource=None, is_async=is_async)
         if self._journal is None:
             self._journal = _open_journal(directory)
         resource = JournalResource(name, self._journal, cast(Handler, handler))
@@ -293,6 +309,8 @@ class Host:
             for name in list(self._hosted):
                 self._agent.run_later(self._register_again_gen(name, view.session_id))
 
+    # -- answering messages
+
     def _dispatch(self, inbound: InboundCall) -> None:
         """Pass an incoming message to a worker thread. This runs in the node thread, so it must not block."""
         try:
@@ -302,7 +320,7 @@ class Host:
             return
         hosted = self._hosted.get(call.service)
         pool = hosted.pool if hosted is not None and call.may_wait else self._bypass_pool
-        if call.verb == Verb.CALL and sum(each.backlog for each in self._pools()) >= CALLS_MAX:
+        if call.verb == Verb.CALL and self._backlog() >= CALLS_MAX:
             self._refuse(inbound, f"the host of the service already has {CALLS_MAX} unanswered calls")
             return
         name = f"a call to {call.service}.{call.operation}" if call.operation else f"transaction {text_of(call.gtid)}"
@@ -323,6 +341,9 @@ class Host:
         is_own = inbound.caller == self._driver.view.session_id
         return call.verb == Verb.CALL and not is_own and not self._agent.is_live(call.gtid)
 
+    def _backlog(self) -> int:
+        return sum(pool.backlog for pool in self._pools())
+
     def _pools(self) -> list[WorkerPool]:
         return [self._bypass_pool, *(hosted.pool for hosted in list(self._hosted.values()))]
 
@@ -331,7 +352,9 @@ class Host:
         self._driver.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
 
     def _serve(self, inbound: InboundCall, call: ServiceCall, activity: Activity) -> None:
-        waited_ms = inbound.budget_ms - (inbound.deadline_ms - self._node.clock())
+        """Handle a message on a worker thread, and send an answer whatever happens."""
+        remaining_ms = inbound.deadline_ms - self._node.clock()
+        waited_ms = inbound.budget_ms - remaining_ms
         try:
             if call.may_wait and 100 * waited_ms > WAIT_PERCENT * inbound.budget_ms:
                 # Otherwise, under lasting overload, every call would start just before its deadline.
@@ -363,19 +386,20 @@ class Host:
             self._driver.answer(inbound, CallStatus.UNKNOWN, b"")
 
     def _answer(self, inbound: InboundCall, call: ServiceCall) -> bytes:
+        """Carry out a call or a step of the commit protocol, and return the encoded reply."""
         remaining_ms = inbound.deadline_ms - self._node.clock()
         if remaining_ms <= 0:
             return ServiceReply(Status.REFUSED, "too late").encode()
         hosted = self._hosted.get(call.service)
-        is_for_callee = not call.service and call.verb in (Verb.COMMIT, Verb.ABORT)
-        if hosted is None and not is_for_callee:
+        is_outcome_for_http_callee = not call.service and call.verb in (Verb.COMMIT, Verb.ABORT)
+        if hosted is None and not is_outcome_for_http_callee:
             return ServiceReply(Status.REFUSED, f"service {call.service!r} is not hosted here").encode()
-        if hosted is None or call.gtid:
+        if hosted is None or call.gtid:  # the message belongs to a transaction
             session = self._driver.view.session_id
-            operation = self.service_branches.handle_gen(
+            handling = self.service_branches.handle_gen(
                 call, remaining_ms, self._joined_call_step, inbound.caller, session
             )
-            answer: ServiceReply = self._node.run(operation)
+            answer: ServiceReply = self._node.run(handling)
             return answer.encode()
         try:
             result = self._call_and_log(hosted, call.operation, call.payload)
@@ -385,17 +409,24 @@ class Host:
 
     def _report_error(self, call: ServiceCall, error: Exception) -> ErrorReport:
         operation = self._hosted[call.service].operations.get(call.operation)
-        return report_error(error, {} if operation is None else operation.declared_errors)
+        declared_errors = {} if operation is None else operation.declared_errors
+        return report_error(error, declared_errors)
+
+    # -- calling the handlers' methods
 
     def _runs_in_loop(self, service: str, operation: str) -> bool:
         hosted = self._hosted.get(service)
-        found = None if hosted is None else hosted.operations.get(operation)
-        return found is not None and inspect.iscoroutinefunction(found.function)
+        if hosted is None:
+            return False
+        method = hosted.operations.get(operation)
+        return method is not None and inspect.iscoroutinefunction(method.function)
 
     def _joined_call_step(self, branch: ServiceBranch, operation: str, payload: bytes) -> Do:
+        """Return the step with which `ServiceBranches` runs an operation as part of `branch`."""
         return Do(lambda: self._call_in_transaction(branch, operation, payload))
 
     def _call_in_transaction(self, branch: ServiceBranch, operation: str, payload: bytes) -> bytes:
+        """Run an operation inside a transaction block that has joined the caller's transaction."""
         hosted = self._hosted[branch.service]
         runs_in_loop = self._runs_in_loop(branch.service, operation)
         open_callee = partial(ServiceCallee, self._node, branch, is_async=hosted.is_async, runs_in_loop=runs_in_loop)
@@ -428,6 +459,7 @@ class Host:
     def _log_exception(
         self, hosted: _HostedService, operation: str, error: Exception, branch: ServiceBranch | None
     ) -> None:
+        """Log an operation's exception. Only an unexpected one gets a warning with a traceback."""
         message = f"{hosted.name}.{operation} raised {type(error).__name__}"
         extra = {"event": "service.raised"}
         if branch is not None:
@@ -435,8 +467,8 @@ class Host:
             message += f" in transaction {extra['gtid']}"
             if branch.fault is not None:
                 message += f": {branch.fault.for_log}"
-        found = hosted.operations.get(operation)
-        is_declared = found is not None and report_error(error, found.declared_errors).class_names
+        method = hosted.operations.get(operation)
+        is_declared = method is not None and report_error(error, method.declared_errors).class_names
         has_timed_out = branch is not None and branch.has_timed_out
         if is_declared or (self._coordinator.is_conflict(error) and not has_timed_out):
             log.info("%s", message, extra=extra)
@@ -444,12 +476,13 @@ class Host:
             log.warning("%s", message, exc_info=error, extra=extra)
 
     def _call_method(self, hosted: _HostedService, operation: str, payload: bytes) -> bytes:
-        found = hosted.operations.get(operation)
-        if found is None:
+        """Decode the arguments, call the handler's method, and return its encoded result."""
+        method = hosted.operations.get(operation)
+        if method is None:
             known = ", ".join(map(repr, sorted(hosted.operations))) or "none"
             raise UsageError(f"service {hosted.name!r} has no operation {operation!r}; it has {known}")
-        function = found.function
-        args, kwargs = found.decode_arguments(payload)
+        function = method.function
+        args, kwargs = method.decode_arguments(payload)
         try:
             if inspect.iscoroutinefunction(function):
                 # The task inherits this thread's context, which includes the transaction.
@@ -460,7 +493,9 @@ class Host:
             raise
         except BaseException as error:
             raise _exit_error(error) from error  # sys.exit() must not stop a shared worker thread
-        return found.encode_result(result)
+        return method.encode_result(result)
+
+    # -- closing, which waits for the activity of each branch
 
     def _begin_branch(self, branch: ServiceBranch) -> None:
         activity = _BranchActivity(self._activities, branch)
@@ -485,6 +520,7 @@ class Host:
 
 
 def _open_journal(directory: str | None) -> MemoryJournal:
+    """Open the journal in `directory`, or one in memory if that is None. See `Host.add`."""
     if directory is None:
         return MemoryJournal()
     if not directory:

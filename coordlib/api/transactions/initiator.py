@@ -1,4 +1,10 @@
-"""The initiator's side of a transaction: beginning it, and then committing it or rolling it back."""
+"""
+The initiator's side of a transaction: beginning it, and then committing it or rolling it back.
+
+`join_or_begin` creates a `TransactionInitiator`, whose methods `Lifecycle` calls at the end of the block. After a
+successful block, `flush_gen` runs the before-commit hooks and `finish_gen` commits. After an exception, `fail_gen`
+rolls back. Both paths then *conclude*: they release the transaction's locks, and call its outcome hooks.
+"""
 
 from __future__ import annotations
 
@@ -149,9 +155,25 @@ class _InitiatorFailures:
 
 
 def _add_veto_note(error: BaseException, record: TransactionRecord) -> None:
-    """Explain an error such as that of `raise_for_status()`, which leaves the block before the commit can say why."""
-    if not any(record.veto in text_of_error(each) for each in (error, error.__cause__) if each is not None):
-        add_explanation(error, f"Transaction {text_of(record.identify())} could not have committed: {record.veto}")
+    """
+    Add the transaction's veto, which is the first refusal by coordlib or a callee, to an error that does not show it.
+
+    An error such as that of `raise_for_status()` leaves the block before the commit can report the veto.
+    """
+    for mentioned in (error, error.__cause__):
+        if mentioned is not None and record.veto in text_of_error(mentioned):
+            return
+    add_explanation(error, f"Transaction {text_of(record.identify())} could not have committed: {record.veto}")
+
+
+def _warn_of_unfinished(record: TransactionRecord) -> None:
+    log.warning(
+        "transaction %s has committed, but %s did not confirm it in time. Its changes there may remain "
+        "invisible until recovery has finished them",
+        text_of(record.gtid),
+        " and ".join(record.unfinished),
+        extra={"event": "transaction.unfinished", "gtid": text_of(record.gtid)},
+    )
 
 
 class TransactionInitiator:
@@ -164,7 +186,15 @@ class TransactionInitiator:
     ) -> None:
         expires_ms = node.clock() + options.timeout_ms - options.spent_ms
         # The record only gets a gtid when a database or a service takes part. See `Coordinator.ensure_gtid_gen`.
-        self.record = TransactionRecord(b"", "", b"\0\0", NO_DEADLINE, expires_ms, options.timeout_ms, os.urandom)
+        self.record = TransactionRecord(
+            gtid=b"",
+            node="",
+            node_tag=b"\0\0",
+            deadline_ms=NO_DEADLINE,
+            expires_ms=expires_ms,
+            timeout_ms=options.timeout_ms,
+            random_bytes=os.urandom,
+        )
         self.record.is_read_only = options.is_read_only
         buffer = WriteBuffer(node, is_read_only=options.is_read_only, work=self.record, ticket=ticket)
         self._coordinator = node.component(Coordinator)
@@ -184,7 +214,8 @@ class TransactionInitiator:
 
     def enter_loop_gen(self, loop: asyncio.AbstractEventLoop) -> OpGen[None]:
         self.scope.loop = loop
-        if context_holds() or (self._ticket is not None and self._ticket.subjects):
+        has_queued = self._ticket is not None and self._ticket.subjects  # so it may hold a queue lock
+        if context_holds() or has_queued:
             promote_lock_holder(self.record)
         self._coordinator.stalls.watch(loop, self.record, self.locks)
         return self._coordinator.admission.admit_initiator_gen(self.record)
@@ -195,10 +226,13 @@ class TransactionInitiator:
             if why := framework.explain_rollback():
                 raise self.record.abort_later("vote-no", why, self._node.clock())
         yield from self.scope.before_commit_gen()
-        locks = self.record.advisory_locks
         participants = self.record.participants
-        if locks.outside_holders and (yield Do(partial(may_have_written, participants))):
-            self.record.refuse(HELD_OUTSIDE)  # its connection may have been closed, which releases it unnoticed
+        if self.record.advisory_locks.outside_holders:
+            # An advisory lock is held on a connection outside the transaction. It cannot protect the writes, because
+            # that connection may have been closed, which releases the lock unnoticed.
+            has_written = yield Do(partial(may_have_written, participants))
+            if has_written:
+                self.record.refuse(HELD_OUTSIDE)
         if (batch := running_batch()) is not None:
             yield Do(partial(batch.check_transaction, participants))
 
@@ -211,6 +245,7 @@ class TransactionInitiator:
         self.end_measurement()
 
     def _commit_gen(self) -> OpGen[None]:
+        """Collect the buffered writes and the locks, and run the commit protocol."""
         record = self.record
         buffer = self.scope.buffer
         record.change = buffer.change(has_branches=bool(record.participants))
@@ -224,28 +259,27 @@ class TransactionInitiator:
             raise
         except TransactionAborted as error:
             if error.reason in ("deadline", ConditionFailed.code) and self._node.clock() < record.expires_ms:
+                # There is time left by the local clock, so the estimate of transaction time may be wrong.
                 self._coordinator.gtids.invalidate_time()
             if error.reason == "conflict" and record.failed_condition >= 0:
-                raise buffer.conflict_over(buffer.read_at(record.failed_condition)) from error.__cause__
-            if isinstance(error.__cause__, BranchFailed) and (own_error := error.__cause__.for_caller):
-                raise own_error from own_error.__cause__  # what the ORM's own commit would have raised
+                outdated_read = buffer.read_at(record.failed_condition)
+                raise buffer.conflict_over(outdated_read) from error.__cause__
+            if isinstance(error.__cause__, BranchFailed):
+                orm_error = error.__cause__.for_caller  # what the ORM's own commit would have raised
+                if orm_error:
+                    raise orm_error from orm_error.__cause__
             raise
         except UsageError as error:
             raise as_refusal("unsupported", error) from error.__cause__
         self.scope.revision = result.revision
         if record.unfinished:
-            log.warning(
-                "transaction %s has committed, but %s did not confirm it in time. Its changes there may remain "
-                "invisible until recovery has finished them",
-                text_of(record.gtid),
-                " and ".join(record.unfinished),
-                extra={"event": "transaction.unfinished", "gtid": text_of(record.gtid)},
-            )
+            _warn_of_unfinished(record)
         if record.change.writes:
             yield from self._reach_writes_gen()
 
     def _reach_writes_gen(self) -> OpGen[None]:
         """Let this process's sequential maps catch up with the commit, so that it reads its own writes."""
+        # A write is a tuple of its number and its arguments, and the first argument of a write to a map is its name.
         written = [write[1] for write in self.record.change.writes]
         try:
             yield from reach_writes_gen(self.scope.buffer.shard, written, self.scope.revision)
@@ -270,7 +304,7 @@ class TransactionInitiator:
             self.end_measurement()
 
     def report_failure(self, error: BaseException) -> None:
-        """Log why the transaction has failed, unless `error`, which the application gets, is its own doing."""
+        """Log why the transaction has failed, unless the application caused that. `error` is what its caller gets."""
         if self._fault is None:
             return
         self._fault = diagnose(self._coordinator, self.record, error) or self._fault
@@ -310,7 +344,10 @@ class TransactionInitiator:
         yield from self._announce_outcome_gen()
 
     def _announce_outcome_gen(self) -> OpGen[None]:
-        is_committed = None if self.record.outcome is None else self.record.outcome is State.COMMITTED
+        """Record the outcome, reset the ORM sessions unless it is a commit, and call the hooks that wait for it."""
+        is_committed = None  # the outcome is unknown
+        if self.record.outcome is not None:
+            is_committed = self.record.outcome is State.COMMITTED
         if self.record.request_error is not None:
             is_committed = False  # even if there was nothing to roll back, its on-commit hooks must not run
         if is_committed is not None:

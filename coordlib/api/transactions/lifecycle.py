@@ -151,6 +151,7 @@ class Lifecycle:
         open_finisher: Begins or joins a transaction. It is called in the context of the block.
     """
 
+    # `begin` sets these attributes.
     _finisher: Finisher
     _block: TransactionBlock
     _coordinator: Coordinator
@@ -197,6 +198,7 @@ class Lifecycle:
 
         Args:
             transaction: The public object. The transaction is rolled back if the application drops it.
+            is_block: True for a `with` statement, and False for `Transaction.begin`.
             is_awaited: Whether a coroutine will await its end.
             loop: The event loop that owns the transaction's connections, if they are asynchronous.
         """
@@ -210,11 +212,16 @@ class Lifecycle:
             buffer = scope.buffer
             self._coordinator = scope.node.component(Coordinator)
             self.driver = sender(scope.node, lambda: buffer.shard)
-            self._finisher, self._scope, self._block, self._loop = (finisher, scope, TransactionBlock(scope), loop)
+            block = TransactionBlock(scope)
+            self._finisher = finisher
+            self._scope = scope
+            self._block = block
+            self._loop = loop
             self._finalizer = weakref.finalize(transaction, self._dropped)
             self._finalizer.atexit = False
             if finisher.owns_scope:
-                scope.bind(transaction, blocks_event_loop=not is_awaited and running_loop() is not None)
+                blocks_event_loop = not is_awaited and running_loop() is not None
+                scope.bind(transaction, blocks_event_loop=blocks_event_loop)
             self._phase = _Phase.IN_BLOCK if is_block else _Phase.BEGUN
             if finisher.owns_scope:
                 self._activity = _BlockActivity(scope)
@@ -228,7 +235,8 @@ class Lifecycle:
     async def abegin(self, transaction: object, *, is_block: bool, is_async: bool) -> None:
         """Begin a transaction whose end a coroutine will await. `is_async` is True for an `AsyncCluster`."""
         loop = asyncio.get_running_loop()
-        self.begin(transaction, is_block=is_block, is_awaited=True, loop=loop if is_async else None)
+        connections_loop = loop if is_async else None
+        self.begin(transaction, is_block=is_block, is_awaited=True, loop=connections_loop)
         try:
             await arun(self.driver, self._finisher.enter_loop_gen(loop))
         except BaseException:
@@ -268,27 +276,29 @@ class Lifecycle:
             if error is None:
                 scope.buffer.check_open()
             return
-        if not may_wait():
+        if not may_wait():  # the garbage collector is ending the block, in a thread of coordlib that must not wait
             self._dropped()
             if error is None:
                 raise TransactionRefused(
                     "the garbage collector ended this block, so its transaction was rolled back", reason="wrong-context"
                 )
             return
-        if not self._block.encloses_caller and (error is None or isinstance(error, Exception)):
+        is_interrupted = error is not None and not isinstance(error, Exception)
+        if not self._block.encloses_caller and not is_interrupted:
             lost = TransactionRefused(_CONTEXT_WAS_LOST, reason="wrong-context")
             yield from self._end_gen(lost)
             raise lost
         yield from self._end_gen(error)
 
     def _end_gen(self, error: BaseException | None) -> OpGen[None]:
+        """Take the finisher through its steps. If the clean-up itself fails or is interrupted, abandon the block."""
         finisher = self._finisher
         try:
             self._phase = _Phase.ENDING
             if error is None:
                 try:
                     yield from finisher.flush_gen()
-                    patches.check()  # some misfits only show when the library is used
+                    patches.check()  # a patch that does not fit its library may only be noticed when it is used
                     self._leave()
                     yield from finisher.finish_gen()
                 except GeneratorExit:  # the task was destroyed, so nothing can be awaited any more

@@ -46,12 +46,15 @@ How long a retryable function waits for any other lock except its first.
 This matches PostgreSQL's `deadlock_timeout`.
 """
 
-POLL_SECONDS: Final = 0.002
+POLL_SECONDS: Final = 0.002  # how often a task checks whether another task of its transaction has finished with a lock
 
 
 def holds_lock(node: Node) -> bool:
     """Return True if the caller or its transaction has a lock, for which admitted transactions may be waiting."""
-    return bool(context_holds()) or ((keeper := current_keeper(node)) is not None and not keeper.is_empty)
+    if context_holds():
+        return True
+    keeper = current_keeper(node)
+    return keeper is not None and not keeper.is_empty
 
 
 class LockHistory:
@@ -75,7 +78,9 @@ class LockHistory:
 
     def may_run_again(self, work: Work) -> bool:
         """Return True if the function would be retried if it had a conflict now."""
-        return not work.has_orm if self.retries_left is None else self.retries_left > 0
+        if self.retries_left is None:
+            return not work.has_orm  # a rollback does not restore an ORM's objects, so a retry has to be asked for
+        return self.retries_left > 0
 
     def remember(self, template: Acquisition) -> None:
         """Record a lock that was granted or caused a conflict, replacing recorded locks that share a name with it."""
@@ -84,14 +89,18 @@ class LockHistory:
 
     def new_acquisitions(self) -> list[Acquisition]:
         """Return a fresh acquisition for each recorded lock, ordered by lock name."""
-        return [template.repeat() for template in sorted(self._needed, key=lambda each: each.spec.keys)]
+        templates = sorted(self._needed, key=lambda template: template.spec.keys)
+        return [template.repeat() for template in templates]
 
 
 class TransactionLocks:
     """
     The locks that this process keeps held until a transaction finishes.
 
-    Implements `LockKeeper` and `ServiceLocks`.
+    An `Acquisition` is one request for a lock, together with its grant. A `Hold` is one use of that grant by the
+    application, such as a `with` block. This class retains acquisitions after their holds have ended.
+
+    It implements `LockKeeper` and `ServiceLocks`.
     """
 
     def __init__(self, node: Node, work: Work, history: LockHistory | None = None) -> None:
@@ -100,7 +109,7 @@ class TransactionLocks:
         self._node = node
         self._work = work
         self._history = history or LockHistory()
-        self._kept: dict[Acquisition, None] = {}
+        self._kept: dict[Acquisition, None] = {}  # an ordered set
         # The request in progress for each lock key. Only one task at a time may request a given lock.
         self._requesting: dict[bytes, Acquisition] = {}
         # The locks that `reacquire_gen` has taken, and that this run has not asked for yet.
@@ -115,12 +124,14 @@ class TransactionLocks:
         return not self._kept
 
     def applies_to(self, node: Node) -> bool:
+        """Return True if this transaction retains the locks that the caller uses through `node`."""
         if not self.is_open:
             return False
         scope = live_scope(node)  # a dropped transaction must not make a release fail
         return scope is not None and scope.work is self._work and scope.is_open
 
     def keep(self, acquisition: Acquisition) -> None:
+        """Retain a granted lock until the transaction finishes."""
         self._kept[acquisition] = None
         if not acquisition.retain(self):
             self._kept.pop(acquisition, None)  # another thread has just released it
@@ -147,7 +158,8 @@ class TransactionLocks:
             yield from _identify_cluster_gen(acquisition.spec.node)
         self._check_overlaps(acquisition.spec)
         template = acquisition.repeat()
-        if (request := (acquisition.spec.keys, acquisition.timeout)) in self._timed_out_requests:
+        request = (acquisition.spec.keys, acquisition.timeout)
+        if request in self._timed_out_requests:
             self._timed_out_requests.remove(request)
             acquisition.limit_wait(0)  # its timeout was used up at the start of this run
         try:
@@ -191,14 +203,15 @@ class TransactionLocks:
                 self._let_go(acquisition)
 
     def _check_overlaps(self, spec: LockSpec) -> None:
+        """Refuse a lock that shares a name with a different lock of this transaction, unless that one is unclaimed."""
         for other in self._kept.copy():
-            theirs = other.spec
-            if (theirs.keys, theirs.permits) == (spec.keys, spec.permits) or not _overlap(theirs, spec):
+            is_same_lock = other.spec.keys == spec.keys and other.spec.permits == spec.permits
+            if is_same_lock or not _overlap(other.spec, spec):
                 continue
             if other not in self._unclaimed:
                 raise unsupported_in_transaction(
-                    f"this transaction already holds lock {theirs.name!r}, so it cannot take {spec.name!r} in another "
-                    "mode or as part of another multilock. Take the strongest lock that you need at the start"
+                    f"this transaction already holds lock {other.spec.name!r}, so it cannot take {spec.name!r} in "
+                    "another mode or as part of another multilock. Take the strongest lock that you need at the start"
                 )
             self._let_go(other)  # this run needs other locks than the previous one
 
@@ -211,15 +224,17 @@ class TransactionLocks:
         """
         spec = acquisition.spec
         while True:
-            if all(self._requesting.setdefault(key, acquisition) is acquisition for key in spec.keys):
+            # Reserve each key for this request, unless another task has reserved it.
+            is_our_turn = all(self._requesting.setdefault(key, acquisition) is acquisition for key in spec.keys)
+            if is_our_turn:
                 self._check_overlaps(spec)
-                same = [
+                grants = [
                     other for other in self._kept.copy() if other.spec.keys == spec.keys and _overlap(other.spec, spec)
                 ]
-                for other in same:
-                    if _may_share(other, acquisition):
-                        return other
-                if len(same) < spec.permits:
+                for grant in grants:
+                    if _may_share(grant, acquisition):
+                        return grant
+                if len(grants) < spec.permits:
                     return None
             self._stop_requesting(acquisition)
             acquisition.check_cancelled()
@@ -246,7 +261,7 @@ class TransactionLocks:
         try:
             yield from acquisition.acquire_gen()
         except LockTimeout:
-            if not is_limited:
+            if not is_limited:  # the caller's own timeout has expired
                 self._work.note_wait(f"lock {spec.name!r}", self._node.clock() - began_ms)
                 raise
             timeout = LockTimeout(
@@ -275,8 +290,10 @@ class TransactionLocks:
             limit_ms = left_ms // 2 if is_out_of_order else left_ms
         elif is_out_of_order or self._work.participants:
             limit_ms = min(RISKY_WAIT_MS, left_ms)
+        elif self._kept:
+            limit_ms = min(ORDERED_WAIT_MS, left_ms // 2)
         else:
-            limit_ms = min(ORDERED_WAIT_MS, left_ms // 2) if self._kept else left_ms
+            limit_ms = left_ms
         return max(1, limit_ms)
 
     def _check_snapshots_gen(self, spec: LockSpec) -> OpGen[None]:
@@ -286,7 +303,10 @@ class TransactionLocks:
         Reads from such a snapshot could miss the writes of the lock's previous holder.
         """
         for participant in self._work.participants.copy():
-            if isinstance(participant, LocalParticipant) and (yield from participant.has_snapshot_gen()):
+            if not isinstance(participant, LocalParticipant):
+                continue
+            has_snapshot = yield from participant.has_snapshot_gen()
+            if has_snapshot:
                 why = (
                     f"lock {spec.name!r} was acquired after {participant.branch.resource.name!r} had taken its "
                     "snapshot, so reads under the lock could be stale. Take the lock first"
@@ -299,7 +319,8 @@ class TransactionLocks:
         now_ms = self._node.clock()
         if not (self._kept or self._work.participants):
             return self._work.abort_later("deadline", timeout.message, now_ms)
-        used = [f"lock {each.name!r}" for each in self._kept.copy()] + [each.label for each in self._work.participants]
+        used = [f"lock {acquisition.name!r}" for acquisition in self._kept.copy()]
+        used += [participant.label for participant in self._work.participants]
         others = f" and {len(used) - 1} more" if len(used) > 1 else ""
         why = f"{timeout.message}. The transaction was already using {used[0]}{others}"
         if now_ms >= self._work.expires_ms:
@@ -324,8 +345,9 @@ class TransactionLocks:
             self._forget_lost_unclaimed()
         for hold in context_holds():
             acquisition = hold.acquisition
-            is_ours = hold.is_open and acquisition.session.state is not SessionState.INHERITED
-            if is_ours and (hold.is_block or (self._work.participants and not acquisition.lost)):
+            if not hold.is_open or acquisition.session.state is SessionState.INHERITED:
+                continue  # it has been released, or belongs to the parent process
+            if hold.is_block or (self._work.participants and not acquisition.lost):
                 self.keep(acquisition)
         return self.held(home) if self._kept else []
 
@@ -334,26 +356,32 @@ class TransactionLocks:
         return [self._describe(acquisition, home) for acquisition in self._kept.copy()]
 
     def _describe(self, acquisition: Acquisition, home: Node | None) -> HeldLock:
+        """Describe a lock for the commit. A lock in the transaction's own cluster gets a guard: its key and token."""
         node = acquisition.spec.node
         guard = None
         with suppress(CoordError):  # its cluster object was closed, which `ensure_held` will report
             if _is_same_cluster(node, self._node):
                 guard = acquisition.spec.keys[0], acquisition.token
-        is_home = home is not None and (
-            node.shard_count == 1 or (home.shard_count > 0 and index_of(home) == index_of(node))
-        )
-        return HeldLock(acquisition.ensure_held, guard, None if is_home else index_of(node))
+        if home is None:
+            is_on_home_shard = False
+        elif node.shard_count == 1:
+            is_on_home_shard = True
+        else:
+            is_on_home_shard = home.shard_count > 0 and index_of(home) == index_of(node)
+        other_shard = None if is_on_home_shard else index_of(node)
+        return HeldLock(acquisition.ensure_held, guard, other_shard)
 
     def release_gen(self) -> OpGen[None]:
         """Release the locks that the application no longer holds, and wait briefly for the cluster to confirm that."""
         self.is_open = False
         if not self._kept:
             return
-        unused = [
-            acquisition
-            for acquisition in self._kept.copy()
-            if acquisition.drop(self) == 0 and root_of(acquisition.spec.node) is self._node
-        ]
+        unused = []
+        for acquisition in self._kept.copy():
+            remaining_users = acquisition.drop(self)
+            # The locks of other cluster objects are left to `abandon`.
+            if remaining_users == 0 and root_of(acquisition.spec.node) is self._node:
+                unused.append(acquisition)
         if unused:
             yield from _release_all_gen(unused)
         self.abandon()
@@ -380,12 +408,14 @@ def _release_all_gen(acquisitions: list[Acquisition]) -> OpGen[None]:
     requests = [acquisition.release_request(GRACE_MS) for acquisition in acquisitions]
     for acquisition, request in zip(acquisitions, requests, strict=True):
         request.to = index_of(acquisition.spec.node)
-    for acquisition, result in zip(acquisitions, (yield Together(requests)), strict=True):
+    results = yield Together(requests)
+    for acquisition, result in zip(acquisitions, results, strict=True):
         if isinstance(result, Success):
             acquisition.confirm_release()
 
 
 def _overlap(one: LockSpec, other: LockSpec) -> bool:
+    """Return True if two locks have a name in common, in the same cluster."""
     return not set(one.keys).isdisjoint(other.keys) and _is_same_cluster(one.node, other.node)
 
 

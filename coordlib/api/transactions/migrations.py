@@ -47,19 +47,20 @@ def finish_abandoned(
     """
     if not names:
         return
-    found = list_branches()
+    prepared = list_branches()
     began_ms = monotonic_ms()
-    waits = {
-        listed: BranchWait(name, listed.branch, began_ms)
-        for listed in found
-        for name in names
-        if listed.branch.bqual.startswith(resource_tag(name))
-    }
-    recovery_of = cache(lambda name: _ResourceRecovery(name, register))
+    waits: dict[ListedBranch, BranchWait] = {}
+    for listed in prepared:
+        for name in names:
+            if listed.branch.bqual.startswith(resource_tag(name)):
+                waits[listed] = BranchWait(name, listed.branch, began_ms)
+    recovery_of = cache(lambda name: _ResourceRecovery(name, register))  # starts each recovery when it is first needed
     while waits:
         time.sleep(POLL_SECONDS)
         now_ms = monotonic_ms()
-        waits = {listed: waits[listed] for listed in list_branches() if listed in waits}
+        waits = {
+            listed: waits[listed] for listed in list_branches() if listed in waits
+        }  # those that are still prepared
         if now_ms < began_ms + GRACE_MS:
             continue
         for listed, wait in list(waits.items()):

@@ -135,17 +135,18 @@ def error_for_caller(report: ErrorReport, declared: Declared, operation: str, gt
         message += (
             " (to arrive as that class, it must also be declared by the hosted method, and hold only plain values)"
         )
-    cause: ServiceError
-    if gtid:
-        cause = ServiceErrorInTransaction(
-            message, type_name=report.type_name, reason="vote-no", gtid=gtid, summary=message
-        )
-        cause.extend_message(describe_abort(gtid, "vote-no"))
-    else:
-        cause = ServiceErrorOutsideTransaction(message, type_name=report.type_name)
+    cause = _service_error(message, report.type_name, gtid)
     if error is None:
         return cause
     error.__cause__ = cause
+    return error
+
+
+def _service_error(message: str, type_name: str, gtid: bytes) -> ServiceError:
+    if not gtid:
+        return ServiceErrorOutsideTransaction(message, type_name=type_name)
+    error = ServiceErrorInTransaction(message, type_name=type_name, reason="vote-no", gtid=gtid, summary=message)
+    error.extend_message(describe_abort(gtid, "vote-no"))
     return error
 
 

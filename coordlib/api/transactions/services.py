@@ -7,6 +7,9 @@ The calling side of services, inside or outside a transaction.
     with cluster.transaction():
         inventory.reserve("sku-1", 1)  # joins the transaction, whose calls all go to the same host
 
+A *host* is a process that serves the service, and is addressed by the id of its session. A call tries the hosts in turn
+until one receives it. In a transaction, that host becomes a participant, and a call whose reply is lost is sent again.
+
 `signatures` converts arguments and results. The protocol is in `coordlib.txn.service`, and `node.network.calls`
 transports the calls.
 """
@@ -62,8 +65,8 @@ __all__ = ["AsyncService", "Service", "check_service_name", "new_execution", "re
 P = ParamSpec("P")
 T = TypeVar("T")
 
-SERVICES_MAX: Final = BRANCHES_MAX // 4
-POLL_SECONDS: Final = 0.002
+SERVICES_MAX: Final = BRANCHES_MAX // 4  # in one transaction
+POLL_SECONDS: Final = 0.002  # how often a call checks whether its transaction's previous call has finished
 RETRY_SECONDS: Final = 0.02
 RETRY_SECONDS_MAX: Final = 0.2
 HOST_WAIT_SHARE: Final = 0.5
@@ -84,7 +87,8 @@ def check_service_name(name: str) -> str:
 
 def remember_service_name(kind: type, name: str) -> None:
     """Record on the class `kind` that it is hosted as `name`, so that callers can look the service up by class."""
-    setattr(kind, _NAMES, {*vars(kind).get(_NAMES, ()), name})
+    earlier_names = vars(kind).get(_NAMES, ())  # `vars` leaves out the names of its base classes
+    setattr(kind, _NAMES, {*earlier_names, name})
 
 
 def service_for(make: Callable[[str], Service | AsyncService], service: Any, name: str | None) -> Any:
@@ -94,7 +98,9 @@ def service_for(make: Callable[[str], Service | AsyncService], service: Any, nam
             raise UsageError(f"name= is only allowed together with the class of a service; got {service!r}")
         return make(service)
     if name is None:
-        name, *others = sorted(vars(service).get(_NAMES, [service.__name__.lower()]))
+        default_name = service.__name__.lower()
+        hosted_names = vars(service).get(_NAMES, [default_name])
+        name, *others = sorted(hosted_names)
         if others:
             raise UsageError(f"{service.__name__} is hosted as {name!r} and as {others[0]!r}: give name=")
     return _TypedService(name, make(name), service)
@@ -102,22 +108,26 @@ def service_for(make: Callable[[str], Service | AsyncService], service: Any, nam
 
 @lru_cache(maxsize=1024)
 def _operation_of(name: str, function: Callable[..., Any], has_self: bool) -> Operation:
-    return Operation(name, partial(function, None) if has_self else function)
+    if has_self:
+        function = partial(function, None)  # removes `self` from the signature; the caller never runs the function
+    return Operation(name, function)
 
 
 def _as_operation(method: Any) -> Operation:
+    """Convert the first argument of `Service.call`, which is usually a name or an unbound method."""
     if isinstance(method, Operation):
         return method
     if isinstance(method, str):
         return Operation(plain_name(method))
     if not inspect.ismethod(method) and inspect.isfunction(inspect.unwrap(method)):
-        return _operation_of(method.__name__, method, True)
+        return _operation_of(method.__name__, method, has_self=True)
     raise UsageError(f"give the name of an operation, or a method like Inventory.reserve; got {method!r}")
 
 
 def new_execution() -> int:
     """Return an id for one callee's part of a transaction. It is random, so the initiator need not assign it."""
-    return EXECUTION_MIN + (int.from_bytes(os.urandom(8)) >> 3)
+    random_61_bits = int.from_bytes(os.urandom(8)) >> 3  # the protocol limits integers to 62 bits
+    return EXECUTION_MIN + random_61_bits
 
 
 class _HostDirectory:
@@ -131,7 +141,9 @@ class _HostDirectory:
     def cached(self, service: str) -> list[int]:
         """Return the hosts' sessions in the order in which to try them, or an empty list if they must be fetched."""
         expires_ms, hosts = self._cache.get(service, (0, []))
-        return self._rotate(service, hosts) if hosts and self._node.clock() < expires_ms else []
+        if not hosts or self._node.clock() >= expires_ms:
+            return []
+        return self._rotate(service, hosts)
 
     def fetch_gen(self, service: str) -> OpGen[list[int]]:
         """Ask the cluster for the sessions of the hosts, and return them in the order in which to try them."""
@@ -141,7 +153,8 @@ class _HostDirectory:
             return []
         hosts = [ServiceRow.from_fields(row).session for row in rows]
         # Each process starts with a different host.
-        self._counters.setdefault(service, itertools.count(zlib.crc32(b"%d" % self._node.driver.view.session_id)))
+        first_turn = zlib.crc32(b"%d" % self._node.driver.view.session_id)
+        self._counters.setdefault(service, itertools.count(first_turn))
         self._cache[service] = expires_ms, hosts
         return self._rotate(service, hosts)
 
@@ -149,6 +162,7 @@ class _HostDirectory:
         self._cache.pop(service, None)
 
     def _rotate(self, service: str, hosts: list[int]) -> list[int]:
+        """Return `hosts`, starting one position later than the last time."""
         first = next(self._counters[service]) % len(hosts)
         return hosts[first:] + hosts[:first]
 
@@ -168,6 +182,7 @@ class _ServiceBase:
         return f"<coordlib.{type(self).__name__} {self._name!r}>"
 
     def _call_gen(self, method: Operation, args: tuple[Any, ...], kwargs: dict[str, Any]) -> OpGen[Any]:
+        """Call `method`, in the caller's transaction if there is one, and return its result or raise its exception."""
         operation = method.name
         payload = method.encode_arguments(args, kwargs)
         scope = self._within or current_scope(self._node)
@@ -195,7 +210,7 @@ class _ServiceBase:
         """Record why the service is going to vote no. Raise `TransactionAborted` if the timeout was the cause."""
         why = f"{self._name}.{operation} raised {report.type_name}: {report.message}"
         work.note_veto(why)
-        if report.class_names:
+        if report.class_names:  # the service has declared this exception
             work.is_declined = True
             return
         if self._is_out_of_time(work):
@@ -223,15 +238,18 @@ class _ServiceBase:
         give_up_ms = now + HOST_WAIT_SHARE * (deadline_ms - now)
         directory = self._node.component(_HostDirectory)
         for attempt in itertools.count():
-            cached = [] if attempt else directory.cached(self._name)
-            for session in cached or (yield from directory.fetch_gen(self._name)):
+            hosts = directory.cached(self._name) if attempt == 0 else []
+            is_from_cache = bool(hosts)
+            if not is_from_cache:
+                hosts = yield from directory.fetch_gen(self._name)
+            for session in hosts:
                 try:
                     return (yield from call_gen(session))
                 except ServiceUnreachable:  # certainly not delivered
                     directory.invalidate(self._name)
                     if self._node.clock() >= deadline_ms:
                         raise  # the host may be fine
-            if cached:
+            if is_from_cache:
                 continue  # other hosts may have replaced them
             if self._node.clock() >= give_up_ms:
                 break
@@ -266,6 +284,7 @@ class _ServiceBase:
                 del calls[self._name]
 
     def _call_participant_gen(self, work: Work, operation: str, payload: bytes) -> OpGen[ServiceReply]:
+        """Call the host that already takes part in the transaction, or find one if this is the first call."""
         if (participant := work.services.get(self._name)) is not None:
             try:
                 return (yield from self._call_with_retries_gen(work, participant, operation, payload))
@@ -284,14 +303,10 @@ class _ServiceBase:
         self, work: Work, number: int, operation: str, payload: bytes, target: int
     ) -> OpGen[ServiceReply]:
         """Add the host `target` to the transaction and call it. Remove the host again if it was unreachable."""
-        participant = work.services[self._name] = RemoteParticipant(
-            self._name,
-            target,
-            work.gtid,
-            number,
-            work.deadline_ms,
-            is_first=not work.participants and number < EXECUTION_MIN,
-        )
+        is_initiator = number < EXECUTION_MIN  # a callee draws its numbers from `new_execution`
+        is_first = is_initiator and not work.participants
+        participant = RemoteParticipant(self._name, target, work.gtid, number, work.deadline_ms, is_first=is_first)
+        work.services[self._name] = participant
         work.participants.append(participant)
         try:
             return (yield from self._call_with_retries_gen(work, participant, operation, payload))
@@ -311,7 +326,7 @@ class _ServiceBase:
         began_ms = self._node.clock()
         step = participant.call(operation, payload, work.expires_ms)
         work.calls.note_sent(participant, current_context.get().independent_calls_id)
-        may_have_arrived = False
+        may_have_arrived = False  # whether the host may have received an earlier attempt
         while True:
             try:
                 answer = yield from _send_gen(step)
@@ -319,15 +334,16 @@ class _ServiceBase:
                     break
                 may_have_arrived = True  # the host is still running the first attempt
             except ServiceUnreachable as error:
-                if may_have_arrived and self._is_out_of_time(work):
-                    raise self._timed_out(work, operation, began_ms) from error
                 if not may_have_arrived:
                     raise
+                if self._is_out_of_time(work):
+                    raise self._timed_out(work, operation, began_ms) from error
                 why = f"the host of {self._name}.{operation} became unreachable before it had answered"
                 raise work.abort_later("doomed", why, self._node.clock()) from error
             except (CallLost, CallTimeout, Overloaded) as error:
                 # Send it again. The host recognizes the sequence number, so the operation does not run twice.
-                may_have_arrived = may_have_arrived or not isinstance(error, Overloaded)
+                if not isinstance(error, Overloaded):
+                    may_have_arrived = True
                 if self._is_out_of_time(work):
                     problem = "did not answer in time" if may_have_arrived else "was overloaded until the timeout"
                     raise self._timed_out(work, operation, began_ms, problem) from error
@@ -342,17 +358,23 @@ class _ServiceBase:
                 raise
             step = participant.call_again(operation, payload, work.expires_ms)
         work.calls.note_answered(participant, work.participants)
-        if answer.status in (Status.REFUSED, Status.ENDED) and self._is_out_of_time(work):
-            raise self._timed_out(work, operation, began_ms)
+        self._check_answer(work, participant, operation, answer, began_ms)
+        return answer
+
+    def _check_answer(
+        self, work: Work, participant: RemoteParticipant, operation: str, answer: ServiceReply, began_ms: int
+    ) -> None:
+        """Raise an error or prevent the commit if the answer shows that the service cannot take part in it."""
         if answer.status in (Status.REFUSED, Status.ENDED):
+            if self._is_out_of_time(work):
+                raise self._timed_out(work, operation, began_ms)
             # The host has no branch that could vote YES. Asking it to commit would only leave the outcome in doubt.
             work.doom(f"the host refused {self._name}.{operation}")
-        if answer.status == Status.UNSURE:
+        elif answer.status == Status.UNSURE:
             work.missing_vote = answer.payload
             raise VoteMissing.of(answer.payload, work.gtid)
-        if answer.status == Status.CONFLICT:
+        elif answer.status == Status.CONFLICT:
             raise participant.conflict(answer)
-        return answer
 
 
 def _call_outside_transaction_gen(call: ServiceCall, deadline_ms: int, target: int) -> OpGen[ServiceReply]:
@@ -472,16 +494,18 @@ class _TypedService:
         return repr(self._service)
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        if name.startswith("_") or not inspect.isroutine(method := getattr(self._kind, name)):
+        method: Any = None if name.startswith("_") else getattr(self._kind, name)
+        if not inspect.isroutine(method):
             raise AttributeError(f"a service has only the public methods of its class, and {name!r} is not one")
         is_async = inspect.iscoroutinefunction(method)
         if is_async != isinstance(self._service, AsyncService):
             qualified_name = f"{self._kind.__name__}.{name}"
+            flavour = "an `async def`" if is_async else "a plain function"
+            prefix = "" if is_async else "await "
             raise FlavourError(
-                f"{qualified_name} is {'an `async def`' if is_async else 'a plain function'}, unlike the calls of this "
-                f"cluster object: write {'' if is_async else 'await '}cluster.service({self._name!r})"
-                f".call({qualified_name}, ...)"
+                f"{qualified_name} is {flavour}, unlike the calls of this cluster object: write "
+                f"{prefix}cluster.service({self._name!r}).call({qualified_name}, ...)"
             )
         has_self = not isinstance(inspect.getattr_static(self._kind, name), staticmethod | classmethod)
-        operation: Any = _operation_of(name, method, has_self)
+        operation: Any = _operation_of(name, method, has_self=has_self)
         return partial(self._service.call, operation)

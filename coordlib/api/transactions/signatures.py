@@ -11,7 +11,7 @@ import inspect
 from collections.abc import Callable, Sequence
 from functools import partial
 from inspect import Parameter
-from typing import Any, get_type_hints
+from typing import Any, Final, get_type_hints
 
 from coordlib.api.encoding.codec import Unfit, check_value, decode_value, encode_value
 from coordlib.api.encoding.value_types import TypedCodec
@@ -22,6 +22,8 @@ from coordlib.system import fork
 __all__ = ["Operation"]
 
 Arguments = tuple[list[Any], dict[str, Any]]
+
+_POSITIONAL_KINDS: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL)
 
 
 class Operation:
@@ -75,17 +77,17 @@ class Operation:
         except TypeError as error:
             raise UsageError(f"{self.name}() was not called: {error}") from None
         parameters = self._signature.parameters.values()
-        positional = [each.name for each in parameters if each.kind <= Parameter.VAR_POSITIONAL]
-        keywords = [each.name for each in parameters if each.kind != Parameter.VAR_POSITIONAL]
-
-        def converted(name: str, value: Any) -> Any:
-            return convert(self._argument_codecs[name], value)
-
-        # Any remaining arguments belong to the last parameter, which is `*args` or `**kwargs`.
-        return (
-            [converted(positional[min(place, len(positional) - 1)], value) for place, value in enumerate(args)],
-            {key: converted(key if key in keywords else keywords[-1], value) for key, value in kwargs.items()},
-        )
+        positional = [parameter.name for parameter in parameters if parameter.kind in _POSITIONAL_KINDS]
+        keywords = [parameter.name for parameter in parameters if parameter.kind != Parameter.VAR_POSITIONAL]
+        converted_args = []
+        for position, value in enumerate(args):
+            name = positional[position] if position < len(positional) else positional[-1]  # the last one is `*args`
+            converted_args.append(convert(self._argument_codecs[name], value))
+        converted_kwargs = {}
+        for keyword, value in kwargs.items():
+            name = keyword if keyword in keywords else keywords[-1]  # the last one is `**kwargs`
+            converted_kwargs[keyword] = convert(self._argument_codecs[name], value)
+        return converted_args, converted_kwargs
 
     def encode_arguments(self, args: Sequence[Any], kwargs: dict[str, Any]) -> bytes:
         """
@@ -97,7 +99,8 @@ class Operation:
         def to_plain_value(codec: TypedCodec, value: Any) -> Any:
             return decode_value(codec.encode(value))
 
-        return encode_value(list(self._convert(to_plain_value, args, kwargs)), "(args, kwargs)")
+        plain_args, plain_kwargs = self._convert(to_plain_value, args, kwargs)
+        return encode_value([plain_args, plain_kwargs], "(args, kwargs)")
 
     def decode_arguments(self, payload: bytes) -> Arguments:
         """Decode the arguments of a call. Raise `UsageError` if they do not match the parameters."""

@@ -1,15 +1,19 @@
 """
 Finishing transactions while their event loop is blocked, possibly by code that waits for their rows or locks.
 
-Blocking branches vote and commit on a thread (`without_loop_gen`). Unprepared branches lose their connection at the
-deadline (`coordlib.databases.watchdog`). `StallMonitor` takes care of the rest: prepared branches on asynchronous
-connections, and locks.
+A blocking call in an `async def` may wait for a row or a lock that belongs to another task's transaction. That
+transaction needs the same event loop in order to finish, so neither could continue. Three things break such a deadlock:
+
+* Branches on blocking connections vote and commit on a thread, which needs no loop (`without_loop_gen`).
+* Branches that are not prepared lose their connection at the deadline (`coordlib.databases.watchdog`).
+* `StallMonitor` takes care of the rest: prepared branches on asynchronous connections, and locks.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, TypeVar
 
@@ -50,7 +54,9 @@ def without_loop_gen(
     See `in_thread` for `blocking_seconds`.
     """
     participants = scope.work.participants
-    if scope.loop is None or running_loop() is None or not participants or needs_event_loop(participants):
+    if scope.loop is None or running_loop() is None:
+        return operation
+    if not participants or needs_event_loop(participants):
         return operation
     return _in_thread_gen(driver, operation, blocking_seconds)
 
@@ -86,6 +92,7 @@ class StallMonitor:
             join(thread, timeout_seconds)
 
     def _probe(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Check regularly that `loop` runs a callback, and act for its transactions whenever it does not."""
         answered = threading.Event()
         is_logged = False
         answered.set()
@@ -95,7 +102,10 @@ class StallMonitor:
                 is_logged = False
                 with suppress(RuntimeError):  # the loop is closed
                     loop.call_soon_threadsafe(answered.set)
-            if self._closed.wait(PROBE_SECONDS) or not (unfinished := self._unfinished(loop)):
+            if self._closed.wait(PROBE_SECONDS):
+                return
+            unfinished = self._unfinished(loop)
+            if not unfinished:
                 return
             holders = {work: locks for work, locks in unfinished.items() if work.participants or not locks.is_empty}
             if holders and not answered.is_set():
@@ -108,30 +118,48 @@ class StallMonitor:
     def _unfinished(self, loop: asyncio.AbstractEventLoop) -> dict[Work, TransactionLocks]:
         """Return the transactions that still depend on `loop`. If there are none, its thread must exit."""
         with self._lock:
-            found = {work: locks for work, locks in self._watched.pop(loop).items() if locks.is_open}
-            if not found or loop.is_closed():
+            watched = self._watched.pop(loop)
+            unfinished = {work: locks for work, locks in watched.items() if locks.is_open}
+            if not unfinished or loop.is_closed():
                 del self._threads[loop]
                 return {}
-            self._watched[loop] = found.copy()
-            return found
+            self._watched[loop] = unfinished.copy()
+            return unfinished
 
     def _take_over(self, stalled: dict[Work, TransactionLocks]) -> None:
         """Do what the cluster and other processes would do for these transactions if this process had died."""
+        # Only the transactions with asynchronous connections need recovery to finish their branches.
         deadlines_ms = {work.gtid: work.deadline_ms for work in stalled if needs_event_loop(work.participants)}
-        names = {name for work in stalled if work.gtid in deadlines_ms for name in _databases_of(work)}
-        is_settled = True
-        for name in names & self._agent.resources.keys():
-            is_settled &= self._agent.search(self._agent.resources[name], deadlines_ms)
+        is_settled = self._recover_branches(stalled, deadlines_ms)
         for work, locks in stalled.items():
             has_ended = isinstance(work, TransactionRecord) and work.state is State.ENDED
             is_overdue = self._agent.clock() >= work.expires_ms + LOCKS_GRACE_MS
-            if has_ended or (is_overdue and (is_settled or work.gtid not in deadlines_ms)):
+            may_be_in_doubt = work.gtid in deadlines_ms and not is_settled
+            if has_ended or (is_overdue and not may_be_in_doubt):
                 locks.abandon()
+
+    def _recover_branches(self, stalled: Iterable[Work], deadlines_ms: dict[bytes, int]) -> bool:
+        """Search the databases of the transactions in `deadlines_ms`. Return True if no branch remains in doubt."""
+        names: set[str] = set()
+        for work in stalled:
+            if work.gtid in deadlines_ms:
+                names.update(_databases_of(work))
+        is_settled = True
+        for name in names & self._agent.resources.keys():
+            if not self._agent.search(self._agent.resources[name], deadlines_ms):
+                is_settled = False
+        return is_settled
 
 
 def _databases_of(work: Work) -> list[str]:
-    resources = [each.branch.resource for each in work.participants if isinstance(each, LocalParticipant)]
-    return [each.name for each in resources if not isinstance(each, JournalResource) and each is not LISTENERS]
+    """Return the names of the real databases that `work` has enlisted in this process."""
+    names = []
+    for participant in work.participants:
+        if isinstance(participant, LocalParticipant):
+            resource = participant.branch.resource
+            if not isinstance(resource, JournalResource) and resource is not LISTENERS:
+                names.append(resource.name)
+    return names
 
 
 def _log_stall(holders: list[Work]) -> None:

@@ -411,7 +411,8 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
 
 def new_transaction(kind: type[X], node: Node, options: Options) -> X:
     """Return a transaction object of class `kind` that has not begun yet. This implements `Cluster.transaction`."""
-    return kind(Lifecycle(partial(join_or_begin, node, options, is_async=issubclass(kind, AsyncTransaction))))
+    open_finisher = partial(join_or_begin, node, options, is_async=issubclass(kind, AsyncTransaction))
+    return kind(Lifecycle(open_finisher))
 
 
 def current_transaction(kind: type[X], node: Node) -> X:
@@ -427,5 +428,7 @@ def current_transaction(kind: type[X], node: Node) -> X:
         )
     scope.check_active()
     transaction = scope.transaction
+    if isinstance(transaction, kind):
+        return transaction
     # The classes differ if, for example, a service's `async def` runs in a block that a thread has begun.
-    return transaction if isinstance(transaction, kind) else kind(Lifecycle.observing(scope))
+    return kind(Lifecycle.observing(scope))
