@@ -321,7 +321,7 @@ class Scope:
             raise self.refuse(
                 "initiator-only",
                 "before_commit() is for the application that began the transaction. A service can do that work before "
-                "its method returns, or implement coordlib.txn.journal.Handler",
+                "its method returns, or in the prepare() method that Cluster.participant() documents",
             )
         check_hook(moment, hook, is_async=self.is_async)
         if origin is None:
