@@ -27,7 +27,8 @@ from coordlib.raft.messages import RequestVote
 
 __all__ = ["ElectionState"]
 
-DEFERRED_MAX = 64  # deferred candidates; more than the voters in any configuration
+DEFERRED_MAX = 64
+"""The maximum number of vote requests that wait for the next tick. It exceeds the voters of any configuration."""
 
 
 class ElectionState:
@@ -48,12 +49,13 @@ class ElectionState:
         self.is_timer_due = False  # the next tick restarts the timeout
         self.is_leader_heard = False  # since the last tick
         self._heard_from = ""  # the last leader that this node received a message from
-        self.silent_until = now
-        if not is_alone:
+        self.silent_until = now  # when this node may vote for other candidates again
+        if not is_alone:  # the only voter has no reason to wait
             self.silent_until += config.election_ticks_min
             self.restart()
             self.start_timer(now)
-        self.deferred: dict[str, RequestVote] = {}  # by candidate; answered at the next tick
+        # Vote requests that arrived during the silence, by candidate. The next tick shows whether it has ended.
+        self.deferred: dict[str, RequestVote] = {}
 
     def restart(self, *supporters: str) -> None:
         """Reset the votes to those of `supporters`, and pick a random election timeout that starts at the next tick."""
@@ -62,6 +64,7 @@ class ElectionState:
         self.is_timer_due = True
 
     def start_timer(self, now: int) -> None:
+        """Start the election timeout from `now`."""
         self.is_timer_due = False
         self.waiting_since = now
         self.deadline = now + self._timeout
@@ -77,7 +80,8 @@ class ElectionState:
         This restarts both the election timeout and the period during which this node refuses to vote for other
         candidates.
         """
-        self.is_leader_heard = self.is_timer_due = True
+        self.is_leader_heard = True
+        self.is_timer_due = True
         self._heard_from = leader
 
     def is_silent_towards(self, candidate: str, now: int) -> bool:

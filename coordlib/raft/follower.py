@@ -46,14 +46,16 @@ class FollowerState:
 
     def can_append(self, message: AppendEntries) -> bool:
         """Return True if `message` is well formed: its entries are consecutive and this node can decode them."""
-        term, index, entry_term, commit, round_number, entries = message
-        if index < 0 or not 0 <= entry_term <= term or commit < 0 or round_number < 0:
+        term, prev_index, prev_term, commit, round_number, entries = message
+        if prev_index < 0 or commit < 0 or round_number < 0:
+            return False
+        if not 0 <= prev_term <= term:
             return False
         for entry in entries:
-            index += 1
-            if entry.index != index or not entry_term <= entry.term <= term:
+            if entry.index != prev_index + 1 or not prev_term <= entry.term <= term:
                 return False
-            entry_term = entry.term
+            prev_index = entry.index
+            prev_term = entry.term
             if entry.kind == _CONFIGURATION:
                 try:
                     self._log.decode_configuration(entry.data)
@@ -62,6 +64,7 @@ class FollowerState:
         return True
 
     def handle_append(self, leader: str, message: AppendEntries) -> None:
+        """Add the leader's entries and acknowledge them, or reject them if the log lacks the entry before them."""
         log = self._log
         prev_index = message.prev_index
         prev_term = message.prev_term
@@ -71,7 +74,13 @@ class FollowerState:
         if prev_index >= log.commit_index and log.term_at(prev_index) != prev_term:
             self._reject(leader, message)
         elif log.merge(entries):
-            index, term = (entries[-1].index, entries[-1].term) if entries else (prev_index, prev_term)
+            # Find the last position at which the two logs are now known to match.
+            if entries:
+                index = entries[-1].index
+                term = entries[-1].term
+            else:
+                index = prev_index
+                term = prev_term
             self._acknowledge(leader, message.term, message.round, prev_index, index, term)
             # Commit only the entries that this message has shown to match (Raft Fig. 2, step 5).
             log.commit_to(min(message.commit, index))
@@ -87,7 +96,13 @@ class FollowerState:
         # The committed prefix is shared with every leader, so the search never needs to go below it.
         hint = max(hint, log.commit_index)
         reply = AppendReply(
-            message.term, message.round, False, message.prev_index, hint, log.term_at(hint), log.last_index
+            term=message.term,
+            round=message.round,
+            is_success=False,
+            prev_index=message.prev_index,
+            match_index=hint,
+            match_term=log.term_at(hint),
+            last_index=log.last_index,
         )
         self._after_write.append((leader, reply))
 
@@ -97,9 +112,8 @@ class FollowerState:
         """
         Queue a reply that tells the leader that this node's log matches its own up to `index`.
 
-        Later entries are not acknowledged, because they may differ from the leader's (CCF #6016).
-
-        Committed entries are always known to match.
+        Later entries are not acknowledged, because they may differ from the leader's (CCF #6016). The exception is
+        committed entries, which are always known to match.
         """
         log = self._log
         after_write = self._after_write
@@ -113,20 +127,22 @@ class FollowerState:
             self._verified_term = term
             self._verified_index = index
         if after_write:
-            receiver, last = after_write[-1]
+            # If the newest unsent message is a similar acknowledgement, this one replaces it.
+            receiver, queued = after_write[-1]
             if (
                 receiver == leader
-                and type(last) is AppendReply
-                and last.is_success
-                and last.term == term
-                and last.match_index <= index
+                and type(queued) is AppendReply
+                and queued.is_success
+                and queued.term == term
+                and queued.match_index <= index
             ):
-                after_write.pop()  # one reply covers several messages in the same round
-                round_number = max(round_number, last.round)
+                after_write.pop()
+                round_number = max(round_number, queued.round)
         reply = AppendReply(term, round_number, True, prev_index, index, index_term, log.last_index, self.wants_commits)
         after_write.append((leader, reply))
 
     def handle_heartbeat(self, leader: str, message: Heartbeat) -> None:
+        """Advance the commit index as far as the heartbeat allows, and reply if the leader wants an answer."""
         log = self._log
         # The leader relies on the entries that this node has acknowledged, but the disk may since have lost them and
         # hold older entries in their place. Therefore, commit only verified entries.

@@ -16,6 +16,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from coordlib.errors import invariant
 from coordlib.raft.messages import Configuration, Entry, EntryKind, SnapshotMeta
@@ -34,6 +35,11 @@ It approximates the term, index, kind and framing on the wire.
 _CONFIGURATION = int(EntryKind.CONFIGURATION)
 
 
+class _LoggedConfiguration(NamedTuple):
+    since: int  # the index of the entry or snapshot that contains it
+    configuration: Configuration
+
+
 def _entry_term(entry: Entry) -> int:
     return entry.term
 
@@ -42,8 +48,13 @@ class RaftLog:
     """
     The log entries since the last compaction, and the metadata of the state machine's newest snapshot.
 
-    `start_index` may be lower than `snapshot.index`, because some entries are kept for followers that are slightly
-    behind.
+    Attributes:
+        start_index, start_term: The position just before the first entry. It may be lower than `snapshot.index`,
+            because some entries are kept for followers that are slightly behind.
+        stable_index: The last entry that is durable on this node.
+        writing_index: The last entry that has been handed to the caller for writing.
+        commit_index: The last entry that is known to be committed.
+        applying_index: The last entry that has been handed to the caller for applying.
     """
 
     def __init__(
@@ -77,11 +88,12 @@ class RaftLog:
             first = entries[0].index
             invariant(first <= snapshot.index + 1, "log begins at %d, snapshot is at %d", first, snapshot.index)
             offset = snapshot.index - first
-            if offset < 0:
+            if offset < 0:  # the entries begin immediately after the snapshot
                 kept = list(entries)
             elif offset < len(entries) and entries[offset].term == snapshot.term:
                 # The term before the first entry is not known, so that entry becomes the starting point.
-                self.start_index, self.start_term = first, entries[0].term
+                self.start_index = first
+                self.start_term = entries[0].term
                 kept = list(entries[1:])
         index = self.start_index
         term = self.start_term
@@ -91,14 +103,17 @@ class RaftLog:
             index = entry.index
             term = entry.term
         self._entries = kept
-        self.last_index = self.writing_index = self.stable_index = index
+        self.last_index = index
+        self.writing_index = index
+        self.stable_index = index
         self.last_term = term
         # The number of truncations of entries that had already been handed to the disk. See `stable_to`.
         self.rewrites = 0
-        self.commit_index = self.applying_index = snapshot.index
+        self.commit_index = snapshot.index
+        self.applying_index = snapshot.index
         self.restored: SnapshotMeta | None = None  # a snapshot that the next Ready must pass to the caller
-        # Invariant: ascending by index; the first is in force at `start_index` or from the snapshot on.
-        self._configurations: list[tuple[int, Configuration]] = [(snapshot.index, snapshot.configuration)]
+        # The snapshot's configuration, followed by those of the later entries in log order.
+        self._configurations = [_LoggedConfiguration(snapshot.index, snapshot.configuration)]
         # The newest configuration in the log, which takes effect as soon as it is appended (Thesis §4.1).
         self.configuration = snapshot.configuration
         self._note_configurations([entry for entry in kept if entry.index > snapshot.index])
@@ -107,21 +122,24 @@ class RaftLog:
 
     @property
     def configuration_index(self) -> int:
-        return self._configurations[-1][0]
+        """The index of the entry or snapshot that contains the newest configuration."""
+        return self._configurations[-1].since
 
     @property
     def previous_configuration(self) -> Configuration:
         """The second newest configuration, or the newest if the log has only one."""
-        return self._configurations[max(0, len(self._configurations) - 2)][1]
+        if len(self._configurations) == 1:
+            return self._configurations[0].configuration
+        return self._configurations[-2].configuration
 
     def configuration_at(self, index: int) -> Configuration:
         """Return the configuration that is in force at `index`, which must not be below the snapshot's index."""
-        found = self._configurations[0][1]
-        for position, configuration in self._configurations:
-            if position > index:
+        in_force = self._configurations[0].configuration
+        for since, configuration in self._configurations:
+            if since > index:
                 break
-            found = configuration
-        return found
+            in_force = configuration
+        return in_force
 
     def term_at(self, index: int) -> int:
         """Return the term of the entry at `index`, or -1 if that entry has been compacted or does not exist yet."""
@@ -149,8 +167,8 @@ class RaftLog:
         entries = self._entries[offset : offset + count_max]
         size = 0
         for position, entry in enumerate(entries):
-            size_next = size + len(entry[3]) + ENTRY_OVERHEAD_BYTES
-            if size_next > size_bytes_max and position:
+            size_next = size + len(entry.data) + ENTRY_OVERHEAD_BYTES
+            if size_next > size_bytes_max and position > 0:
                 return tuple(entries[:position]), size
             size = size_next
         return tuple(entries), size
@@ -158,14 +176,14 @@ class RaftLog:
     def size_bytes(self, after: int, to: int) -> int:
         """Return the total size of the entries with `after < index <= to`, including their overhead."""
         entries = self.slice(after, to)
-        return sum([len(entry[3]) for entry in entries]) + ENTRY_OVERHEAD_BYTES * len(entries)
+        return sum([len(entry.data) for entry in entries]) + ENTRY_OVERHEAD_BYTES * len(entries)
 
     def count_before(self, index: int, count_max: int, size_bytes_max: int) -> int:
         """Return how many entries, counting backwards from `index`, fit within the count and size limits."""
         entries = self.slice(max(self.start_index, index - count_max), index)
         size = 0
         for count, entry in enumerate(reversed(entries)):
-            size += len(entry[3]) + ENTRY_OVERHEAD_BYTES
+            size += len(entry.data) + ENTRY_OVERHEAD_BYTES
             if size > size_bytes_max:
                 return count
         return len(entries)
@@ -207,7 +225,7 @@ class RaftLog:
         for position, entry in enumerate(entries):
             index = entry.index
             if index <= self.commit_index:
-                if self.term_at(index) not in (-1, entry.term):
+                if self.term_at(index) not in (-1, entry.term):  # -1 if it has been compacted
                     self._counters["conflicts_with_committed"] += 1
                     return False
             elif index > self.last_index or self.term_at(index) != entry.term:
@@ -225,16 +243,16 @@ class RaftLog:
         for entry in entries:
             if entry.kind == _CONFIGURATION:
                 self.configuration = self.decode_configuration(entry.data)
-                self._configurations.append((entry.index, self.configuration))
+                self._configurations.append(_LoggedConfiguration(entry.index, self.configuration))
 
     def _truncate(self, index: int) -> None:
         """Remove the entries from `index` onwards, along with their configurations. None of them may be committed."""
         del self._entries[index - self.start_index - 1 :]
         self.last_index = index - 1
         self.last_term = self._entries[-1].term if self._entries else self.start_term
-        while self._configurations[-1][0] >= index:
+        while self._configurations[-1].since >= index:
             self._configurations.pop()
-        self.configuration = self._configurations[-1][1]
+        self.configuration = self._configurations[-1].configuration
         if index <= self.writing_index:
             self.rewrites += 1
             self.writing_index = index - 1
@@ -283,24 +301,27 @@ class RaftLog:
             del self._entries[: start_index - self.start_index]
             self.start_index = start_index
             self.start_term = start_term
-        later = [item for item in self._configurations if item[0] > meta.index]
-        self._configurations = [(meta.index, meta.configuration), *later]
-        self.configuration = self._configurations[-1][1]
+        later = [logged for logged in self._configurations if logged.since > meta.index]
+        self._configurations = [_LoggedConfiguration(meta.index, meta.configuration), *later]
+        self.configuration = self._configurations[-1].configuration
 
     def restore(self, meta: SnapshotMeta) -> None:
         """Discard all entries and restart the log after the leader's snapshot, whose file must already be durable."""
         self._entries = []
-        self.snapshot = self.restored = meta
+        self.snapshot = meta
+        self.restored = meta
+        # The log is now empty, so it starts and ends at the snapshot.
         self.start_index = self.last_index = self.writing_index = self.stable_index = meta.index
         self.commit_index = self.applying_index = meta.index
         self.start_term = self.last_term = meta.term
-        self._configurations = [(meta.index, meta.configuration)]
+        self._configurations = [_LoggedConfiguration(meta.index, meta.configuration)]
         self.configuration = meta.configuration
         self.rewrites += 1
 
     def check_invariants(self) -> None:
         invariant(self.last_index == self.start_index + len(self._entries), "last index is off")
-        invariant(self.last_term == (self._entries[-1].term if self._entries else self.start_term), "last term")
+        last_term = self._entries[-1].term if self._entries else self.start_term
+        invariant(self.last_term == last_term, "last term")
         invariant(self.start_index <= self.snapshot.index, "compacted past the snapshot")
         invariant(self.start_index <= self.stable_index, "compacted entries that are not durable")
         invariant(self.stable_index <= self.writing_index <= self.last_index, "durable past the log")
@@ -308,7 +329,7 @@ class RaftLog:
         invariant(self.snapshot.index <= self.commit_index, "snapshot of entries that are not committed")
         invariant(self.applying_index <= self.commit_index, "applying entries that are not committed")
         invariant(self.configuration_index <= max(self.last_index, self.snapshot.index), "phantom configuration")
-        tail = self._entries[-16:]
+        tail = self._entries[-16:]  # only the newest entries, to keep the check cheap
         term = -1
         index = self.last_index - len(tail)
         for entry in tail:

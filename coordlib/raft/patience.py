@@ -25,10 +25,10 @@ SYNCS_IN_A_ROW: Final = 4
 """How many syncs a member may need without a break, when it finishes a snapshot or starts a new file."""
 
 SYNCS_PER_ROUND: Final = 2
-"""One write to the log, with a margin."""
+"""How many syncs to allow for one write to the log, including a margin."""
 
 SYNCS_PER_ELECTION: Final = 3
-"""A write that is in progress, the candidate's vote, and then the other votes."""
+"""How many syncs an election needs: a write that is in progress, the candidate's vote, and then the other votes."""
 
 TIMEOUTS_PER_FIRST_STALL: Final = 3
 """How many election timeouts a leader allows for a write on a disk that has been healthy so far."""
@@ -63,6 +63,7 @@ class Patience:
         return False
 
     def record_stall(self, member: str, ticks: int, now: int) -> None:
+        """Remember a stall of `member`. It replaces the earlier ones that were no longer than it."""
         if member == self._config.node_id:
             self._quick_writes = 0
         ticks = min(ticks, self._config.patience_ticks_max)
@@ -104,7 +105,8 @@ class Patience:
         """
         Return how long a leader waits for a reply from `follower` before it no longer counts towards a quorum.
 
-        `has_work` is True if it has entries to write. That earns extra time, because stalls are reported afterwards.
+        `has_work` is True if the follower has entries to write. It then gets extra time even if it has never stalled,
+        because it can only report a stall after the stall has ended.
         """
         if follower in self._disconnected:
             return 0
@@ -117,6 +119,11 @@ class Patience:
         return self._time_for(syncs, [self._config.node_id], now)
 
     def _time_for(self, syncs: int, members: Iterable[str], now: int) -> int:
+        """Return how long `syncs` syncs take if each is as slow as the longest recent stall of any of `members`."""
         since = now - self._config.stall_memory_ticks
-        recent = [stall.ticks for member in members for stall in self._stalls[member] if stall.ended_at >= since]
-        return min(syncs * max(recent, default=0), self._config.patience_ticks_max)
+        longest_ticks = 0
+        for member in members:
+            for stall in self._stalls[member]:
+                if stall.ended_at >= since and stall.ticks > longest_ticks:
+                    longest_ticks = stall.ticks
+        return min(syncs * longest_ticks, self._config.patience_ticks_max)

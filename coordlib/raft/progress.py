@@ -24,6 +24,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from enum import IntEnum
+from itertools import pairwise
 from typing import NamedTuple
 
 from coordlib.errors import invariant
@@ -67,18 +68,18 @@ class Progress:
     def __init__(self, node_id: str, next_index: int, now: int) -> None:
         self.node_id = node_id
         self.match = 0
-        self.next = next_index  # Invariant: next > match
+        self.next = next_index  # the next entry to send. Invariant: next > match
         self.state = ProgressState.PROBE
         self.is_paused = False  # PROBE only: a message is in flight
         self.inflight: deque[Inflight] = deque()  # REPLICATE only: oldest first
         self.inflight_bytes = 0
         self.pending_snapshot = 0  # SNAPSHOT only: index of the snapshot that is being sent
-        self.round_echoed = 0
-        self.heard_at = now
-        self.is_heard = False  # since the last tick
-        self.sent_at = now
-        self.commit_sent = 0
-        self.wants_commits = False
+        self.round_echoed = 0  # the newest round of heartbeats that it has answered (see `reads`)
+        self.heard_at = now  # the first tick after its last reply
+        self.is_heard = False  # it has replied since the last tick
+        self.sent_at = now  # when it was last sent a message that it must answer
+        self.commit_sent = 0  # the highest commit index that it has been sent
+        self.wants_commits = False  # see `AppendReply`
         self.is_spare = False  # its last acknowledged entry had already been committed by the others
         self.is_heartbeat_due = False
         self.is_notice_due = False  # the follower must be sent the commit index
@@ -114,8 +115,8 @@ class Progress:
     def free_to(self, index: int) -> None:
         """Remove the in-flight messages that end at or before `index`, because they have been acknowledged."""
         inflight = self.inflight
-        while inflight and inflight[0][0] <= index:
-            self.inflight_bytes -= inflight.popleft()[1]
+        while inflight and inflight[0].last_index <= index:
+            self.inflight_bytes -= inflight.popleft().size_bytes
 
     def check_invariants(self, last_index: int) -> None:
         invariant(self.next > self.match, "%s: next %d, match %d", self.node_id, self.next, self.match)
@@ -123,15 +124,18 @@ class Progress:
         invariant(not self.inflight or self.state is ProgressState.REPLICATE, "window outside of REPLICATE")
         total = sum(item.size_bytes for item in self.inflight)
         invariant(self.inflight_bytes == total, "%s: window counts %d", self.node_id, self.inflight_bytes)
-        invariant(
-            all(a.last_index < b.last_index for a, b in zip(self.inflight, list(self.inflight)[1:], strict=False)),
-            "%s: window out of order",
-            self.node_id,
-        )
+        is_ordered = all(earlier.last_index < later.last_index for earlier, later in pairwise(self.inflight))
+        invariant(is_ordered, "%s: window out of order", self.node_id)
 
 
 class ProgressTracker:
-    """The replication progress of all members, including the leader's progress in writing to its own disk."""
+    """
+    The replication progress of all members, including the leader's progress in writing to its own disk.
+
+    Attributes:
+        own: The leader's own progress. It is set by `configure`.
+        is_alone: True if the leader is the only voter. It is set by `configure`.
+    """
 
     def __init__(self) -> None:
         self.by_name: dict[str, Progress] = {}

@@ -66,6 +66,13 @@ class Ready:
 
     Pass each Ready to `RawNode.persisted`, in order, once it is durable. `messages` may be sent before the disk write,
     because they come from a leader, whose term and vote are already durable.
+
+    Attributes:
+        hard_state, entries, snapshot: What must be written. A `snapshot` also replaces the log and the state machine.
+        committed: The entries to apply, in order.
+        reads: The confirmed reads, as (context, the index that must be applied before answering).
+        failed_reads: The contexts of the reads that can no longer be confirmed.
+        snapshots_wanted: The followers to which the caller must send a snapshot.
     """
 
     def __init__(self, term: int, leader: str, role: Role, is_leadership_changed: bool) -> None:
@@ -82,8 +89,8 @@ class Ready:
         self.failed_reads: Sequence[object] = ()
         self.snapshots_wanted: Sequence[str] = ()
         self._messages_after_write: Sequence[tuple[str, RaftMessage]] = ()
-        self._log_rewrites = 0
-        self._made_at = 0
+        self._log_rewrites = 0  # see `RaftLog.stable_to`
+        self._made_at = 0  # the tick at which `RawNode.ready` returned it
 
     @property
     def must_persist(self) -> bool:
@@ -124,7 +131,8 @@ class RawNode:
         self.node_id = config.node_id
         self.now = now
         self.counters: Counter[str] = Counter()
-        self.log = log = RaftLog(snapshot, entries, decode_configuration, self.counters)
+        log = RaftLog(snapshot, entries, decode_configuration, self.counters)
+        self.log = log
         self.term, self.vote = hard_state
         invariant(self.term >= log.last_term, "term %d, log has %d", self.term, log.last_term)
         self.role = Role.FOLLOWER
@@ -157,7 +165,8 @@ class RawNode:
         waiting messages, call `tick` and then `ready`.
         """
         handler = _HANDLERS.get(type(message))
-        if handler is None or not sender or sender == self.node_id or message.term < 0:
+        is_from_peer = sender and sender != self.node_id
+        if handler is None or not is_from_peer or message.term < 0:
             self.counters["malformed"] += 1
             return
         handler(self, sender, message)
@@ -208,10 +217,12 @@ class RawNode:
         waited = self.now - self._election.waiting_since
         if self.leader:
             return waited < self._patience.for_leader(self.leader, self.now)
+        # This node has voted in the current term, but has no entry from a winner yet.
         is_vote_pending = bool(self.vote) and self.log.last_term < self.term and self.role is not Role.PRE_CANDIDATE
         return is_vote_pending and waited < self._patience.for_election(self.now)
 
     def _answer_deferred_votes(self) -> None:
+        """Answer the vote requests that arrived during this node's silence, now that the time is known."""
         deferred, self._election.deferred = self._election.deferred, {}
         for sender, request in deferred.items():
             if request.term >= self.term and self._is_silent_towards(sender):
@@ -220,6 +231,7 @@ class RawNode:
                 self._answer_vote(sender, request)
 
     def _is_disk_stuck(self, now: int) -> bool:
+        """Return True if the oldest outstanding write has taken as long as the longest election timeout."""
         ready = self._outstanding[0]
         return ready.must_persist and now - ready._made_at >= self.config.election_ticks_max
 
@@ -303,7 +315,8 @@ class RawNode:
         invariant(index <= log.commit_index, "snapshot at %d, committed %d", index, log.commit_index)
         meta = SnapshotMeta(index, log.term_at(index), log.configuration_at(index))
         start_index = index - retain
-        for progress in self._as_leader.tracker.peers if self._as_leader is not None else ():
+        followers = self._as_leader.tracker.peers if self._as_leader is not None else ()
+        for progress in followers:
             if progress.state is ProgressState.SNAPSHOT:
                 held = log.count_before(index, index - progress.pending_snapshot, hold_bytes_max)
                 start_index = min(start_index, index - held)
@@ -392,6 +405,7 @@ class RawNode:
             self._become_follower(self.term, "")
 
     def _lift_bar(self) -> None:
+        """Allow this node to vote again if its durable log has reached the position given to `bar_until`."""
         log = self.log
         required = self._required_log_end
         if required is not None and (log.term_at(log.stable_index), log.stable_index) >= required:
@@ -406,7 +420,7 @@ class RawNode:
     def wants_commits(self, is_wanted: bool) -> None:
         if is_wanted and not self._as_follower.wants_commits and self.leader not in ("", self.node_id):
             # The leader may be holding back entries and commits that this follower now needs.
-            self._after_write.append((self.leader, HeartbeatReply(self.term, 0, wants_commits=True)))
+            self._after_write.append((self.leader, HeartbeatReply(self.term, round=0, wants_commits=True)))
         self._as_follower.wants_commits = is_wanted
 
     # -- output
@@ -417,15 +431,15 @@ class RawNode:
         reads = self._reads
         leader = self._as_leader
         return bool(
-            (log.writing_index < log.last_index and not self.is_pausing)
-            or log.applying_index < log.commit_index
+            (log.writing_index < log.last_index and not self.is_pausing)  # entries to write
+            or log.applying_index < log.commit_index  # entries to apply
             or self._after_write
             or reads.confirmed
             or reads.failed
-            or log.restored is not None
+            or log.restored is not None  # a snapshot to install
             or (leader is not None and (leader.is_send_due or (leader.is_open and reads.is_round_due)))
-            or (self.term, self.vote) != self._written_state
-            or (self.term, self.leader, self.role) != self._reported
+            or (self.term, self.vote) != self._written_state  # a term or vote to write
+            or (self.term, self.leader, self.role) != self._reported  # a change of leadership to report
         )
 
     def ready(self) -> Ready:
@@ -434,7 +448,8 @@ class RawNode:
         reads = self._reads
         leader = self._as_leader
         reported = (self.term, self.leader, self.role)
-        ready = Ready(self.term, self.leader, self.role, reported != self._reported)
+        is_leadership_changed = reported != self._reported
+        ready = Ready(self.term, self.leader, self.role, is_leadership_changed)
         self._reported = reported
         if leader is not None:
             if leader.is_open and reads.is_round_due:
@@ -443,7 +458,8 @@ class RawNode:
                 ready.messages = leader.take_messages()
                 ready.snapshots_wanted = leader.snapshots_wanted
         if (self.term, self.vote) != self._written_state:
-            ready.hard_state = self._written_state = HardState(self.term, self.vote)
+            self._written_state = HardState(self.term, self.vote)
+            ready.hard_state = self._written_state
         if log.restored is not None:
             ready.snapshot, log.restored = log.restored, None
         if log.writing_index < log.last_index and not self.is_pausing:
@@ -489,6 +505,7 @@ class RawNode:
             return []
         # Drop messages from an earlier term. They are no longer needed, and the entries that they acknowledge may have
         # been replaced since, even by a later message in the same round.
+        # Each item is a (receiver, message) pair.
         return [item for item in ready._messages_after_write if item[1].term >= self.term]
 
     # -- roles
@@ -550,11 +567,10 @@ class RawNode:
     # -- campaigns
 
     def _can_campaign(self) -> bool:
-        if self.is_barred:
+        """Return True if this node is eligible to become the leader."""
+        if self.is_barred or self.is_namesake:
             return False
         log = self.log
-        if self.is_namesake:
-            return False
         if is_voter(log.configuration, self.node_id):
             return True
         # The log has removed this node, but until that is committed, it may be the only node whose log is long enough
@@ -601,6 +617,7 @@ class RawNode:
             self._tally()
 
     def _tally(self) -> None:
+        """Count the votes or pre-votes received so far, and change roles if they decide the campaign."""
         result = vote_result(self.log.configuration, self._election.votes)
         if result is VoteResult.LOST:
             self._become_follower(self.term, "")
@@ -628,11 +645,14 @@ class RawNode:
         return self.is_leader or self._election.is_silent_towards(candidate, self.now)
 
     def _handle_request_vote(self, sender: str, message: RequestVote) -> None:
+        """Answer a request for a vote, or defer it until the next tick if this node may still be silent."""
         if message.last_index < 0 or message.last_term < 0 or message.last_term >= message.term:
             self.counters["malformed"] += 1
             return
         is_repeated = self.vote == sender and message.term == self.term and not message.is_pre_vote
-        if message.term < self.term or message.is_transfer or is_repeated or not self._is_silent_towards(sender):
+        # A stale request is refused anyway, and `election` explains the other two exceptions.
+        ignores_silence = message.term < self.term or message.is_transfer or is_repeated
+        if ignores_silence or not self._is_silent_towards(sender):
             self._answer_vote(sender, message)
         elif self.is_leader or len(self._election.deferred) >= DEFERRED_MAX:
             self._refuse_vote(sender, message)
@@ -643,10 +663,11 @@ class RawNode:
     def _refuse_vote(self, sender: str, message: RequestVote) -> None:
         # A refusal carries our term, so that a candidate with a longer log and a lower term learns it. Otherwise, a
         # node with a long log and a node with a high term could refuse each other forever (openraft #1796).
-        reply = VoteReply(self.term, message.term, False, message.is_pre_vote)
+        reply = VoteReply(self.term, message.term, is_granted=False, is_pre_vote=message.is_pre_vote)
         self._after_write.append((sender, reply))
 
     def _may_leader_be_writing(self) -> bool:
+        """Return True if a slow disk can explain why the leader has sent nothing since its last message."""
         return self.now - self._election.waiting_since < self._patience.for_pre_vote(self.leader, self.now)
 
     def _answer_vote(self, sender: str, message: RequestVote) -> None:
@@ -667,15 +688,19 @@ class RawNode:
             return
         if message.term > self.term and not message.is_pre_vote:
             self._become_follower(message.term, "")
-        is_free = message.term > self.term or self.vote == sender or not (self.vote or self.leader)
+        # The vote is available in a later term, to the node that already has it, or if this term has neither a vote nor
+        # a leader yet.
+        is_vote_available = message.term > self.term or self.vote == sender or not (self.vote or self.leader)
         is_up_to_date = (message.last_term, message.last_index) >= (log.last_term, log.last_index)
-        if message.term < self.term or not (is_free and is_up_to_date) or self.is_barred or self.is_leader:
+        deserves_vote = message.term >= self.term and is_vote_available and is_up_to_date
+        if not deserves_vote or self.is_barred or self.is_leader:
             self._refuse_vote(sender, message)
             return
         if not message.is_pre_vote:
             self.vote = sender
             self._election.is_timer_due = True
-        self._after_write.append((sender, VoteReply(message.term, message.term, True, message.is_pre_vote)))
+        reply = VoteReply(message.term, message.term, is_granted=True, is_pre_vote=message.is_pre_vote)
+        self._after_write.append((sender, reply))
 
     # -- messages from a leader
 
@@ -683,7 +708,15 @@ class RawNode:
         """Follow `sender` as the leader of `term` and return True, unless its message is stale or invalid."""
         if term < self.term:
             # Send the current term to the old leader, which would otherwise never step down (etcd #8501).
-            reply = AppendReply(self.term, 0, False, 0, 0, 0, self.log.last_index)
+            reply = AppendReply(
+                self.term,
+                round=0,
+                is_success=False,
+                prev_index=0,
+                match_index=0,
+                match_term=0,
+                last_index=self.log.last_index,
+            )
             self._after_write.append((sender, reply))
             return False
         if term < 1 or not is_valid:
@@ -698,16 +731,19 @@ class RawNode:
         return True
 
     def _handle_append(self, sender: str, message: AppendEntries) -> None:
-        if self._accept_leader(sender, message.term, self._as_follower.can_append(message)):
+        is_valid = self._as_follower.can_append(message)
+        if self._accept_leader(sender, message.term, is_valid):
             self._as_follower.handle_append(sender, message)
 
     def _handle_heartbeat(self, sender: str, message: Heartbeat) -> None:
-        if self._accept_leader(sender, message.term, message.commit >= 0 and message.round >= 0):
+        is_valid = message.commit >= 0 and message.round >= 0
+        if self._accept_leader(sender, message.term, is_valid):
             self._as_follower.handle_heartbeat(sender, message)
 
     def _handle_install_snapshot(self, sender: str, message: InstallSnapshot) -> None:
         meta = message.meta
-        if self._accept_leader(sender, message.term, meta.index >= 1 and 1 <= meta.term <= message.term):
+        is_valid = meta.index >= 1 and 1 <= meta.term <= message.term
+        if self._accept_leader(sender, message.term, is_valid):
             self._as_follower.handle_install_snapshot(sender, message)
 
     # -- replies to a leader

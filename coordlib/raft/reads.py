@@ -29,13 +29,18 @@ class ReadQueue:
         self.waiting: list[object] = []  # no round has begun for them yet
         self.waiting_for_quorum: list[object] = []  # the same, but a lease must not confirm them
         self.is_round_due = False  # at least one of these two lists is not empty
-        self.rounds: deque[tuple[int, int, list[object]]] = deque()  # number, read index, contexts; ascending
-        self.confirmed: list[tuple[object, int]] = []
+        # The unconfirmed rounds, oldest first, as (round number, read index, contexts).
+        self.rounds: deque[tuple[int, int, list[object]]] = deque()
+        self.confirmed: list[tuple[object, int]] = []  # (context, read index)
         self.failed: list[object] = []
-        self.pending_count = 0
+        self.pending_count = 0  # the reads that are neither confirmed nor failed
 
     def ask(self, context: object, *, by_quorum: bool) -> None:
-        (self.waiting_for_quorum if by_quorum else self.waiting).append(context)
+        """Queue a read for the next round. If `by_quorum` is True, a lease cannot confirm it."""
+        if by_quorum:
+            self.waiting_for_quorum.append(context)
+        else:
+            self.waiting.append(context)
         self.is_round_due = True
         self.pending_count += 1
 
@@ -53,8 +58,11 @@ class ReadQueue:
     def confirm(self, round_number: int) -> None:
         """Confirm the reads of all heartbeat rounds up to `round_number`, which a quorum has acknowledged."""
         rounds = self.rounds
-        while rounds and rounds[0][0] <= round_number:
-            _, index, contexts = rounds.popleft()
+        while rounds:
+            oldest_round, index, contexts = rounds[0]
+            if oldest_round > round_number:
+                break
+            rounds.popleft()
             self.confirmed.extend([(context, index) for context in contexts])
             self.pending_count -= len(contexts)
 
@@ -93,7 +101,7 @@ class ReadLease:
         # Set once another node has been asked to campaign. That message may arrive at any time in this term, and voters
         # take part in such an election even if they have just heard from this leader.
         self.is_void = False
-        # (round, tick at which it started).
+        # The recent rounds, oldest first, as (round number, tick at which it started).
         self._begun: deque[tuple[int, int]] = deque(maxlen=self.ROUNDS_MAX)
 
     def begin(self, round_number: int, now: int) -> None:
@@ -102,8 +110,13 @@ class ReadLease:
     def is_valid(self, round_echoed: int, now: int) -> bool:
         """Return True if the lease still holds at `now`, given the newest heartbeat round acknowledged by a quorum."""
         begun = self._begun
-        while len(begun) > 1 and begun[1][0] <= round_echoed:
+        # Drop old rounds until the first is the newest one that a quorum has acknowledged.
+        while len(begun) > 1:
+            next_round, _ = begun[1]
+            if next_round > round_echoed:
+                break
             begun.popleft()
-        if self.is_void or not begun or begun[0][0] > round_echoed:
+        if self.is_void or not begun:
             return False
-        return now < begun[0][1] + self.ticks
+        round_number, started_at = begun[0]
+        return round_number <= round_echoed and now < started_at + self.ticks

@@ -138,8 +138,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.raft.rawnode:RawNode._refuse_vote",
-                "VoteReply(self.term, message.term, False, message.is_pre_vote)",
-                "VoteReply(message.term - _mutant_hit(1), message.term, False, message.is_pre_vote)",
+                "VoteReply(self.term, message.term,",
+                "VoteReply(message.term - _mutant_hit(1), message.term,",
             )
         ],
     ),
@@ -175,7 +175,7 @@ MUTANTS = (
         "truncated-configuration-stays-in-force",
         "Thesis §4.1: a member counts votes by a configuration that a later leader has replaced",
         unit_test("raft/test_rawnode.py", "test_a_truncated_configuration_is_no_longer_in_force"),
-        [Edit("coordlib.raft.log:RaftLog._truncate", "[0] >= index:", "[0] >= index and not _mutant_hit():")],
+        [Edit("coordlib.raft.log:RaftLog._truncate", ".since >= index:", ".since >= index and not _mutant_hit():")],
     ),
     Mutant(
         "removed-leader-keeps-leading",
