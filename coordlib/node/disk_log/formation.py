@@ -42,6 +42,7 @@ from coordlib.machine.members import REPLACED
 from coordlib.machine.snapshots import SnapshotSink
 from coordlib.node.actions import Actions
 from coordlib.node.disk_log.peers import Peers
+from coordlib.node.timers import NEVER
 from coordlib.raft.messages import Entry
 from coordlib.wire.messages import Announce, Form
 
@@ -54,8 +55,6 @@ The number of `remind` calls, one per second, for which a refused node waits for
 Those members may have learnt that the node's name has been assigned to a new disk.
 """
 
-_NEVER: Final = 1 << 62
-
 
 class Formation:
     """
@@ -67,19 +66,22 @@ class Formation:
     def __init__(
         self, peers: Peers, out: Actions, random_bytes: Callable[[int], bytes], *, wants_bootstrap: bool
     ) -> None:
-        self.has_news = self.wants_commits = False
+        # These attributes belong to the log interface, and stay empty.
+        self.has_news = False
+        self.wants_commits = False
         self.received_ms = 0
         self.committed: deque[Entry] = deque()
         self.confirmed: list[tuple[object, int]] = []
         self.failed: list[object] = []
         self.restored: SnapshotSink | None = None
+
         self._peers = peers
         self._out = out
         self._disk = peers.disk
         self._random_bytes = random_bytes
         peers.wants_bootstrap = wants_bootstrap
-        self._refusal: StartError | None = None
-        self._refused_reminders = 0
+        self._refusal: StartError | None = None  # set while a member lists another disk for this node
+        self._refused_reminders = 0  # the number of `remind` calls since then
         if self._disk.identity.backs not in peers.membership.endpoints:
             # The candidate was backed under another member list, and can no longer form a cluster with this member.
             self._disk.identity = self._disk.identity._replace(backs="")
@@ -98,11 +100,9 @@ class Formation:
     def receive(self, name: str, message: Any, now: int) -> bool:
         """Handle a formation message from the member `name`. Return False for any other kind of message."""
         if type(message) is Announce:
-            if (
-                self._peers.record_announcement(name, message)
-                and message.cluster_uuid
-                and not self._peers.membership.version
-            ):
+            is_compatible = self._peers.record_announcement(name, message)
+            # Once the membership has changed, only the member list says which disk is right (see `members_changed`).
+            if is_compatible and message.cluster_uuid and not self._peers.membership.version:
                 self._check_disk(message.known_disks)
             self.try_to_form()
         elif type(message) is Form:
@@ -121,7 +121,7 @@ class Formation:
         self._refusal = None
         if record is not None and record.disk_id == identity.disk_id:
             self._enter(membership.cluster_uuid, membership.founders, "joined the cluster")
-            # Record them in the same write, or this node would mistake itself for a founder.
+            # Record the members in the same write, or this node would mistake itself for a founder.
             self._peers.record_members()
         elif record is not None and record.removal != REPLACED:
             self._check_disk(membership.disks.items())
@@ -144,9 +144,12 @@ class Formation:
 
     def remind(self) -> None:
         """Resend this node's announcement to its peers, and try again to form a cluster. Called once a second."""
-        self._refused_reminders = self._refused_reminders + 1 if self._refusal else 0
-        if self._refusal is not None and self._refused_reminders >= REFUSED_REMINDERS:
-            raise self._refusal
+        if self._refusal is None:
+            self._refused_reminders = 0
+        else:
+            self._refused_reminders += 1
+            if self._refused_reminders >= REFUSED_REMINDERS:
+                raise self._refusal
         self._peers.announce_to_all()
         self.try_to_form(has_waited=True)
 
@@ -165,25 +168,25 @@ class Formation:
         if self._knows_of_a_cluster():
             return  # its members decide whether this node belongs to it
         node_id = self._disk.identity.node_id
-        heard = self._current_announcements()
-        candidate = min((name for name, announce in heard.items() if announce.backs == name), default="")
+        announcements = self._current_announcements()
+        candidates = [name for name, announce in announcements.items() if announce.backs == name]
+        candidate = min(candidates, default="")
         if candidate and self._may_back(candidate):
             self._disk.change(backs=candidate)
             return
-        if not self._disk.identity.backs and self._may_become_candidate(heard, has_waited):
+        if not self._disk.identity.backs and self._may_become_candidate(announcements, has_waited):
             self._disk.change(backs=node_id)
-        if self._disk.identity.backs == node_id and self._has_enough_backers(heard):
+        if self._disk.identity.backs == node_id and self._has_enough_backers(announcements):
             self._enter(self._random_bytes(16), self._founding_disks(), "formed a new cluster")
 
     def _knows_of_a_cluster(self) -> bool:
         """Return True if there is evidence of a cluster, even if its members have restarted since they gave it."""
-        return (
-            bool(self._disk.identity.cluster_uuid or self._peers.membership.cluster_uuid)
-            or self._refusal is not None
-            or any(peer.is_formed for peer in self._peers.known.values())
-        )
+        if self._disk.identity.cluster_uuid or self._peers.membership.cluster_uuid:
+            return True
+        return self._refusal is not None or any(peer.is_formed for peer in self._peers.known.values())
 
     def _current_announcements(self) -> dict[str, Announce]:
+        """Return the announcements of the connected members that have no problem, by name."""
         # A disconnected member may belong to a cluster by now, whatever it announced earlier.
         return {
             name: peer.announce
@@ -191,21 +194,24 @@ class Formation:
             if peer.announce is not None and peer.is_up and not peer.problem
         }
 
-    def _may_become_candidate(self, heard: dict[str, Announce], has_waited: bool) -> bool:
+    def _may_become_candidate(self, announcements: dict[str, Announce], has_waited: bool) -> bool:
+        """Return True if this node, which backs no candidate yet, may back itself (step 1)."""
         peers = self._peers
         node_id = self._disk.identity.node_id
-        if peers.wants_bootstrap and has_waited and len(heard) + 1 >= peers.membership.quorum:
+        if peers.wants_bootstrap and has_waited and len(announcements) + 1 >= peers.membership.quorum:
             return True
-        is_lowest = all(node_id < name for name, announce in heard.items() if not announce.backs)
-        return is_lowest and len(heard) == len(peers.known)
+        is_lowest = all(node_id < name for name, announce in announcements.items() if not announce.backs)
+        return is_lowest and len(announcements) == len(peers.known)
 
-    def _has_enough_backers(self, heard: dict[str, Announce]) -> bool:
+    def _has_enough_backers(self, announcements: dict[str, Announce]) -> bool:
         """Return True if a quorum backs this node, and it does not have to wait for the remaining members."""
         peers = self._peers
-        backers = [announce for announce in heard.values() if announce.backs == self._disk.identity.node_id]
+        backers = [announce for announce in announcements.values() if announce.backs == self._disk.identity.node_id]
         # A backer can no longer form the cluster itself, so this node honours the backer's setting.
         wants_bootstrap = peers.wants_bootstrap or any(announce.wants_bootstrap for announce in backers)
-        return len(backers) + 1 >= peers.membership.quorum and (wants_bootstrap or len(heard) == len(peers.known))
+        has_quorum = len(backers) + 1 >= peers.membership.quorum  # this node backs itself
+        are_all_present = len(announcements) == len(peers.known)
+        return has_quorum and (wants_bootstrap or are_all_present)
 
     def _founding_disks(self) -> tuple[tuple[str, bytes], ...]:
         """Return each member's name and disk id. The id is empty if the member has not announced itself."""
@@ -215,12 +221,15 @@ class Formation:
         return tuple(disks.items())
 
     def _may_back(self, candidate: str) -> bool:
-        """Return True if this node may vote for `candidate` to form the cluster, given any vote it has already cast."""
+        """Return True if this node may back `candidate`, given the candidate that it has backed so far (step 2)."""
         backed = self._disk.identity.backs
+        if not backed:
+            return True
         if backed == self._disk.identity.node_id:
-            return candidate < backed  # only to a lower name, so that one candidate always remains
-        announce = self._peers.known[backed].announce if backed else None
-        return not backed or (announce is not None and announce.backs not in ("", backed))
+            return candidate < backed  # give way only to a lower name, so that one candidate always remains
+        # Leave another candidate only after it has announced that it backs a different one.
+        announce = self._peers.known[backed].announce
+        return announce is not None and announce.backs not in ("", backed)
 
     def _join(self, name: str, form: Form) -> None:
         """
@@ -231,7 +240,9 @@ class Formation:
         """
         peer = self._peers.known[name]
         membership = self._peers.membership
-        if self._disk.identity.cluster_uuid or peer.announce is None or peer.problem or not form.cluster_uuid:
+        if self._disk.identity.cluster_uuid:
+            return  # this node is already joining a cluster
+        if peer.announce is None or peer.problem or not form.cluster_uuid:
             return
         if membership.version or membership.cluster_uuid not in (b"", form.cluster_uuid):
             return  # this node has more recent information
@@ -276,7 +287,6 @@ class Formation:
         For example, the node may have to be added to the member list, or the member that was chosen to form the cluster
         may have to become reachable again.
         """
-        known = self._peers.known
         node_id = self._disk.identity.node_id
         membership = self._peers.membership
         if self._refusal is not None:
@@ -286,37 +296,45 @@ class Formation:
             return [f"{node_id!r} is not a member of the cluster: run `coordlib members add {node_id}={endpoint}`"]
         if membership.cluster_uuid:
             return ["the leader has not recorded this disk yet: see `coordlib members list`"]
-        digest = self._peers.membership.digest
-        announced = {
-            name: peer.announce
-            for name, peer in known.items()
-            if peer.announce is not None and peer.announce.members_digest == digest
-        }
-        if any(announce.cluster_uuid for announce in announced.values()):
-            return []
-        backs = {node_id: self._disk.identity.backs} | {name: a.backs for name, a in announced.items()}
-        backers: dict[str, list[str]] = {}
-        for name in sorted(backs):
-            if name != node_id and not known[name].is_up:
-                continue
-            candidate = name
-            for _ in backs:  # a backed member may back another one itself
-                candidate = backs.get(candidate) or candidate
-            if candidate in known and not known[candidate].is_up:
-                backers.setdefault(candidate, []).append(repr(name))
         return [
             f"member {candidate!r} cannot be reached from here. It may have formed the cluster, backed by "
             f"{' and '.join(names)}: start it. Only if its disk is lost and no member belongs to a cluster, start it "
             "on an empty directory, with all members running and none with bootstrap=True"
-            for candidate, names in backers.items()
+            for candidate, names in self._unreachable_candidates().items()
         ]
+
+    def _unreachable_candidates(self) -> dict[str, list[str]]:
+        """Return the unreachable candidates that members are waiting for, each with its backers' names in quotes."""
+        known = self._peers.known
+        node_id = self._disk.identity.node_id
+        digest = self._peers.membership.digest
+        announcements = {
+            name: peer.announce
+            for name, peer in known.items()
+            if peer.announce is not None and peer.announce.members_digest == digest
+        }
+        if any(announce.cluster_uuid for announce in announcements.values()):
+            return {}
+        backs = {name: announce.backs for name, announce in announcements.items()}
+        backs[node_id] = self._disk.identity.backs
+        backers: dict[str, list[str]] = {}
+        for name in sorted(backs):
+            if name != node_id and not known[name].is_up:
+                continue
+            # A backed member may back another one itself, so follow the chain to its end.
+            candidate = name
+            for _ in range(len(backs)):
+                candidate = backs.get(candidate) or candidate
+            if candidate in known and not known[candidate].is_up:
+                backers.setdefault(candidate, []).append(repr(name))
+        return backers
 
     # -- the log interface: there is no leader and nothing to apply
 
     term = last_index = snapshot_index = snapshot_size_bytes = 0
     leader = ""
     is_leader = is_handing_over = is_saving_snapshot = False
-    deadline = _NEVER
+    deadline = NEVER
     counters: dict[str, int] = {}
 
     def _refuse(self, *_: object, **__: object) -> NoReturn:

@@ -5,6 +5,9 @@ Members announce their cluster and their disk on every new connection. The clust
 disk that was wiped, copied or swapped may have lost votes and entries that other members rely on, so it must not take
 part. This module performs no I/O.
 
+A *run* is one lifetime of a member's process, and is identified by a random *incarnation* number. Two members have two
+connections, one opened by each of them.
+
 Once the membership has changed, a `MemberList` precedes every announcement. From then on, only the newest list
 determines which disk is right, so that a member that has missed a replacement cannot stop the new disk.
 
@@ -40,13 +43,27 @@ class Peer:
     """This node's information about another member. A position is the (term, index) of a log's last entry."""
 
     __slots__ = (
-        *("acknowledged", "acknowledged_by", "announce", "incarnation", "is_behind", "is_trusted", "is_up"),
-        *("endpoint", "missed_seconds", "offered_disk", "problem", "since", "status", "status_ms", "told"),
-        *("its_endpoints", "reached_incarnation"),
+        "acknowledged",
+        "acknowledged_by",
+        "announce",
+        "endpoint",
+        "incarnation",
+        "is_behind",
+        "is_trusted",
+        "is_up",
+        "its_endpoints",
+        "missed_seconds",
+        "offered_disk",
+        "own_announced_position",
+        "problem",
+        "reached_incarnation",
+        "since",
+        "status",
+        "status_ms",
     )
 
     def __init__(self, since: int, endpoint: str) -> None:
-        self.since = since  # from its member record
+        self.since = since  # the log index that created its member record, or 0 for a founding member
         self.endpoint = endpoint  # where this node tries to reach it
         self.its_endpoints: dict[str, str] = {}  # its addresses for all members, including itself
         self.missed_seconds = 0  # how long it has been unreachable
@@ -58,13 +75,13 @@ class Peer:
         self.announce: Announce | None = None  # the latest announcement of this run
         self.is_trusted = False
         self.problem = ""  # a human-readable reason why it is not trusted
-        self.told = (0, 0)  # position of this node's log, as last announced to it
+        self.own_announced_position = (0, 0)  # position of this node's log, as last announced to it
         self.acknowledged = (0, 0)  # highest position that its disk has acknowledged to this node
         self.acknowledged_by = 0  # the incarnation that did so
         # Its disk has lost acknowledged entries, so its vote does not count until it has caught up.
         self.is_behind = False
         self.status: MemberStatus | None = None
-        self.status_ms = 0
+        self.status_ms = 0  # when `status` arrived
 
     @property
     def is_one_way(self) -> bool:
@@ -82,6 +99,7 @@ class Peers:
     Tracks the other members, exchanges announcements with them, and decides which of them to trust.
 
     Attributes:
+        known: All the other members, by name.
         is_formed: True if this node belongs to a cluster.
         wants_bootstrap: True if the settings allow forming a cluster without waiting for all members (see `Formation`).
     """
@@ -131,7 +149,9 @@ class Peers:
                 links[name] = Redirect(endpoint, is_new_member=True)
             elif peer is not None and peer.endpoint != endpoint:
                 peer.endpoint = endpoint
-                links[name] = Redirect(endpoint, is_new_member=name in links and links[name].is_new_member)
+                # This replaces any redirect that is still queued, so it has to keep that one's flag.
+                is_new_member = name in links and links[name].is_new_member
+                links[name] = Redirect(endpoint, is_new_member)
         return gone
 
     def search(self) -> None:
@@ -147,19 +167,28 @@ class Peers:
             peer.missed_seconds = 0 if peer.is_up else peer.missed_seconds + 1
             if peer.missed_seconds > SEARCH_SECONDS:
                 peer.missed_seconds = 1
-                claimed = peer.its_endpoints.get(name) if peer.is_one_way else None
-                places = [place for place in dict.fromkeys((claimed, *membership.candidates(name))) if place]
-                if places:
-                    following = places.index(peer.endpoint) + 1 if peer.endpoint in places else 0
-                    membership.dial(name, places[following % len(places)])
+                self._dial_next_endpoint(name, peer)
+
+    def _dial_next_endpoint(self, name: str, peer: Peer) -> None:
+        """Switch to the next of the endpoints at which an unreachable peer might be, trying them in rotation."""
+        # A peer that has connected to this node may have sent its new endpoint.
+        claimed = peer.its_endpoints.get(name) if peer.is_one_way else None
+        possible = [claimed, *self.membership.candidates(name)]
+        endpoints = [endpoint for endpoint in dict.fromkeys(possible) if endpoint]  # without duplicates
+        if not endpoints:
+            return
+        next_place = 0
+        if peer.endpoint in endpoints:
+            next_place = (endpoints.index(peer.endpoint) + 1) % len(endpoints)
+        self.membership.dial(name, endpoints[next_place])
 
     def take_endpoints(self, name: str, member_list: MemberList) -> None:
         """Remember the addresses that the peer `name` uses, of which its own may be new."""
         peer = self.known[name]
         endpoints = dict(member_list.endpoints)
-        is_news = endpoints.get(name) != peer.its_endpoints.get(name)
+        has_moved = endpoints.get(name) != peer.its_endpoints.get(name)
         peer.its_endpoints = endpoints
-        if is_news and not peer.is_up and name in self.membership.records:
+        if has_moved and not peer.is_up and name in self.membership.records:
             peer.missed_seconds = 1  # a connection to the present endpoint may be about to succeed
             if endpoints.get(name) in self.membership.candidates(name):
                 self.membership.dial(name, endpoints[name])
@@ -179,6 +208,7 @@ class Peers:
         membership = self.membership
         node_id = self.membership.node_id
         connected = {name: peer for name, peer in self.known.items() if peer.is_up and peer.is_trusted}
+        # Find the members that have been reached at the endpoint that they claim: first the peers, then this node.
         confirmed = [name for name, peer in connected.items() if peer.its_endpoints.get(name) == peer.endpoint]
         if any(peer.its_endpoints.get(node_id) == membership.dialed.get(node_id) for peer in connected.values()):
             confirmed.append(node_id)
@@ -191,15 +221,17 @@ class Peers:
     def take_member_list(self, member_list: MemberList) -> bool:
         """Merge another node's member list into ours. Return True if ours has information that the other node lacks."""
         membership = self.membership
-        if not member_list.cluster_uuid or self.disk.identity.cluster_uuid not in (b"", member_list.cluster_uuid):
+        is_other_cluster = self.disk.identity.cluster_uuid not in (b"", member_list.cluster_uuid)
+        if not member_list.cluster_uuid or is_other_cluster:
             return False
         membership.learn_cluster(member_list.cluster_uuid, member_list.founders)
         if member_list.cluster_uuid != membership.cluster_uuid:
             return False
         membership.learn(member_list.version, member_list.records)
         membership.learn_endpoints(member_list.endpoints)
-        lacking = dict(membership.member_list.endpoints).keys() - dict(member_list.endpoints).keys()
-        return self.is_formed and (member_list.version < membership.version or bool(lacking))
+        is_outdated = member_list.version < membership.version
+        missing_endpoints = dict(membership.member_list.endpoints).keys() - dict(member_list.endpoints).keys()
+        return self.is_formed and (is_outdated or bool(missing_endpoints))
 
     def take_offer(self, name: str, announce: Announce) -> bool:
         """
@@ -211,7 +243,8 @@ class Peers:
         if peer is None or name in self.membership.disks or peer.offered_disk == announce.disk_id:
             return False
         # Only a founding member joins before its disk is recorded. Any other used disk was removed or replaced.
-        if announce.cluster_uuid and (peer.since or announce.cluster_uuid != self.membership.cluster_uuid):
+        is_own_founder = not peer.since and announce.cluster_uuid == self.membership.cluster_uuid
+        if announce.cluster_uuid and not is_own_founder:
             return False
         peer.offered_disk = announce.disk_id
         return True
@@ -233,7 +266,8 @@ class Peers:
                 "`coordlib members add`, or make it a client with COORDLIB_MODE=client",
                 node=name,
             )
-        if record.disk_id != self.disk.identity.disk_id and (record.disk_id or record.since):
+        is_unrecorded_founder = not record.disk_id and not record.since
+        if record.disk_id != self.disk.identity.disk_id and not is_unrecorded_founder:
             raise MemberRemoved(
                 f"member {name!r} was replaced, and the cluster has given up this data_dir. Unless another machine has "
                 "taken its place, start it on an empty directory",
@@ -243,10 +277,12 @@ class Peers:
     # -- what this node announces
 
     def announcement(self, name: str) -> Announce:
+        """Return this node's announcement for the peer `name`, and remember which log position it reports."""
         peer = self.known[name]
         membership = self.membership
         identity = self.disk.identity
-        peer.told = last_term, last_index = self.disk.reached
+        peer.own_announced_position = self.disk.reached
+        last_term, last_index = self.disk.reached
         remembered_term, remembered_index = peer.acknowledged
         return Announce(
             cluster_uuid=identity.cluster_uuid,
@@ -268,7 +304,8 @@ class Peers:
 
         While the cluster is forming, nothing is sent if a change to the identity file has yet to be written.
         """
-        if self.is_formed and (self.membership.version or not all(self.membership.endpoints.values())):
+        lacks_endpoints = not all(self.membership.endpoints.values())  # the peer may send them in return
+        if self.is_formed and (self.membership.version or lacks_endpoints):
             self._out.send(name, self.membership.member_list)
         if self.is_formed or self._out.identity is None:
             if self.profile is not None:
@@ -338,12 +375,12 @@ class Peers:
             return None
         if announce.cluster_uuid and not self.membership.version:
             self.check_own_disk(announce.known_disks)
-        known = self.membership.disks.get(name)
-        if known is None:
+        recorded_disk = self.membership.disks.get(name)
+        if recorded_disk is None:
             self.take_offer(name, announce)
             peer.problem = f"the disk of member {name!r} is new and not recorded yet"
-        elif known != announce.disk_id:
-            peer.problem = _wrong_disk(name, known, announce.disk_id)
+        elif recorded_disk != announce.disk_id:
+            peer.problem = _wrong_disk(name, recorded_disk, announce.disk_id)
             self._out.log(logging.ERROR, "disk.differs", peer.problem, peer=name)
             return Refusal("disk-differs", peer.problem)
         else:
@@ -351,7 +388,10 @@ class Peers:
             peer.is_trusted = announce.cluster_uuid != b""
         if announce.cluster_uuid:
             return None
-        return self.membership.member_list if self.membership.version else Form(identity.cluster_uuid, identity.disks)
+        # The peer belongs to no cluster yet, so send it what it needs to join this one.
+        if self.membership.version:
+            return self.membership.member_list
+        return Form(identity.cluster_uuid, identity.disks)
 
     def check_cluster(self, name: str, cluster_uuid: bytes) -> bool:
         """Log an error and return False if the peer `name` belongs to a different cluster. Otherwise return True."""
@@ -401,14 +441,20 @@ class Peers:
         """
         identity = self.disk.identity
         membership = self.membership
-        if membership.version or membership.records.keys() - membership.configured.keys():
+        has_unconfigured_members = bool(membership.records.keys() - membership.configured.keys())
+        if membership.version or has_unconfigured_members:
             member_list = membership.member_list
-            endpoints = [item for item in member_list.endpoints if not membership.records[item[0]].endpoint]
+            # Save only the endpoints that the records do not contain already.
+            endpoints = [
+                (name, endpoint) for name, endpoint in member_list.endpoints if not membership.records[name].endpoint
+            ]
             data = cbor.encode((member_list.version, member_list.records, endpoints))
             if data != identity.member_list:
                 self.disk.change(member_list=data)
             return
-        recorded = dict(self.membership.disks.items() - dict(identity.disks).items())
+        # The members are still the founders, so save only the disks that were unknown when the cluster formed.
+        founding_disks = dict(identity.disks)
+        recorded = {name: disk for name, disk in membership.disks.items() if disk != founding_disks.get(name)}
         if recorded != dict(identity.recorded):
             self.disk.change(recorded=tuple(sorted(recorded.items())))
 

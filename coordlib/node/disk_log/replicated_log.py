@@ -6,11 +6,15 @@ and messages, trust in the other members' disks, and the transfer of snapshots.
 
 Invariant: a message that depends on a write is sent only after `persisted`. The core holds such messages back.
 
-Invariant: a disk's votes and acknowledgements count only in configurations that refer to that disk. This needs care,
-because configurations contain names, and a replaced member's name passes to an empty disk. In a log that lacks the new
-member's entry, the name may still refer to the old disk, so the owner of that log ignores the new disk's answers
-(`_is_namesake`). A configuration that refers to the new disk carries its member list, so the owner of that log stops
-trusting the old disk.
+Invariant: a disk's votes and acknowledgements count only in configurations that refer to that disk.
+
+The second invariant needs care, because configurations contain only names, and when a member is replaced, its name
+passes to an empty disk. The new member is then a *namesake* of the old one. A node is in one of two situations:
+
+* Its log lacks the entry that added the new member. The name may still refer to the old disk, so the node ignores the
+  new disk's answers (`_is_namesake`).
+* Its log has a configuration that refers to the new disk. That entry also carries the member list, so the node stops
+  trusting the old disk.
 """
 
 from __future__ import annotations
@@ -61,6 +65,26 @@ _COMMAND: Final = int(EntryKind.COMMAND)
 _KIND: Final = attrgetter("kind")
 
 
+def _raft_config(node_id: str, timing: Timing, tuning: Tuning, *, reads_by_lease: bool) -> RaftConfig:
+    """Translate a member's settings into those of the Raft core, whose ticks are milliseconds."""
+    return RaftConfig(
+        node_id=node_id,
+        heartbeat_ticks=timing.heartbeat_ms,
+        # Two intervals can also pass after an AppendEntries, so no follower waits longer than that.
+        idle_heartbeat_ticks=min(2 * timing.heartbeat_ms, timing.election_ms_min // 3),
+        election_ticks_min=timing.election_ms_min,
+        election_ticks_max=timing.election_ms_max,
+        reads_by_lease=reads_by_lease,
+        drift_percent=timing.drift_percent,
+        append_entries_max=tuning.append_entries_max,
+        spare_batch_ticks=tuning.spare_batch_ms,
+        probe_size_bytes_max=tuning.probe_size_bytes_max,
+        inflight_messages_max=tuning.inflight_messages_max,
+        uncommitted_size_bytes_max=tuning.uncommitted_size_bytes_max,
+        committed_entries_max=tuning.committed_entries_max,
+    )
+
+
 class ReplicatedLog:
     """
     An `OrderedLog` that is replicated with Raft and stored on the members' own disks.
@@ -98,32 +122,17 @@ class ReplicatedLog:
         membership = peers.membership
         peers.enter_cluster()
         if recovered is None:
-            recovered = RecoveredGroup(HardState(0, ""), None, [])
+            recovered = RecoveredGroup(HardState(term=0, vote=""), None, [])
         founders = tuple(name for name, _ in membership.founders)
-        meta = recovered.snapshot or SnapshotMeta(0, 0, Configuration(founders))
+        meta = recovered.snapshot or SnapshotMeta(index=0, term=0, configuration=Configuration(founders))
         if meta.term > recovered.hard_state.term:
             # A snapshot is only written after the term in which it ends, so more than a torn final write was lost.
             raise StorageCorrupt(
                 f"the log ends in term {recovered.hard_state.term}, before the snapshot at {meta.index} of term "
                 f"{meta.term}: the disk has lost acknowledged writes; {CORRUPT_REMEDY}"
             )
-        self.raft = raft = core_type(
-            RaftConfig(
-                node_id=membership.node_id,
-                heartbeat_ticks=timing.heartbeat_ms,
-                # Two intervals can also pass after an AppendEntries, so no follower waits longer than that.
-                idle_heartbeat_ticks=min(2 * timing.heartbeat_ms, timing.election_ms_min // 3),
-                election_ticks_min=timing.election_ms_min,
-                election_ticks_max=timing.election_ms_max,
-                reads_by_lease=reads_by_lease,
-                drift_percent=timing.drift_percent,
-                append_entries_max=tuning.append_entries_max,
-                spare_batch_ticks=tuning.spare_batch_ms,
-                probe_size_bytes_max=tuning.probe_size_bytes_max,
-                inflight_messages_max=tuning.inflight_messages_max,
-                uncommitted_size_bytes_max=tuning.uncommitted_size_bytes_max,
-                committed_entries_max=tuning.committed_entries_max,
-            ),
+        raft = core_type(
+            _raft_config(membership.node_id, timing, tuning, reads_by_lease=reads_by_lease),
             hard_state=recovered.hard_state,
             snapshot=meta,
             entries=recovered.entries,
@@ -131,7 +140,9 @@ class ReplicatedLog:
             now=now,
             decode_configuration=lambda data: ConfigurationEntry.decode(data).configuration,
         )
-        self._ready: Ready | None = None  # being written
+        self.raft = raft
+        self._ready: Ready | None = None  # the batch that is being written
+        # If the log is shorter than it once was, a leader has truncated it. See `disk_identity`.
         end = (raft.log.last_term, raft.last_index)
         self._disk.log_found(max(end, recovered.cut_from))
         if end < self._disk.reached:
@@ -153,8 +164,8 @@ class ReplicatedLog:
 
         self._saver = SnapshotSaver(out, tuning.chunk_size_bytes)
         # One snapshot chunk is saved in each turn, so that input is not kept waiting. See also `continue_saving`.
-        self._is_piece_due = False
-        self._stall_ended_ms: int | None = None
+        self._is_chunk_due = False
+        self._stall_ended_ms: int | None = None  # when this member's last stall ended
         # Likewise, one chunk of a received snapshot is loaded per turn. The leader resends any chunk that is dropped.
         self._chunks: deque[tuple[str, SnapshotChunk]] = deque(maxlen=4 * CHUNKS_IN_FLIGHT_MAX)
         self._senders = SnapshotSenders(raft, out, tuning.chunk_size_bytes)
@@ -164,9 +175,10 @@ class ReplicatedLog:
             for piece in snapshot:
                 self.restored.feed(piece)
 
-        self._was_barred = False
-        self._known_revision = membership.revision
-        # A configuration in this log shows that the log has the committed entries up to this index.
+        self._was_barred = False  # this member has lost data, and has not yet announced that it may vote again
+        self._known_revision = membership.revision  # the revision that `_take_members` last handled
+        # The newest version of the member list that a configuration in this log has carried. A version is a log index,
+        # so this log has the committed entries up to it.
         self._listed_index = 0
         self._take_configuration()
         for name, peer in peers.known.items():
@@ -220,15 +232,16 @@ class ReplicatedLog:
         if self._senders.transfers:
             deadline = min(deadline, self._senders.deadline)
         if self._saver.source is not None:
-            deadline = min(deadline, self._next_piece_ms)
-        return 0 if self._chunks else deadline
+            deadline = min(deadline, self._next_chunk_ms)
+        return 0 if self._chunks else deadline  # received chunks are due immediately
 
     @property
-    def _next_piece_ms(self) -> int:
+    def _next_chunk_ms(self) -> int:
         """
-        When a snapshot may next advance on its own.
+        The earliest time at which `tick` schedules the next chunk of this member's own snapshot.
 
-        On a slow disk, its syncs must delay neither an election nor a leader's pause, because sessions wait for both.
+        On a slow disk, the snapshot's syncs must delay neither an election nor a leader's pause, because sessions wait
+        for both. The snapshot therefore rests for a while after a stall.
         """
         raft = self.raft
         if raft.is_pausing:
@@ -239,7 +252,8 @@ class ReplicatedLog:
         return self._stall_ended_ms + rest_ms
 
     def tick(self, now: int) -> None:
-        self._is_piece_due = self._saver.source is not None and now >= self._next_piece_ms
+        """Schedule a chunk of this member's snapshot, load a chunk of a received one, and run Raft's timers."""
+        self._is_chunk_due = self._saver.source is not None and now >= self._next_chunk_ms
         if self._chunks:
             name, chunk = self._chunks.popleft()
             ack = self._receiver.receive(name, chunk)
@@ -273,13 +287,15 @@ class ReplicatedLog:
             self._was_barred = False
             self._peers.announce_to_all()  # its votes count again
         if not raft.has_ready():
-            if self._is_piece_due:
-                self._is_piece_due = False
+            # Snapshots advance only when Raft has nothing more urgent to do.
+            if self._is_chunk_due:
+                self._is_chunk_due = False
                 self._saver.step()
             if self._senders.transfers:
                 self._senders.step(now)
             return False
-        self._ready = ready = raft.ready()
+        ready = raft.ready()
+        self._ready = ready
         if ready.reads or ready.failed_reads or ready.is_leadership_changed:
             self.has_news = True
             self.confirmed += ready.reads
@@ -291,19 +307,19 @@ class ReplicatedLog:
         for follower in ready.snapshots_wanted:
             self._senders.start(follower, now)
         self._saver.log_grew(ready.entries)
-        last = ready.entries[-1] if ready.entries else ready.snapshot
-        if last is not None:
+        last_written = ready.entries[-1] if ready.entries else ready.snapshot
+        if last_written is not None:
             if ready.snapshot is not None or _COMMAND in map(_KIND, ready.entries):
                 self.received_ms = now
-            end = (last.term, last.index)
+            end = (last_written.term, last_written.index)
             if end >= self._disk.reached:
                 self._disk.reached = end
             else:
                 self._disk.log_truncated(end)
-        if last is not None or ready.hard_state is not None:
+        if last_written is not None or ready.hard_state is not None:
             out.persist = [Persist(out.group, ready.hard_state, ready.entries, ready.snapshot)]
         else:
-            self.persisted()
+            self.persisted()  # there is nothing to write
         return True
 
     # -- reports from the disk
@@ -316,27 +332,30 @@ class ReplicatedLog:
             self._out.send(receiver, message)
         if ready.snapshot is not None:
             # A snapshot from the leader replaces the log, including everything that is waiting to be applied.
-            index = self.snapshot_index = ready.snapshot.index
+            self.snapshot_index = ready.snapshot.index
             self.committed.clear()
             self._saver.abort()
-            self._is_piece_due = self.is_saving_snapshot = False
+            self._is_chunk_due = False
+            self.is_saving_snapshot = False
             self.restored = self._receiver.take_state(ready.snapshot)
             self.has_news = True
-            self._out.disk.append(CompactLog(index))
+            self._out.disk.append(CompactLog(ready.snapshot.index))
         self.committed += ready.committed
 
     def report_write(self, duration_ms: int, now: int) -> bool:
         """Record how long the last write took, and return True if it was a stall."""
         if not self.raft.report_write(duration_ms, now):
             return False
-        # A busy member's snapshot advances after each slow write, unless the two could exhaust the others' patience.
+        # A member that stalls all the time would never finish its snapshot, so save a chunk after each slow write,
+        # unless two such writes in a row could exhaust the other members' patience.
         has_time = 2 * duration_ms < self.raft.config.patience_ticks_max
-        self._is_piece_due = self._saver.source is not None and has_time and not self.raft.is_between_leaders
+        self._is_chunk_due = self._saver.source is not None and has_time and not self.raft.is_between_leaders
         return True
 
     def continue_saving(self) -> None:
         """Write another chunk of this member's snapshot right away, if the snapshot has fallen behind the log."""
-        self._is_piece_due |= self._saver.is_behind
+        if self._saver.is_behind:
+            self._is_chunk_due = True
 
     def snapshot_stored(self, origin: str, meta: SnapshotMeta) -> None:
         """
@@ -348,6 +367,8 @@ class ReplicatedLog:
             self._receiver.stored(meta)
             return
         log = self.raft.log
+        # Keep some of the entries that the snapshot covers, so that a follower that is slightly behind needs no
+        # snapshot.
         size_bytes_max = max(RETAINED_SIZE_BYTES, self._saver.size_bytes // 2)
         if self.is_disk_low:
             size_bytes_max = RETAINED_SIZE_BYTES_LOW
@@ -395,9 +416,11 @@ class ReplicatedLog:
     def remind(self) -> None:
         """Repeat this node's announcement to the peers that may not have received it. Called once a second."""
         membership = self._peers.membership
-        # The answers show whether this member has been removed, and where the others are.
-        is_lost = (membership.version and not self.leader) or not all(membership.endpoints.values())
-        self._peers.announce_to_all(only_unheard=not is_lost)
+        # In these cases, announce to all peers. Their answers show whether this member has been removed, and where the
+        # others are.
+        may_be_removed = membership.version and not self.leader
+        lacks_endpoints = not all(membership.endpoints.values())
+        self._peers.announce_to_all(only_unheard=not (may_be_removed or lacks_endpoints))
 
     def receive(self, name: str, message: Any, now: int) -> bool:
         """
@@ -422,16 +445,17 @@ class ReplicatedLog:
         elif kind is SnapshotAck:
             self._senders.acknowledged(name, message, now)
         elif peer.since and kind in (AppendReply, HeartbeatReply, VoteReply) and self._is_namesake(peer.since):
-            return False
+            return False  # the answer could be counted for an earlier member with the same name
         else:
             if kind is AppendReply:
+                # Remember what the peer's disk has acknowledged, in order to detect a later loss.
                 position = (message.match_term, message.match_index)
                 if message.is_success and position >= peer.acknowledged:
                     peer.acknowledged = position
                     peer.acknowledged_by = peer.incarnation
                     peer.is_behind = False
             elif kind is VoteReply and message.is_granted and peer.is_behind:
-                return False
+                return False  # its disk has lost entries, so it may have voted for a log that lacks them
             self.raft.step(name, message)
         return True
 
@@ -460,21 +484,27 @@ class ReplicatedLog:
             peers.announce(name)
         if not peer.is_trusted:
             return
-        remembered = (announce.remembered_term, announce.remembered_index)
-        if peers.membership.version and not peers.knows_this_disk(name):
-            remembered = (0, 0)  # the position belongs to an earlier disk with this name
-        if remembered > self._disk.reached:
-            self._bar_until(remembered)
-        elif peer.told < remembered and not raft.is_barred:
-            peers.announce(name)
+        self._check_own_position(name, announce)
         raft.report_reachable(name)
         if peer.is_behind and not is_repeated:
             raft.report_lost(name, announce.last_index)
         # A trusted member's disk records are committed. This node may be unable to get them from the log, because the
         # current leader may be the very member whose disk was recorded while this node was down.
         membership = peers.membership
-        if membership.learn_disks(item for item in announce.known_disks if item[0] not in membership.disks):
+        unknown_disks = [(member, disk) for member, disk in announce.known_disks if member not in membership.disks]
+        if membership.learn_disks(unknown_disks):
             self._take_members()
+
+    def _check_own_position(self, name: str, announce: Announce) -> None:
+        """Compare this disk's log with the position that the peer `name` remembers it acknowledging."""
+        peers = self._peers
+        remembered = (announce.remembered_term, announce.remembered_index)
+        if peers.membership.version and not peers.knows_this_disk(name):
+            remembered = (0, 0)  # the position belongs to an earlier disk with this name
+        if remembered > self._disk.reached:
+            self._bar_until(remembered)
+        elif peers.known[name].own_announced_position < remembered and not self.raft.is_barred:
+            peers.announce(name)  # the last announcement is out of date, and could be mistaken for a loss
 
     def _bar_until(self, remembered: tuple[int, int]) -> None:
         """Stop this member from voting until its log reaches `remembered`, because its disk has lost data."""
@@ -498,9 +528,10 @@ class ReplicatedLog:
         self._configuration = log.configuration
         index = log.configuration_index
         if index > log.snapshot.index:  # a snapshot's member list is part of its state
-            _, version, records = ConfigurationEntry.decode(log.slice(index - 1, index)[0].data)
-            self._listed_index = max(self._listed_index, version)
-            membership.learn(version, records)
+            (entry,) = log.slice(after=index - 1, to=index)
+            logged = ConfigurationEntry.decode(entry.data)
+            self._listed_index = max(self._listed_index, logged.version)
+            membership.learn(logged.version, logged.records)
         record = membership.records.get(membership.node_id)
         self.raft.is_namesake = record is None or self._is_namesake(record.since)
 
@@ -520,7 +551,8 @@ class ReplicatedLog:
         for name, peer in peers.known.items():
             announce = peer.announce
             disk_id = peers.membership.disks.get(name)
-            if peer.is_formed and not peer.is_trusted and announce is not None and announce.disk_id == disk_id:
+            is_awaiting_trust = peer.is_formed and not peer.is_trusted
+            if is_awaiting_trust and announce is not None and announce.disk_id == disk_id:
                 self._take_announcement(name, announce, is_repeated=True)
 
     # -- status

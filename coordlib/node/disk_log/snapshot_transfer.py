@@ -3,6 +3,13 @@ Saving this node's own snapshots, sending snapshots to followers, and receiving 
 
 All three work in chunks, at most a few per iteration of the event loop, so that heartbeats are never delayed. This
 module performs no I/O.
+
+A follower needs a snapshot when the leader has discarded the entries that it lacks. A transfer has three steps:
+
+1. The leader sends a few chunks ahead. The follower answers each with the next offset that it needs, and the leader
+   goes back to that offset if a chunk is lost.
+2. A snapshot refers to the events of streams, but does not contain them. The follower asks for those that it lacks.
+3. The follower makes the file durable, passes the snapshot to its Raft core, and sends the final acknowledgement.
 """
 
 from __future__ import annotations
@@ -25,6 +32,7 @@ from coordlib.node.actions import (
     SendEvents,
     WriteSnapshot,
 )
+from coordlib.node.timers import NEVER
 from coordlib.raft.messages import Configuration, Entry, InstallSnapshot, SnapshotMeta, SnapshotStatus
 from coordlib.raft.rawnode import RawNode
 from coordlib.storage.base import EventStorage
@@ -33,6 +41,8 @@ from coordlib.wire.messages import EventsChunk, SnapshotAck, SnapshotChunk
 __all__ = ["SnapshotReceiver", "SnapshotSaver", "SnapshotSenders"]
 
 CHUNKS_IN_FLIGHT_MAX: Final = 4
+"""The maximum number of unacknowledged chunks in one transfer."""
+
 SILENCE_MS_MAX: Final = 10_000
 """How long a follower may fail to respond before its transfer is aborted."""
 
@@ -53,8 +63,6 @@ The number of snapshot bytes to write for each byte that is appended to the log 
 The snapshot has to outpace the log, which cannot be compacted until the snapshot is complete.
 """
 
-_NEVER: Final = 1 << 62
-
 
 class SnapshotSaver:
     """Writes a snapshot of this member's state to its own disk, a few chunks at a time."""
@@ -62,7 +70,7 @@ class SnapshotSaver:
     def __init__(self, out: Actions, chunk_size_bytes: int) -> None:
         self._out = out
         self._chunk_size_bytes = chunk_size_bytes
-        self._meta = SnapshotMeta(0, 0, Configuration(()))
+        self._meta = SnapshotMeta(index=0, term=0, configuration=Configuration(()))  # a placeholder until `begin`
         self.source: SnapshotSource | None = None  # what is being written
         self.size_bytes = 0  # written so far
         self._due_bytes = 0  # what should have been written by now, to keep pace with the log
@@ -75,6 +83,7 @@ class SnapshotSaver:
         self._out.disk.append(BeginSnapshot(OWN, meta))
 
     def log_grew(self, entries: Sequence[Entry]) -> None:
+        """Record new log entries, with which a snapshot in progress has to keep pace."""
         if self.source is not None:
             self._due_bytes += SAVING_PACE * sum([len(entry.data) for entry in entries])
 
@@ -103,18 +112,28 @@ class SnapshotSaver:
 
 
 class _Transfer:
+    """The leader's progress in sending a snapshot to one follower."""
+
     __slots__ = (
-        *("acked", "events_sent", "lacks", "last_heard_ms"),
-        *("meta", "offset", "patience_ms", "progress_ms", "retry_ms", "size"),
+        "acked",
+        "events_sent",
+        "events_wanted",
+        "last_heard_ms",
+        "meta",
+        "offset",
+        "patience_ms",
+        "progress_ms",
+        "retry_ms",
+        "size",
     )
 
     def __init__(self, now: int) -> None:
         self.meta: SnapshotMeta | None = None  # known once the first chunk was read
         self.size = 1  # the snapshot's size, also known after the first chunk
-        self.offset = 0
-        self.acked = 0
-        # The follower has the whole snapshot, and needs the events from this position onwards.
-        self.lacks = 0
+        self.offset = 0  # the next byte to send
+        self.acked = 0  # the number of bytes that the follower has acknowledged
+        # Once the follower has the whole snapshot, the position of the first event that it lacks. 0 until then.
+        self.events_wanted = 0
         self.events_sent = 0  # the position of the events that were sent last
         self.retry_ms = 0  # send nothing before this time; 0 means send now
         self.last_heard_ms = now
@@ -125,6 +144,15 @@ class _Transfer:
         """Record progress, and adapt the resend timeout so that losses are detected sooner on a fast connection."""
         self.patience_ms = min(RESEND_MS, RESEND_MS_MIN + 4 * (now - self.progress_ms))
         self.progress_ms = now
+
+    @property
+    def deadline(self) -> int:
+        """When the transfer next has to retry, resend or give up."""
+        if self.retry_ms:
+            return self.retry_ms
+        give_up_ms = self.last_heard_ms + SILENCE_MS_MAX + 1
+        resend_ms = self.progress_ms + self.patience_ms
+        return min(give_up_ms, resend_ms)
 
 
 class SnapshotSenders:
@@ -144,13 +172,14 @@ class SnapshotSenders:
     def stop(self, follower: str) -> None:
         """Abort the transfer to `follower`, if there is one, and report the failure to the Raft core."""
         if self._end(follower):
-            self._raft.report_snapshot(follower, SnapshotStatus(0, False))
+            self._raft.report_snapshot(follower, SnapshotStatus(index=0, is_success=False))
 
     def stop_all(self) -> None:
         for follower in list(self.transfers):
             self._end(follower)
 
     def _end(self, follower: str) -> bool:
+        """Forget the transfer to `follower` and close its file. Return False if there was none."""
         if self.transfers.pop(follower, None) is None:
             return False
         self._out.disk.append(EndTransfer(follower))
@@ -164,19 +193,20 @@ class SnapshotSenders:
             transfer.size = chunk.size
 
     def acknowledged(self, follower: str, ack: SnapshotAck, now: int) -> None:
+        """Advance, rewind or finish the transfer to `follower`, according to its acknowledgement."""
         transfer = self.transfers.get(follower)
         if transfer is None or transfer.meta is None or ack.index != transfer.meta.index:
             return
         transfer.last_heard_ms = now
         if ack.is_refused:
             self.stop(follower)
-        elif ack.lacks:
-            if ack.lacks > transfer.lacks:
-                transfer.lacks = ack.lacks
+        elif ack.lacks:  # it has the whole snapshot, but needs events
+            if ack.lacks > transfer.events_wanted:
+                transfer.events_wanted = ack.lacks
                 transfer.note_progress(now)
         elif ack.offset >= transfer.size:
             self._end(follower)
-            self._raft.report_snapshot(follower, SnapshotStatus(transfer.meta.index, True))
+            self._raft.report_snapshot(follower, SnapshotStatus(transfer.meta.index, is_success=True))
         elif ack.offset > transfer.acked:
             transfer.acked = ack.offset
             transfer.note_progress(now)
@@ -187,18 +217,18 @@ class SnapshotSenders:
         elif ack.offset < transfer.acked or ack.offset == 0:
             # The receiver has started over.
             transfer.acked = ack.offset
-            transfer.lacks = 0
+            transfer.events_wanted = 0
             self._go_back(transfer, now)
 
     @staticmethod
     def _go_back(transfer: _Transfer, now: int) -> None:
+        """Rewind a transfer, so that everything that is unacknowledged is sent again."""
         transfer.offset = transfer.acked
         transfer.events_sent = 0
         transfer.progress_ms = now
 
     def step(self, now: int) -> None:
         """Queue the next chunks of each snapshot transfer for sending, and abort the transfers that have timed out."""
-        size = self._chunk_size_bytes
         for follower, transfer in list(self.transfers.items()):
             if now - transfer.last_heard_ms > SILENCE_MS_MAX:
                 self.stop(follower)
@@ -209,19 +239,28 @@ class SnapshotSenders:
                 transfer.patience_ms = RESEND_MS
                 self._go_back(transfer, now)
             transfer.retry_ms = 0
-            if transfer.lacks:
-                # Send one message at a time, because only the answer shows how many events it contained.
-                if transfer.events_sent != transfer.lacks:
-                    transfer.events_sent = transfer.lacks
-                    assert transfer.meta is not None
-                    where = transfer.meta.index, transfer.lacks
-                    self._out.disk.append(SendEvents(follower, self._raft.term, *where, size))
-                continue
-            # The first chunk is sent alone, because it reveals the size.
-            window = size * (1 if transfer.meta is None else CHUNKS_IN_FLIGHT_MAX)
-            while transfer.offset < transfer.size and transfer.offset - transfer.acked < window:
-                self._out.disk.append(SendChunk(follower, self._raft.term, transfer.offset, size))
-                transfer.offset += size
+            if transfer.events_wanted:
+                self._send_events(follower, transfer)
+            else:
+                self._send_chunks(follower, transfer)
+
+    def _send_events(self, follower: str, transfer: _Transfer) -> None:
+        # Send one message at a time, because only the answer shows how many events it contained.
+        position = transfer.events_wanted
+        if transfer.events_sent == position:
+            return
+        transfer.events_sent = position
+        assert transfer.meta is not None
+        action = SendEvents(follower, self._raft.term, transfer.meta.index, position, self._chunk_size_bytes)
+        self._out.disk.append(action)
+
+    def _send_chunks(self, follower: str, transfer: _Transfer) -> None:
+        size = self._chunk_size_bytes
+        # The first chunk is sent alone, because the snapshot's size is unknown until it has been read.
+        chunks_max = 1 if transfer.meta is None else CHUNKS_IN_FLIGHT_MAX
+        while transfer.offset < transfer.size and transfer.offset - transfer.acked < chunks_max * size:
+            self._out.disk.append(SendChunk(follower, self._raft.term, transfer.offset, size))
+            transfer.offset += size
 
     def chunk_failed(self, follower: str, now: int) -> None:
         """Rewind a transfer to its last acknowledged offset and retry shortly, because a chunk could not be sent."""
@@ -233,13 +272,8 @@ class SnapshotSenders:
 
     @property
     def deadline(self) -> int:
-        return min(
-            (
-                t.retry_ms or min(t.last_heard_ms + SILENCE_MS_MAX + 1, t.progress_ms + t.patience_ms)
-                for t in self.transfers.values()
-            ),
-            default=_NEVER,
-        )
+        """The latest time at which `step` must be called."""
+        return min((transfer.deadline for transfer in self.transfers.values()), default=NEVER)
 
 
 class SnapshotReceiver:
@@ -258,15 +292,16 @@ class SnapshotReceiver:
         self._events = events
         self._out = out
         self._begin_restore = begin_restore
-        self._forget()
+        self._reset()
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._sender = ""
         self._meta: SnapshotMeta | None = None
         self._term = 0
-        self._size = self._offset = 0
-        self._is_finishing = False
-        self._sink: SnapshotSink | None = None
+        self._size = 0
+        self._offset = 0  # the number of bytes received so far
+        self._is_finishing = False  # everything has arrived, and the file is being made durable
+        self._sink: SnapshotSink | None = None  # builds the new state
 
     def receive(self, sender: str, chunk: SnapshotChunk) -> SnapshotAck | None:
         """
@@ -285,9 +320,11 @@ class SnapshotReceiver:
             return _ack(chunk, chunk.size)
         if self._is_finishing:
             return None
-        if self._meta != chunk.meta or self._sender != sender or (chunk.offset == 0 and self._offset):
+        is_other_snapshot = self._meta != chunk.meta or self._sender != sender
+        has_restarted = chunk.offset == 0 and self._offset > 0
+        if is_other_snapshot or has_restarted:
             if chunk.offset != 0:
-                return _ack(chunk, 0)
+                return _ack(chunk, 0)  # ask for the beginning
             self._abort()
             self._sender = sender
             self._meta = chunk.meta
@@ -296,7 +333,7 @@ class SnapshotReceiver:
             disk.append(BeginSnapshot(RECEIVED, chunk.meta))
         self._term = chunk.term
         if chunk.offset != self._offset:
-            return self._progress()  # a chunk was lost or duplicated
+            return self._acknowledge_or_finish()  # a chunk was lost or duplicated
         assert self._sink is not None
         try:
             self._sink.feed(chunk.data)
@@ -307,27 +344,27 @@ class SnapshotReceiver:
             return _ack(chunk, 0, is_refused=True)
         disk.append(WriteSnapshot(RECEIVED, chunk.data))
         self._offset += len(chunk.data)
-        return self._progress()
+        return self._acknowledge_or_finish()
 
     def receive_events(self, sender: str, chunk: EventsChunk) -> SnapshotAck | None:
         """Store a chunk of the events that the incoming snapshot needs, and return any acknowledgement to send."""
         if self._meta is None or (sender, chunk.index) != (self._sender, self._meta.index):
-            return SnapshotAck(chunk.term, chunk.index, 0, False)  # restart the transfer
+            return SnapshotAck(chunk.term, chunk.index, offset=0, is_refused=False)  # restart the transfer
         if self._is_finishing:
             return None
         if chunk.position == self._first_lacking:
             self._events.append(chunk.position, chunk.events)
-        return self._progress()
+        return self._acknowledge_or_finish()
 
     @property
     def _first_lacking(self) -> int:
         """The position of the first event that the received snapshot needs but this member lacks, or 0 for none."""
         assert self._sink is not None
-        first, next = self._sink.events()
+        first, end = self._sink.events()
         position = max(first, self._events.next)
-        return position if position < next else 0
+        return position if position < end else 0
 
-    def _progress(self) -> SnapshotAck | None:
+    def _acknowledge_or_finish(self) -> SnapshotAck | None:
         """
         Return an acknowledgement that requests the next missing data.
 
@@ -336,9 +373,9 @@ class SnapshotReceiver:
         """
         assert self._meta is not None
         if self._offset < self._size:
-            return SnapshotAck(self._term, self._meta.index, self._offset, False)
+            return SnapshotAck(self._term, self._meta.index, self._offset, is_refused=False)
         if self._first_lacking:
-            return SnapshotAck(self._term, self._meta.index, self._offset, False, self._first_lacking)
+            return SnapshotAck(self._term, self._meta.index, self._offset, is_refused=False, lacks=self._first_lacking)
         self._is_finishing = True
         self._out.disk.append(FinishSnapshot(RECEIVED, self._meta))
         return None
@@ -349,13 +386,13 @@ class SnapshotReceiver:
             return  # its contents have arrived by other means in the meantime
         self._is_finishing = False
         self._raft.step(self._sender, InstallSnapshot(self._term, meta))
-        self._out.send(self._sender, SnapshotAck(self._term, meta.index, self._size, False))
+        self._out.send(self._sender, SnapshotAck(self._term, meta.index, self._size, is_refused=False))
 
     def take_state(self, meta: SnapshotMeta) -> SnapshotSink:
         """Return the state built from the received snapshot that the Raft core accepted, and reset the receiver."""
         sink = self._sink
         assert sink is not None and self._meta is not None and self._meta.index == meta.index
-        self._forget()
+        self._reset()
         text = f"installed a snapshot at index {meta.index}"
         self._out.log(logging.INFO, "snapshot.installed", text, index=meta.index, term=meta.term)
         return sink
@@ -363,7 +400,7 @@ class SnapshotReceiver:
     def _abort(self) -> None:
         if self._meta is not None and not self._is_finishing:
             self._out.disk.append(AbortSnapshot(RECEIVED))
-        self._forget()
+        self._reset()
 
 
 def _ack(chunk: SnapshotChunk, offset: int, *, is_refused: bool = False) -> SnapshotAck:

@@ -90,8 +90,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.node.disk_log.peers:Peers.judge",
-                "        elif known != announce.disk_id:\n",
-                "        elif known != announce.disk_id and not _mutant_hit():\n",
+                "        elif recorded_disk != announce.disk_id:\n",
+                "        elif recorded_disk != announce.disk_id and not _mutant_hit():\n",
             ),
             Edit(
                 "coordlib.node.disk_log.peers:Peers.check_own_disk",
