@@ -33,7 +33,7 @@ The maximum number of concurrent backups, each of which keeps old values in memo
 At the limit, a new backup aborts the one that has been idle the longest.
 """
 
-IDLE_MS_MAX: Final = 30_000
+IDLE_MS_MAX: Final = 30_000  # a backup is aborted if its client asks for nothing for this long
 EVENTS_MAX: Final = 4096  # per piece
 
 
@@ -48,9 +48,10 @@ def event_pieces(events: EventSource, position: int, end: int, size_bytes: int) 
 @dataclass(slots=True)
 class _Backup:
     pieces: Generator[bytes, None, None]
-    used_ms: int
-    number: int = -1  # the number of the last piece, which is kept in case its reply is lost
-    last: bytes = b""
+    used_ms: int  # when the client last asked for a piece
+    # The last piece that was served, which is kept in case its reply is lost.
+    last_number: int = -1
+    last_piece: bytes = b""
 
 
 class Backups:
@@ -60,8 +61,8 @@ class Backups:
         self._events = events
         self._replica = replica
         self._size_bytes = piece_size_bytes
-        self._open: dict[str, _Backup] = {}
-        self._begun = 0
+        self._open: dict[str, _Backup] = {}  # by name
+        self._begun = 0  # the number of backups started so far
 
     def piece(self, group: ConsensusGroup, cluster_uuid: bytes, number: int, name: str, now: int) -> Reply:
         """
@@ -74,27 +75,36 @@ class Backups:
             EventDamaged: No backup can be made until the event has been repaired.
         """
         if not name:
-            if len(self._open) >= OPEN_MAX:
-                self._open.pop(min(self._open, key=lambda other: self._open[other].used_ms)).pieces.close()
-            self._begun += 1
-            name = f"{group.log.term}.{self._begun}"  # unique across leaders
-            self._open[name] = _Backup(self._pieces(group, cluster_uuid), now)
+            name = self._begin(group, cluster_uuid, now)
         backup = self._open.get(name)
-        if backup is None or number not in (backup.number, backup.number + 1):
+        if backup is None or number not in (backup.last_number, backup.last_number + 1):
             raise ConditionFailed("the leader has changed, or has abandoned the backup. No backup was made; try again")
-        if number > backup.number:
-            del self._open[name]  # after an error, the generator would look complete
+        if number > backup.last_number:
+            # Forget the backup unless this step succeeds, because a generator that has raised looks complete.
+            del self._open[name]
             try:
-                backup.number, backup.last = number, next(backup.pieces, b"")
+                backup.last_piece = next(backup.pieces, b"")
             except EventUnavailable:
                 raise ConditionFailed(
                     "the leader is repairing a damaged file of events. No backup was made; try again"
                 ) from None
+            backup.last_number = number
             self._open[name] = backup
         backup.used_ms = now
-        return name, backup.last
+        return name, backup.last_piece
+
+    def _begin(self, group: ConsensusGroup, cluster_uuid: bytes, now: int) -> str:
+        """Start a backup, and return its name."""
+        if len(self._open) >= OPEN_MAX:
+            idlest = min(self._open, key=lambda name: self._open[name].used_ms)
+            self._open.pop(idlest).pieces.close()
+        self._begun += 1
+        name = f"{group.log.term}.{self._begun}"  # unique across leaders
+        self._open[name] = _Backup(self._pieces(group, cluster_uuid), now)
+        return name
 
     def _pieces(self, group: ConsensusGroup, cluster_uuid: bytes) -> Generator[bytes, None, None]:
+        """Yield a header, the replicated state, its events, and finally the eventual maps."""
         machine = group.machine
         streams = group.machine.kind(Streams)
         position = streams.first
@@ -103,7 +113,7 @@ class Backups:
             yield encode((Piece.HEADER.value, cluster_uuid, machine.applied_index, machine.date_ms))
             while (data := state.next(self._size_bytes)) is not None:
                 yield encode((Piece.STATE.value, data))
-            state.close()
+            state.close()  # stop keeping old values in memory while the events are sent
             yield from event_pieces(self._events, position, end, self._size_bytes)
         since = 0
         is_complete = False

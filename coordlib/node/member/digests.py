@@ -27,11 +27,11 @@ OPEN_MAX: Final = 4
 IDLE_MS_MAX: Final = 10_000
 """How long an unfinished digest is kept after its client has last asked for it."""
 
-SLICE_BYTES: Final = 64 * 1024
+SLICE_BYTES: Final = 64 * 1024  # how much of the state is hashed between two pauses
 PAUSE_MS_MIN: Final = 2
 PAUSE_MS_MAX: Final = 100
 PAUSE_FACTOR: Final = 3
-"""The ratio of a pause to the work before it, within those bounds. It leaves most of a busy CPU to requests."""
+"""A pause lasts this many times as long as the work before it, so that most of the CPU is left for requests."""
 
 
 class _Digest:
@@ -48,6 +48,7 @@ class _Digest:
         self._hash = hashlib.sha256()
 
     def capture(self, machine: Machine) -> None:
+        """Open a snapshot if the machine is exactly at the requested index, or give up if it has passed it."""
         if self.stage is not DigestStage.WAITING:
             return
         if machine.applied_index == self.index:
@@ -83,7 +84,7 @@ class StateDigests:
     def __init__(self, machine: Machine, clock: Callable[[], int]) -> None:
         self.unfinished: dict[bytes, _Digest] = {}
         self.timer = Timer()
-        self._all: dict[bytes, _Digest] = {}
+        self._all: dict[bytes, _Digest] = {}  # by route, including the finished ones
         self._machine = machine
         self._clock = clock
 
@@ -95,7 +96,9 @@ class StateDigests:
             self.forget(route)
             if len(self.unfinished) >= OPEN_MAX:
                 return {"stage": DigestStage.BUSY.value, "applied_index": applied_index}
-            digest = self._all[route] = self.unfinished[route] = _Digest(index, now)
+            digest = _Digest(index, now)
+            self._all[route] = digest
+            self.unfinished[route] = digest
             self.timer.no_later_than(now + PAUSE_MS_MIN)
         digest.asked_ms = now
         digest.capture(self._machine)

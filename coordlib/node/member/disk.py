@@ -30,17 +30,21 @@ EVENTS_MAX: Final = 4096
 
 
 class DiskAgent:
+    """Carries out the kernel's `DiskAction`s, and keeps the snapshot files that are being written or sent open."""
+
     def __init__(self, storage: LogStorage, group: int) -> None:
         self._storage = storage
         self._group = group
-        self._writers: dict[str, SnapshotWriter] = {}
-        self._readers: dict[str, SnapshotReader] = {}
+        self._writers: dict[str, SnapshotWriter] = {}  # by the snapshot's origin
+        self._readers: dict[str, SnapshotReader] = {}  # by the peer that is being sent the snapshot
         # A histogram of log writes that took less than 1, 2, 4, ... 2048 ms, with a final bucket for longer writes.
         self.write_counts = [0] * 13
         self.writes_ms = 0  # the total duration of all writes
 
     def count_write(self, duration_ms: int) -> None:
-        self.write_counts[min(duration_ms.bit_length(), len(self.write_counts) - 1)] += 1
+        """Add the duration of a log write to the statistics."""
+        bucket = min(duration_ms.bit_length(), len(self.write_counts) - 1)
+        self.write_counts[bucket] += 1
         self.writes_ms += duration_ms
 
     def read_snapshot(self) -> Iterator[bytes]:
@@ -112,11 +116,11 @@ class DiskAgent:
             log.transfer_outdated(action.peer)
             return
         try:
-            found = events.read(action.position, EVENTS_MAX, action.size)
+            page = events.read(action.position, EVENTS_MAX, action.size)
         except StorageCorrupt:
             log.chunk_failed(action.peer, now)  # the `Scrubber` repairs the file in the meantime
             return
-        chunk = EventsChunk(action.term, action.index, action.position, tuple(found))
+        chunk = EventsChunk(action.term, action.index, action.position, tuple(page))
         if not links.send(action.peer, [(self._group, chunk)], is_bulk=True):
             log.chunk_failed(action.peer, now)
 

@@ -33,7 +33,7 @@ The space left for events below which a member logs warnings, deletes obsolete f
 The largest possible append is much smaller than this.
 """
 
-MEASURE_EVERY_BYTES: Final = 1 << 20
+MEASURE_EVERY_BYTES: Final = 1 << 20  # how many bytes of events are admitted between two checks of the disks
 WARNING_EVERY_MS: Final = 600_000
 
 
@@ -50,11 +50,11 @@ class DiskSpace:
         self._events = events
         self._out = out
         self._can_reach = can_reach
-        self._shards = place_of(out.group)[1]  # the shards share the disk
-        self._state_bytes = 0
-        self._admitted = 0  # bytes of all events that this member has admitted
-        self._limits: dict[str, int] = {}  # by member: how far `_admitted` may grow
-        self._unchecked_until = 0  # `_admitted` may grow to this value before the disks are checked again
+        _, self._shard_count = place_of(out.group)  # the shards share the disk
+        self._state_bytes = 0  # the size of the replicated state at the last tick
+        self._admitted_bytes = 0  # bytes of all events that this member has admitted
+        self._limits: dict[str, int] = {}  # by member: how far `_admitted_bytes` may grow
+        self._unchecked_until = 0  # the disks are checked again when `_admitted_bytes` passes this value
         self._next_warning_ms = 0
         self.is_low = False
 
@@ -64,14 +64,14 @@ class DiskSpace:
 
         Each event counts twice, because it is stored both in the log and in an event file.
         """
-        spare = self._events.free_bytes // self._shards - RESERVE_BYTES - 2 * self._state_bytes
+        spare = self._events.free_bytes // self._shard_count - RESERVE_BYTES - 2 * self._state_bytes
         room_bytes = max(0, spare // 2)
         self.reported(self._node_id, room_bytes)
         return room_bytes
 
     def reported(self, name: str, room_bytes: int) -> None:
         """Record that the member `name` has disk space for another `room_bytes` bytes of events."""
-        self._limits[name] = self._admitted + room_bytes
+        self._limits[name] = self._admitted_bytes + room_bytes
         self._unchecked_until = 0
 
     def _fullest(self) -> tuple[int, str]:
@@ -87,7 +87,7 @@ class DiskSpace:
         Raises:
             QuotaExceeded: A member does not have enough room.
         """
-        wanted = self._admitted + size_bytes
+        wanted = self._admitted_bytes + size_bytes
         if wanted > self._unchecked_until:
             self.measure()
             limit, name = self._fullest()
@@ -96,11 +96,11 @@ class DiskSpace:
                     f"the disk of member {name!r} has no room for more events. Nothing was changed; reads "
                     f"and other writes still work. To continue, {DISK_REMEDY}",
                     limit="disk",
-                    maximum=max(0, limit - self._admitted),
+                    maximum=max(0, limit - self._admitted_bytes),
                     wanted=size_bytes,
                 )
             self._unchecked_until = min(limit, wanted + MEASURE_EVERY_BYTES)
-        self._admitted = wanted
+        self._admitted_bytes = wanted
 
     def tick(self, group: ConsensusGroup, now: int) -> None:
         """
@@ -118,5 +118,8 @@ class DiskSpace:
                 self._next_warning_ms = now + WARNING_EVERY_MS
                 text = f"the disk is nearly full. Without room for events, appends raise QuotaExceeded: {DISK_REMEDY}"
                 self._out.log(logging.WARNING, "disk.nearly-full", text)
-        if streams.keep_ms and streams.first < streams.next and self._fullest()[0] - self._admitted < LOW_BYTES:
-            group.service.propose_internal(Streams.tidy.encode(), now)
+        can_events_expire = streams.keep_ms and streams.first < streams.next
+        if can_events_expire:
+            limit, _ = self._fullest()
+            if limit - self._admitted_bytes < LOW_BYTES:
+                group.service.propose_internal(Streams.tidy.encode(), now)

@@ -47,12 +47,15 @@ def succession(voters: Iterable[str], shard: int, shards: int) -> list[str]:
     leadership around endlessly.
     """
     names = sorted(voters)
-    lap, place = divmod(shard, len(names))
-    others = [name for name in _rotated(names, shards) if name != names[place]]
-    return [names[place], *_rotated(others, lap)]
+    lap, place = divmod(shard, len(names))  # `lap` counts the earlier shards of the same voter
+    preferred = names[place]
+    # Start with the voter that the round-robin would reach next, because it has the fewest shards.
+    others = [name for name in _rotated(names, shards) if name != preferred]
+    return [preferred, *_rotated(others, lap)]
 
 
 def _rotated(names: list[str], steps: int) -> list[str]:
+    """Return `names` rotated to the left by `steps`."""
     return [names[(place + steps) % len(names)] for place in range(len(names))]
 
 
@@ -72,7 +75,7 @@ class Leadership:
         self._shard, self._shards = place_of(out.group)
         self._stalls: list[int] = []  # the end times of the latest stalls
         self._stalling_until_ms: dict[str, int] = {}  # by peer: when its latest stall is forgotten
-        self._retry_ms: dict[str, int] = {}  # by successor
+        self._retry_ms: dict[str, int] = {}  # by successor: when a transfer to it may be tried again
         self._committed = 0  # The commit index at the last review, which a successor must have reached.
 
     def election_timeouts(self, draw: Callable[[int, int], int]) -> Callable[[int, int], int]:
@@ -84,7 +87,9 @@ class Leadership:
         Such a member must campaign eventually, because it may be the only surviving member that has all committed
         entries.
         """
-        return draw if self._profiles.own.priority else lambda low, high: 2 * high + draw(low, high)
+        if self._profiles.own.priority:
+            return draw
+        return lambda low, high: 2 * high + draw(low, high)
 
     def was_late(self, late_ms: int, now: int) -> None:
         """Record that the node thread was blocked or paused for `late_ms`, which counts as a stall if long enough."""
@@ -113,15 +118,20 @@ class Leadership:
             )
             self._out.log(logging.WARNING, "leader.unfit", text)
         profiles.set_fit(is_fit)
-        for name in () if raft.is_transferring else self._successors(raft):
+        if not raft.is_transferring:
+            self._yield_to_better_member(raft, now, is_fit=is_fit)
+        self._committed = raft.commit_index
+
+    def _yield_to_better_member(self, raft: Consensus, now: int, *, is_fit: bool) -> None:
+        """If this member leads, start a transfer to the best successor that outranks it, if there is one."""
+        for name in self._successors(raft):
             if not is_fit and now < self._stalling_until_ms.get(name, 0):
                 continue  # it may be just as slow, and about to declare itself unfit
             is_better = self._rank(raft, name) > self._rank(raft, raft.node_id)
             if is_better and now >= self._retry_ms.get(name, 0):
                 self._retry_ms[name] = now + RETRY_MS
                 self._begin(raft, name, "it is the better leader")
-                break
-        self._committed = raft.commit_index
+                return
 
     def leave(self, raft: Consensus) -> None:
         """
@@ -129,7 +139,10 @@ class Leadership:
 
         Called before shutdown or removal.
         """
-        if not raft.is_transferring and (successors := self._successors(raft)):
+        if raft.is_transferring:
+            return
+        successors = self._successors(raft)
+        if successors:
             self._begin(raft, successors[0], "this member is leaving")
 
     def transfer(self, raft: Consensus, term: int, target: str) -> Reply:
@@ -149,23 +162,30 @@ class Leadership:
                 "with priority=0"
             )
         if term == raft.term and target != raft.node_id:
-            profiles = self._profiles
             successors = self._successors(raft)
-            target = target or next(iter(successors), "")
-            if target not in successors:
-                raise ConditionFailed(
-                    f"{repr(target) if target else 'another member'} cannot take over, and {raft.node_id!r} still "
-                    "leads. A successor must be a voter, connected, and up to date. These are: "
-                    f"{', '.join(successors) or 'none'}"
-                )
-            if rank(profiles.of(target)) < max(rank(profiles.own), rank(profiles.of(successors[0]))):
-                raise ConditionFailed(
-                    f"{target!r} has a lower priority than another member, or stalls, so it would not keep "
-                    f"the leadership. {raft.node_id!r} still leads. Change the priorities, or close the "
-                    "leader: it then hands over"
-                )
+            if not target and successors:
+                target = successors[0]
+            self._check_target(raft, target, successors)
             self._begin(raft, target, "a transfer was requested")
         return raft.term, raft.node_id, raft.is_transferring
+
+    def _check_target(self, raft: Consensus, target: str, successors: list[str]) -> None:
+        """Raise ConditionFailed unless `target` can take over the leadership, and would keep it."""
+        if target not in successors:
+            subject = repr(target) if target else "another member"
+            choices = ", ".join(successors) or "none"
+            raise ConditionFailed(
+                f"{subject} cannot take over, and {raft.node_id!r} still leads. A successor must be a voter, "
+                f"connected, and up to date. These are: {choices}"
+            )
+        profiles = self._profiles
+        best_rank = max(rank(profiles.own), rank(profiles.of(successors[0])))
+        if rank(profiles.of(target)) < best_rank:
+            raise ConditionFailed(
+                f"{target!r} has a lower priority than another member, or stalls, so it would not keep "
+                f"the leadership. {raft.node_id!r} still leads. Change the priorities, or close the "
+                "leader: it then hands over"
+            )
 
     def _successors(self, raft: Consensus) -> list[str]:
         """Return the other voters that could take over from this leader immediately, best first."""
@@ -186,7 +206,8 @@ class Leadership:
         if self._shards == 1 or not raft.voters:
             return rank(profile), 0
         order = succession(raft.voters, self._shard, self._shards)
-        return rank(profile), len(order) - order.index(name) if name in order else 0
+        preference = len(order) - order.index(name) if name in order else 0
+        return rank(profile), preference
 
     def _begin(self, raft: Consensus, name: str, reason: str) -> None:
         raft.transfer_leadership(name)

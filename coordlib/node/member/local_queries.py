@@ -3,9 +3,12 @@ Local queries, which any member answers from its own state, whether or not it is
 
 A local query specifies a log index that must be applied first. A query that can wait (`Query.waits_while`) is a long
 poll: it is answered when something changes, or after `WAIT_MS` at the latest. A watch is a chain of such queries, each
-starting from the revision at which the previous one ended, and a member stores only the current query. While that query
-waits, its cursor advances with the log (`Context.quiet`), so that a watch on a quiet key does not fall behind the
-history of a busy map.
+starting from the revision at which the previous one ended, and a member stores only the current query.
+
+Waiting queries are indexed by *topic*, which is something that can change, such as a map or a stream. After entries
+have been applied, `LocalService.settle` re-evaluates only the queries whose topics and keys have changed. The others
+are known to have been *quiet* up to that point in the log, and their replies say so (`Context.quiet`). A watch on a
+quiet key therefore does not fall behind the history of a busy map.
 
 This is the member's side, which performs no I/O; the client's side is `node.client.local_queries`. Both sides coalesce
 identical queries, so a thousand tasks that watch one key cost one query and one answer.
@@ -17,6 +20,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import takewhile
+from typing import Final, TypeAlias
 
 from coordlib.config.model import Tuning
 from coordlib.errors import Overloaded
@@ -31,16 +35,22 @@ from coordlib.wire.messages import WAIT_MS, LocalQuery, LocalReply
 
 __all__ = ["LocalService"]
 
+_Question: TypeAlias = tuple[int, bytes]
+"""The log index that must be applied first, and the encoded query. Queries with the same question are coalesced."""
 
-class _Waiting:
+_ANY_CHANGE: Final = None
+"""The topic of the queries that must be re-evaluated whenever entries have been applied."""
+
+
+class _WaitingQuery:
     """A local query that is waiting on this member, with the route and query number of each client that sent it."""
 
     __slots__ = ("askers", "question", "topics", "until_ms")
 
-    def __init__(self, question: tuple[int, bytes], until_ms: int) -> None:
+    def __init__(self, question: _Question, until_ms: int) -> None:
         self.question = question
         self.until_ms = until_ms
-        self.askers: dict[tuple[bytes, int], None] = {}
+        self.askers: dict[tuple[bytes, int], None] = {}  # an ordered set of (route, query number)
         self.topics: Topics = {}
 
 
@@ -65,11 +75,13 @@ class LocalService:
         self._waits_max = tuning.local_waits_max
         self._log = log
         self._machine = machine
-        self._waiting: dict[tuple[int, bytes], _Waiting] = {}  # oldest first
-        self._by_topic: dict[object, dict[_Waiting, Keys]] = {}
+        self._waiting: dict[_Question, _WaitingQuery] = {}  # oldest first
+        self._by_topic: dict[object, dict[_WaitingQuery, Keys]] = {}
         # No change up to this point in the log affects any query that is waiting for specific data to change.
         self._settled = BEGINNING
-        self._askers_count = 0
+        self._askers_count = 0  # the total over all waiting queries
+        # The timeout of the newest query that had to wait. Until then, this member keeps asking for immediate commits,
+        # because the watch is likely to send its next query.
         self._asked_until_ms = 0
 
     def ask(self, source: bytes, query: LocalQuery, now: int) -> None:
@@ -80,6 +92,8 @@ class LocalService:
             self._defer(source, query.number, query.body, partial(self._ask, source, query))
 
     def _defer(self, source: bytes, number: int, body: bytes, run: Callable[[int], None]) -> None:
+        """Let the scheduler call `run` when it is this client's turn, or refuse the query if it is overloaded."""
+
         def refuse(error: Overloaded) -> None:
             self._reply(source, number, commands.encode_error(error))
 
@@ -87,7 +101,8 @@ class LocalService:
 
     def _ask(self, source: bytes, query: LocalQuery, now: int) -> None:
         # An index that is already applied no longer matters, and dropping it lets more queries be coalesced.
-        question = (0 if self._has_applied(query.applied_index) else query.applied_index, query.body)
+        index = 0 if self._has_applied(query.applied_index) else query.applied_index
+        question = (index, query.body)
         waiting = self._waiting.get(question)
         if waiting is None:
             reply = self._answer(question, BEGINNING)
@@ -98,7 +113,8 @@ class LocalService:
             if reply is not None:
                 self._reply(source, query.number, reply)
                 return
-            waiting = self._waiting[question] = _Waiting(question, now + WAIT_MS)
+            waiting = _WaitingQuery(question, now + WAIT_MS)
+            self._waiting[question] = waiting
             self._index_by_topic(waiting)
             self._asked_until_ms = waiting.until_ms
             self._log.wants_commits = True
@@ -108,27 +124,31 @@ class LocalService:
             waiting.askers[source, query.number] = None
 
     def _has_applied(self, index: int) -> bool:
+        """Return True if this member has applied the log up to `index`, and there has been a leader."""
         return self._log.term > 0 and self._machine.applied_index >= index
 
-    def _quiet(self, waiting: _Waiting) -> MachineProgress:
+    def _quiet(self, waiting: _WaitingQuery) -> MachineProgress:
         """Return the log position up to which the waiting query is known to be unaffected by any change."""
-        return BEGINNING if None in waiting.topics else self._settled
+        return BEGINNING if _ANY_CHANGE in waiting.topics else self._settled
 
-    def _answer(self, question: tuple[int, bytes], quiet: MachineProgress) -> bytes | None:
+    def _answer(self, question: _Question, quiet: MachineProgress) -> bytes | None:
         """Return the reply to a query, or None if the query has to wait."""
         index, body = question
         return self._machine.wait_condition(body, quiet) if self._has_applied(index) else None
 
-    def _index_by_topic(self, waiting: _Waiting) -> None:
+    def _index_by_topic(self, waiting: _WaitingQuery) -> None:
         """Index a waiting query by the data that it depends on, so that it is re-evaluated when that data changes."""
         index, body = waiting.question
-        waiting.topics = self._machine.topics(body) if self._has_applied(index) else {None: None}
+        if self._has_applied(index):
+            waiting.topics = self._machine.topics(body)
+        else:
+            waiting.topics = {_ANY_CHANGE: None}  # it is waiting for its index
         if self._machine.news is None:
-            self._machine.news = {}
+            self._machine.news = {}  # start recording changes
         for topic, keys in waiting.topics.items():
             self._by_topic.setdefault(topic, {})[waiting] = keys
 
-    def _remove_from_index(self, waiting: _Waiting) -> None:
+    def _remove_from_index(self, waiting: _WaitingQuery) -> None:
         for topic in waiting.topics:
             others = self._by_topic[topic]
             del others[waiting]
@@ -142,50 +162,57 @@ class LocalService:
         `is_restored` means that a snapshot has replaced the whole state, so any query may be affected.
         """
         if not self._waiting:
-            self._machine.news = None
+            self._machine.news = None  # stop recording changes
             return
         news, self._machine.news = self._machine.news, {}
         if is_restored:
             concerned = list(self._waiting.values())
         else:
-            concerned = list(dict.fromkeys(self._affected_by({None: [], **(news or {})})))
+            changes: dict[object, list[bytes]] = {_ANY_CHANGE: [], **(news or {})}
+            concerned = list(dict.fromkeys(self._affected_by(changes)))  # without duplicates
         for waiting in concerned:
             index, body = waiting.question
             if self._has_applied(index) and not self._machine.is_pending(body, self._quiet(waiting)):
                 self._end(waiting)
-            elif None in waiting.topics:
+            elif _ANY_CHANGE in waiting.topics:
+                # Its index may have been applied by now, in which case its real topics are known.
                 self._remove_from_index(waiting)
                 self._index_by_topic(waiting)
         self._settled = self._machine.progress
 
-    def _affected_by(self, news: dict[object, list[bytes]]) -> Iterator[_Waiting]:
+    def _affected_by(self, news: dict[object, list[bytes]]) -> Iterator[_WaitingQuery]:
         """
         Yield the waiting queries that may be affected by the changed keys in `news`.
 
         The check for each query must be very cheap, because thousands of them may be watching other keys of a busy map.
         """
         for topic, changed in news.items():
-            waiting = self._by_topic.get(topic)
-            if waiting is not None:
-                changed.sort()
-                changed_set = set(changed)
-                for each, keys in waiting.items():
-                    if keys is None:
-                        yield each
-                    elif isinstance(keys, frozenset):
-                        if not keys.isdisjoint(changed_set):
-                            yield each
-                    else:
-                        start, stop = keys
-                        place = bisect_left(changed, start)
-                        if place < len(changed) and (stop is None or changed[place] < stop):
-                            yield each
+            watchers = self._by_topic.get(topic)
+            if watchers is None:
+                continue
+            changed.sort()
+            changed_set = set(changed)
+            for waiting, keys in watchers.items():
+                if keys is None:  # any key
+                    yield waiting
+                elif isinstance(keys, frozenset):  # specific keys
+                    if not keys.isdisjoint(changed_set):
+                        yield waiting
+                else:  # a range of keys
+                    start, stop = keys
+                    place = bisect_left(changed, start)
+                    if place < len(changed) and (stop is None or changed[place] < stop):
+                        yield waiting
 
     def tick(self, now: int) -> None:
         """Answer the queries whose long poll has timed out."""
-        for waiting in list(takewhile(lambda each: each.until_ms <= now, self._waiting.values())):
-            can_tell = self._log.leader and self._has_applied(waiting.question[0])
-            self._end(waiting, None if can_tell else b"")
+        timed_out = list(takewhile(lambda waiting: waiting.until_ms <= now, self._waiting.values()))
+        for waiting in timed_out:
+            index, _ = waiting.question
+            if self._log.leader and self._has_applied(index):
+                self._end(waiting)
+            else:
+                self._end(waiting, reply=b"")  # this member cannot tell whether anything has changed
         oldest = next(iter(self._waiting.values()), None)
         if oldest is not None:
             self.timer.set(oldest.until_ms)
@@ -195,13 +222,13 @@ class LocalService:
             self.timer.set(NEVER)
             self._log.wants_commits = False
 
-    def _end(self, waiting: _Waiting, reply: bytes | None = None) -> None:
+    def _end(self, waiting: _WaitingQuery, reply: bytes | None = None) -> None:
         """
-        Answer a waiting query, from the state unless `reply` is given.
+        Answer all askers of a waiting query, from the state unless `reply` is given.
 
-        No reply is kept for clients that must wait.
+        If the scheduler makes a client wait, its reply is computed again later, so that it takes no memory until then.
         """
-        body = waiting.question[1]
+        _, body = waiting.question
         quiet = self._quiet(waiting)
         self._remove_from_index(waiting)
         del self._waiting[waiting.question]

@@ -16,6 +16,8 @@ from typing import Final
 __all__ = ["LogClock", "logging_interval_ms"]
 
 BEHIND_MS_MAX: Final = 100
+"""How far the cluster's wall-clock time may fall behind the members' clocks before it is corrected."""
+
 AHEAD_MS_MAX: Final = 2000
 """
 How far the cluster's wall-clock time may run ahead of the members' clocks before it is corrected.
@@ -23,6 +25,7 @@ How far the cluster's wall-clock time may run ahead of the members' clocks befor
 This is larger than `BEHIND_MS_MAX`, because a delayed report makes a member's clock appear to be slow.
 """
 
+# The bounds of `logging_interval_ms`.
 INTERVAL_MS_MIN: Final = 500
 INTERVAL_MS_MAX: Final = 60_000
 
@@ -68,8 +71,9 @@ class LogClock:
             self._offset_ms = logged_ms - received_ms
         elif len(self._walls) >= self._quorum:
             walls = sorted(self._walls.values())
-            # Among the clocks that agree, the latest one was reported with the least delay.
-            self._offset_ms = max([wall for wall in walls if wall <= walls[-self._quorum] + AHEAD_MS_MAX])
+            reached_by_quorum = walls[-self._quorum]
+            # Ignore clocks that are far ahead of that. Among the others, the latest was reported with the least delay.
+            self._offset_ms = max([wall for wall in walls if wall <= reached_by_quorum + AHEAD_MS_MAX])
         else:
             return False
         return True
@@ -100,8 +104,10 @@ class LogClock:
         # During a membership change, the leader counts its own clock even if it is not yet listed as a voter. Require
         # a majority of all the clocks, so that two disjoint quorums cannot keep undoing each other's corrections.
         quorum = max(self._quorum, len(offsets) // 2 + 1)
-        earliest = offsets[-quorum]
-        latest = offsets[quorum - 1]
+        earliest = offsets[-quorum]  # a quorum of the clocks shows at least this
+        latest = offsets[quorum - 1]  # a quorum of the clocks shows at most this
         if date_offset_ms < earliest - BEHIND_MS_MAX:
             return earliest
-        return latest if date_offset_ms > latest + AHEAD_MS_MAX else date_offset_ms
+        if date_offset_ms > latest + AHEAD_MS_MAX:
+            return latest
+        return date_offset_ms

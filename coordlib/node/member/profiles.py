@@ -1,6 +1,10 @@
 """
 The profiles that members exchange, which list a member's supported commands and its suitability as leader.
 
+During a rolling upgrade, members run different versions, and a member stops if it has to apply a command that it does
+not know. Each member therefore reports the *features* that it supports, and the leader checks commands against them. A
+peer is *older* if it lacks a feature that this member has.
+
 Invariant: the leader never appends a command that would stop a connected member, or that would stop enough known
 members to lose the quorum. This module performs no I/O.
 """
@@ -30,16 +34,18 @@ class Profiles:
     """The supported features, priority and fitness to lead of this member and of each of its peers."""
 
     def __init__(self, peers: Peers, out: Actions, priority: int) -> None:
-        self.own = peers.profile = Profile(priority, True, tuple(sorted(known_features())))
+        self.own = Profile(priority, is_fit=True, features=tuple(sorted(known_features())))
+        peers.profile = self.own
         self._peers = peers
         self._out = out
         self._received: dict[str, Profile] = {}
-        self._lacking: dict[str, frozenset[Feature]] = {}  # only for older peers
+        self._lacking: dict[str, frozenset[Feature]] = {}  # the features that each older peer lacks
 
     def set_fit(self, is_fit: bool) -> None:
         """Set this member's fitness to lead, and notify all peers if it has changed."""
         if is_fit != self.own.is_fit:
-            self.own = self._peers.profile = self.own._replace(is_fit=is_fit)
+            self.own = self.own._replace(is_fit=is_fit)
+            self._peers.profile = self.own
             for name in self._peers.known:
                 self.send_to(name)
 
@@ -60,7 +66,8 @@ class Profiles:
         """Store the profile received from the peer `name`."""
         self.forget(name)
         self._received[name] = profile
-        if lacking := frozenset(self.own.features).difference(profile.features):
+        lacking = frozenset(self.own.features).difference(profile.features)
+        if lacking:
             self._lacking[name] = lacking
 
     def check_known(self, machine: Machine, command: bytes) -> None:
@@ -77,16 +84,16 @@ class Profiles:
             return
         needed = needed_features(command, machine.limits)
         applied = {Feature(0, number) for number in machine.applied_commands}
-        older = {
-            name: peer
-            for name, peer in self._peers.known.items()
-            if peer.announce is not None
-            and (lacking := self._lacking.get(name, frozenset())) & needed
-            and not lacking & applied
-        }
+        would_stop = {}
+        for name, peer in self._peers.known.items():
+            lacking = self._lacking.get(name, frozenset())
+            if peer.announce is not None and lacking & needed and not lacking & applied:
+                would_stop[name] = peer
         membership = self._peers.membership
-        if any(peer.is_up for peer in older.values()) or len(set(membership.voters) - set(older)) < membership.quorum:
-            names = ", ".join(older)
+        is_any_connected = any(peer.is_up for peer in would_stop.values())
+        remaining_voters = set(membership.voters) - set(would_stop)
+        if is_any_connected or len(remaining_voters) < membership.quorum:
+            names = ", ".join(would_stop)
             raise UpgradeNeeded(
                 f"this operation needs a newer version of coordlib than these members have: {names}. Nothing was "
                 "changed. Upgrade all members before you use new features",

@@ -34,7 +34,7 @@ from coordlib.raft.rawnode import RawNode
 
 __all__ = ["Reconfiguration", "next_configuration"]
 
-STEP_EVERY_MS: Final = 20
+STEP_EVERY_MS: Final = 20  # the minimum interval between two checks for a possible step
 
 
 def next_configuration(
@@ -44,31 +44,37 @@ def next_configuration(
     Return the next configuration on the way to the requested membership, or `present` if no step is possible now.
 
     Args:
+        present: The configuration that is in force.
         records: The member records, sorted by name.
         current: The names of the members that are responding and have caught up.
     """
     if present.outgoing:
-        return present._replace(outgoing=())
+        return present._replace(outgoing=())  # leave the joint configuration
     # Members that were added together get their votes together, because two voters cannot survive any failure.
+    # They have the same `since`, so this set identifies the additions of which a member is still catching up.
     awaited = {
         record.since
         for record in records
         if record.will_vote and record.name not in present.voters and record.name not in current
     }
 
-    def votes(record: MemberRecord) -> bool:
+    def should_vote(record: MemberRecord) -> bool:
         if record.name not in present.voters:
             return record.will_vote and record.since not in awaited
+        if not record.removal:
+            return True
         # A voter leaves once the new members are ready, but a lost disk must make room for its successor immediately.
-        return not record.removal or (record.removal != REPLACED and bool(awaited))
+        return record.removal != REPLACED and bool(awaited)
 
-    voters = tuple(record.name for record in records if votes(record))
-    if 2 * sum(name in current for name in voters) <= len(voters):
-        voters = present.voters  # the cluster would stop
+    voters = tuple(record.name for record in records if should_vote(record))
+    caught_up = [name for name in voters if name in current]
+    if len(caught_up) <= len(voters) // 2:
+        voters = present.voters  # the new voters would have no quorum, so the cluster would stop
     learners = tuple(
         record.name for record in records if record.disk_id and not record.removal and record.name not in voters
     )
-    return Configuration(voters, learners, () if voters == present.voters else present.voters)
+    outgoing = () if voters == present.voters else present.voters
+    return Configuration(voters, learners, outgoing)
 
 
 class Reconfiguration:
@@ -94,15 +100,17 @@ class Reconfiguration:
         self._out = out
         self._is_ready = is_ready
         self._hand_over = hand_over
-        self._term = 0
-        self._next_ms = 0
+        self._term = 0  # the term to which the attributes of `_begin_term` belong
+        self._next_ms = 0  # the earliest time of the next step
 
     def _begin_term(self, now: int) -> None:
         self._term = self._raft.term
         self._step_index = 0  # the log index of the last step
         self._has_offered = False  # whether it has offered the leadership to a new voter
         # A member has caught up if it has what was committed one or two election timeouts ago.
-        self._required_index = self._noted_index = self._raft.commit_index
+        # Once per timeout, `tick` notes the commit index, and makes the previous note the requirement.
+        self._required_index = self._raft.commit_index
+        self._noted_index = self._raft.commit_index
         self._noted_ms = now
 
     def tick(self, now: int) -> None:
@@ -114,38 +122,45 @@ class Reconfiguration:
         raft = self._raft
         service = self._group.service
         machine = self._group.machine
-        if now < self._next_ms or not (raft.is_leader and service.is_ready and service.term == raft.term):
+        if now < self._next_ms:
+            return
+        is_serving = raft.is_leader and service.is_ready and service.term == raft.term
+        if not is_serving:
             return
         self._next_ms = now + STEP_EVERY_MS
         if self._term != raft.term:
             self._begin_term(now)
         if now - self._noted_ms >= raft.config.election_ticks_max:
-            self._required_index, self._noted_index = self._noted_index, raft.commit_index
+            self._required_index = self._noted_index
+            self._noted_index = raft.commit_index
             self._noted_ms = now
         if machine.applied_index < self._step_index or raft.is_transferring:
             return
         members = machine.kind(MemberRegistry)
         voters, learners, outgoing = raft.configuration
         if not outgoing and members.settled(voters, learners) != members.records():
+            # The member list does not reflect the last change of the configuration yet, so update it first.
             entry = service.propose_internal(MemberRegistry.settle.encode(voters, learners), now)
             self._step_index = entry.index if entry is not None else 0
         else:
             self._configure(members)
 
     def _configure(self, members: MemberRegistry) -> None:
+        """Append the next configuration to the log, if the member list calls for one."""
         raft = self._raft
         records = members.records()
-        current = [
-            name
-            for name, progress in raft.progress.items()
-            if progress.match >= max(self._required_index, records[name].since)
-            and (name == raft.node_id or self._is_ready(name))
-        ]
-        wanted = next_configuration(raft.configuration, list(records.values()), current)
+        caught_up = []
+        for name, progress in raft.progress.items():
+            has_log = progress.match >= max(self._required_index, records[name].since)
+            if has_log and (name == raft.node_id or self._is_ready(name)):
+                caught_up.append(name)
+        wanted = next_configuration(raft.configuration, list(records.values()), caught_up)
         if wanted == raft.configuration:
             return
-        if raft.node_id not in (*wanted.voters, *wanted.outgoing) and not self._has_offered:
-            # This saves an election timeout. If it fails, this leader commits its own removal and then steps down.
+        is_losing_vote = raft.node_id not in (*wanted.voters, *wanted.outgoing)
+        if is_losing_vote and not self._has_offered:
+            # Handing over first saves an election timeout. If it fails, this leader commits its own removal and then
+            # steps down.
             self._has_offered = True
             self._hand_over(raft)
             if raft.is_transferring:

@@ -16,14 +16,22 @@ log = logging.getLogger("coordlib")
 
 
 _State = tuple[bytes, bytes, int, bytes]
+"""The stored form of one key: the map, the key, the number of its last change, and its encoded state."""
+
+
+def _change_number(state: _State) -> int:
+    _map_name, _key, number, _encoded = state
+    return number
 
 
 class MapsStore(Protocol):
     """The storage interface for eventual maps. See `storage.eventual.EventualFile` for the on-disk implementation."""
 
-    def load(self) -> tuple[list[_State], bytes]: ...
+    def load(self) -> tuple[list[_State], bytes]:
+        """Return all stored keys in the order of their changes, and the notes of the last write."""
 
-    def write(self, states: Iterable[_State], gone: Iterable[tuple[bytes, bytes]], notes: bytes) -> None: ...
+    def write(self, states: Iterable[_State], gone: Iterable[tuple[bytes, bytes]], notes: bytes) -> None:
+        """Atomically store `states` and `notes`, and delete the (map, key) pairs in `gone`. See `SaveStates`."""
 
     def close(self) -> None: ...
 
@@ -36,12 +44,13 @@ class MemoryMaps:
         self._notes = b""
 
     def load(self) -> tuple[list[_State], bytes]:
-        return sorted(self._states.values(), key=lambda state: state[2]), self._notes
+        return sorted(self._states.values(), key=_change_number), self._notes
 
     def write(self, states: Iterable[_State], gone: Iterable[tuple[bytes, bytes]], notes: bytes) -> None:
-        for place in gone:
-            self._states.pop(place, None)
-        self._states.update((state[:2], state) for state in states)
+        for map_and_key in gone:
+            self._states.pop(map_and_key, None)
+        for map_name, key, number, state in states:
+            self._states[map_name, key] = (map_name, key, number, state)
         self._notes = notes
 
     def close(self) -> None:
@@ -56,7 +65,7 @@ class SavingThread:
         self.load = file.load
         self._name = name
         self._pool = WorkerPool(f"coordlib-{name}-saving", 1)
-        self._has_failed = False
+        self._has_failed = False  # the last write failed, and the warning has been logged
 
     def begin(self, batch: SaveStates, ended: Callable[[bool], None]) -> None:
         """

@@ -5,6 +5,8 @@ A member slowly and continuously rereads all its events. Because an event is ide
 can be used for a repair. A repair keeps the intact events of a file and fetches only the others, so two members can
 repair each other even if the same file is damaged on both.
 
+An event is identified by its *position*, and a file by the position of its first event.
+
 The log and the snapshot need no such checks, because they are read at every start and are soon replaced.
 """
 
@@ -47,9 +49,11 @@ _REMEDY: Final = (
 
 @dataclass(slots=True)
 class _Repair:
+    """The repair of one file, which is in progress."""
+
     file: int
-    wanted: int = 0  # The position of the event requested from the last peer in `asked`, or 0 if none.
-    asked: list[str] = field(default_factory=list)
+    wanted: int = 0  # the position of the event requested from the last peer in `asked`, or 0 if none
+    asked: list[str] = field(default_factory=list)  # the peers that have been asked for that event
 
 
 class Scrubber:
@@ -68,12 +72,13 @@ class Scrubber:
         self._out = out
         self._peers = peers
         self._position = 0  # the next event to check, or 0 before the first pass
-        self._check_ms = 0
+        self._check_ms = 0  # when the next step of checking is due
         self._is_hurried = False  # an operator is waiting for this pass
-        self._checks = self._repaired = 0
+        self._checks = 0  # the number of passes that operators have requested
+        self._repaired = 0  # the number of files repaired
         self._repair: _Repair | None = None
-        self._repair_ms = 0
-        self._retry_ms: dict[int, int] = {}  # by file, if its repair has failed
+        self._repair_ms = 0  # when the next step of repairing is due
+        self._retry_ms: dict[int, int] = {}  # when to try again, for each file whose repair has failed
         self._reported: set[tuple[int, str]] = set()  # the file and event name of each logged message
 
     # -- for readers
@@ -83,6 +88,13 @@ class Scrubber:
         return self._events.first
 
     def read(self, position: int, count_max: int, size_bytes_max: int) -> list[bytes]:
+        """
+        Return events starting at `position`, and schedule a repair if their file is damaged.
+
+        Raises:
+            EventUnavailable: The file is being repaired, so the caller should try again.
+            EventDamaged: The repair has failed.
+        """
         try:
             return self._events.read(position, count_max, size_bytes_max)
         except StorageCorrupt as error:
@@ -102,7 +114,10 @@ class Scrubber:
 
         Call this regularly, because other readers may have found damage.
         """
-        self.timer.set(min(self._check_ms, self._repair_ms) if self._events.damage else self._check_ms)
+        if self._events.damage:
+            self.timer.set(min(self._check_ms, self._repair_ms))
+        else:
+            self.timer.set(self._check_ms)
 
     def tick(self, group: ConsensusGroup, now: int, wall_ms: int) -> None:
         """Check the next batch of events, and advance the repair of any damaged file."""
@@ -125,14 +140,15 @@ class Scrubber:
         self._check_ms = 0
         self._is_hurried = True
         self._checks += 1
-        self.link_up()
+        self.link_up()  # retries the failed repairs
 
     def _check(self, first: int, end: int, now: int, wall_ms: int) -> None:
+        """Read the next batch of the events from `first` to `end`. The storage records any damage that it finds."""
         if not self._position and first < end:
             # Start at an arbitrary position, or a member that restarts often would never reach its newest events.
             self._position = first + wall_ms % (end - first)
         position = max(self._position, first)
-        if position >= end:
+        if position >= end:  # the pass is complete
             self._position = 1
             self._check_ms = now + PAUSE_MS
             self._is_hurried = False
@@ -141,7 +157,8 @@ class Scrubber:
             self._position = position + len(self._events.read(position, STEP_EVENTS, STEP_BYTES))
         except StorageCorrupt:
             self._position = self._events.end_of(position)  # the repair reads the rest of this file
-        self._check_ms = now + (1 if self._is_hurried else STEP_EVERY_MS)
+        pause_ms = 1 if self._is_hurried else STEP_EVERY_MS
+        self._check_ms = now + pause_ms
 
     # -- repairing
 
@@ -153,6 +170,7 @@ class Scrubber:
         self.schedule()
 
     def _begin_repair(self, now: int) -> _Repair | None:
+        """Start repairing the damaged file that is due first. Return None if all of them are waiting for a retry."""
         due_ms, file = min((self._retry_ms.get(file, 0), file) for file in self._events.damage)
         if due_ms > now:
             self._repair_ms = now + STEP_EVERY_MS  # another damaged file may be found in the meantime
@@ -175,7 +193,7 @@ class Scrubber:
             return
         if storage.free_bytes < FREE_BYTES_MIN:
             storage.cancel_repair()
-            self._put_off(file, now)
+            self._postpone_repair(file, now)
             return
         wanted = storage.repair(file, repair.wanted, events)
         if wanted != repair.wanted:
@@ -188,7 +206,7 @@ class Scrubber:
         elif wanted:
             peer = next((name for name in self._peers() if name not in repair.asked), None)
             if peer is None:
-                self._put_off(file, now)
+                self._postpone_repair(file, now)
             else:
                 repair.asked.append(peer)
                 self._repair_ms = now + REPLY_MS
@@ -197,9 +215,9 @@ class Scrubber:
     def _end_repair(self, file: int) -> None:
         self._repair = None
         self._retry_ms.pop(file, None)
-        self._reported = {line for line in self._reported if line[0] != file}
+        self._reported = {(other_file, name) for other_file, name in self._reported if other_file != file}
 
-    def _put_off(self, file: int, now: int) -> None:
+    def _postpone_repair(self, file: int, now: int) -> None:
         self._repair = None
         self._retry_ms[file] = now + RETRY_MS
         self._log_once(logging.ERROR, "events.unrepaired", file, _REMEDY)
@@ -212,8 +230,10 @@ class Scrubber:
             with suppress(StorageCorrupt):
                 events = self._events.read(message.position, STEP_EVENTS, REPLY_BYTES)
             self._out.send(name, EventsReply(message.position, tuple(events)))
-        elif repair is not None and (repair.wanted, repair.asked[-1:]) == (message.position, [name]):
-            self._continue_repair(repair, now, message.events)
+        elif repair is not None and repair.asked:
+            is_awaited = name == repair.asked[-1] and message.position == repair.wanted
+            if is_awaited:
+                self._continue_repair(repair, now, message.events)
         self.schedule()
 
     # -- status
@@ -226,13 +246,15 @@ class Scrubber:
 
     def status(self) -> dict[str, Any]:
         damage = self._events.damage
+        is_repairing = any(file not in self._retry_ms for file in damage)
+        descriptions = []
+        for file, text in list(damage.items())[:DAMAGE_SHOWN_MAX]:
+            advice = _REMEDY if file in self._retry_ms else "It is being repaired"
+            descriptions.append(f"{text}. {advice}")
         return {
             "checks": self._checks,
-            "is_checking": self._is_hurried or not damage.keys() <= self._retry_ms.keys(),
+            "is_checking": self._is_hurried or is_repairing,
             "repaired_files": self._repaired,
             "damaged_files": len(damage),
-            "damage": [
-                f"{text}. {_REMEDY if file in self._retry_ms else 'It is being repaired'}"
-                for file, text in list(damage.items())[:DAMAGE_SHOWN_MAX]
-            ],
+            "damage": descriptions,
         }

@@ -63,5 +63,6 @@ class SessionOwners:
 
 
 def _live(sessions: Iterable[int], machine: Machine) -> list[int]:
+    """Return those of `sessions` that have not ended, as far as this member knows."""
     # A session's id is the log index that opened it, which this member may not have applied yet.
     return [session for session in sessions if session > machine.applied_index or machine.sessions.is_alive(session)]

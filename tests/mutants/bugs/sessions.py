@@ -121,7 +121,7 @@ MUTANTS = (
         Seeds(0),
         [
             Edit(
-                "coordlib.node.member.kernel:MemberKernel._introduced",
+                "coordlib.node.member.kernel:MemberKernel._take_client_info",
                 "            self.owners.add(info.session, info.process, self.group.machine)",
                 "            self.owners._sessions[repr(route)] = [info.session]",
             ),
