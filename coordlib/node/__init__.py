@@ -1,5 +1,5 @@
 """
-Members and clients, and the threads and processes that run them.
+Members and clients, and the threads and processes that run them. A *node* is either of the two.
 
 * `client`: the client that runs behind every cluster object.
 * `member`: the server. Its log is implemented in `disk_log` (on its own disk) or in `etcd_log`.
@@ -7,6 +7,6 @@ Members and clients, and the threads and processes that run them.
 * `network`: the connections between nodes, and calls between applications.
 * `gossip`: the protocol that replicates eventual maps, with a client side and a member side.
 
-In `client` and `member`, a kernel makes the decisions without doing any I/O, and a driver carries out the resulting
-`actions`. Both drivers run the node thread's `loop`.
+In `client` and `member`, a *kernel* makes the decisions without doing any I/O. It describes the I/O that it needs as
+`actions`, which a *driver* carries out. Both drivers run the node thread's `loop`.
 """

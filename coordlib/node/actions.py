@@ -1,4 +1,11 @@
-"""The actions that a kernel requests, represented as data. The driver or the simulator carries them out."""
+"""
+The I/O that a kernel asks for, represented as data.
+
+A kernel, which is the logic of a member or a client, performs no I/O itself. It records each message to send and each
+write to make as an *action* in its `Actions` object. The driver, or the simulator, then carries them out.
+
+A *route* is the byte string that identifies a client's connection to a member.
+"""
 
 from __future__ import annotations
 
@@ -35,28 +42,35 @@ Source: TypeAlias = str | bytes
 Asker: TypeAlias = bytes | tuple[str, bytes]
 """The recipient of a reply: either a client's route, or the forwarding member together with its route to the client."""
 
+# The origins of a snapshot: this member took it, or received it from the leader.
 OWN = "own"
 RECEIVED = "received"
 
 
 class BeginSnapshot(NamedTuple):
+    """An instruction to create a snapshot file, discarding any unfinished one of the same origin."""
+
     origin: str  # OWN or RECEIVED; both may be written at the same time
     meta: SnapshotMeta
 
 
 class WriteSnapshot(NamedTuple):
+    """An instruction to append `data` to an unfinished snapshot file."""
+
     origin: str
     data: bytes
 
 
 class FinishSnapshot(NamedTuple):
-    """An instruction to make a snapshot durable, and then call `snapshot_stored(origin, meta)` on the kernel."""
+    """An instruction to make a snapshot durable, and then call `ReplicatedLog.snapshot_stored`."""
 
     origin: str
     meta: SnapshotMeta
 
 
 class AbortSnapshot(NamedTuple):
+    """An instruction to discard an unfinished snapshot file."""
+
     origin: str
 
 
@@ -132,7 +146,7 @@ class InboundCall(NamedTuple):
     source: Source  # the forwarding member, or "" for a call from this process
     call_id: int  # assigned by the source
     caller: int  # the caller's session, or 0 if it had none at the time
-    budget_ms: int
+    budget_ms: int  # how long the caller is prepared to wait
     deadline_ms: int
     body: bytes
 
@@ -159,29 +173,39 @@ class Actions:
 
     1. `links`, `sends`, `client_sends` and `events`, which do not depend on any pending write.
     2. `identity`: make it durable, then call `kernel.identity_stored()`.
-    3. `persist`: make it durable, then call `kernel.raft_log.persisted()`.
+    3. `persist`: make it durable, then call `kernel.log_written()`.
     4. `disk` and `save`.
 
     A client uses only `sends` and `events`, plus `changes`, `completed` and `calls` for its application.
     """
 
     __slots__ = (
-        *("calls", "changes", "client_sends", "completed", "disk", "events", "group"),
-        *("identity", "links", "persist", "save", "sends"),
+        "calls",
+        "changes",
+        "client_sends",
+        "completed",
+        "disk",
+        "events",
+        "group",
+        "identity",
+        "links",
+        "persist",
+        "save",
+        "sends",
     )
 
     def __init__(self, group: int) -> None:
         self.group = group  # number of the Raft group that all messages belong to
         self.links: dict[str, Redirect] = {}  # by member
-        self.sends: dict[str, list[tuple[int, Any]]] = {}
-        self.client_sends: dict[bytes, list[tuple[int, Any]]] = {}
-        self.identity: DiskIdentity | None = None
-        self.persist: list[Persist] | None = None
-        self.disk: list[DiskAction] = []
+        self.sends: dict[str, list[tuple[int, Any]]] = {}  # (group, message) pairs, by member
+        self.client_sends: dict[bytes, list[tuple[int, Any]]] = {}  # the same, by a client's route
+        self.identity: DiskIdentity | None = None  # the new contents of the identity file
+        self.persist: list[Persist] | None = None  # a write to the Raft log
+        self.disk: list[DiskAction] = []  # work on snapshots, and compaction of the log
         self.save: SaveStates | None = None
-        self.completed: list[Request] = []
-        self.changes: list[tuple[SessionView, SessionState]] = []
-        self.events: list[LogEvent] = []
+        self.completed: list[Request] = []  # a client's requests that have finished
+        self.changes: list[tuple[SessionView, SessionState]] = []  # a client's sessions that have changed state
+        self.events: list[LogEvent] = []  # records for the Python logger
         self.calls: list[InboundCall] = []  # for this process's application
 
     def send(self, name: str, message: Any) -> None:

@@ -21,6 +21,7 @@ def origin_of(cluster_uuid: bytes) -> bytes:
 
 
 def successor_of(cluster_uuid: bytes, now_ms: int, random: bytes) -> bytes:
+    """Return a new id for a cluster that is restored or repaired at the wall-clock time `now_ms`."""
     return now_ms.to_bytes(6) + random[:2] + origin_of(cluster_uuid)
 
 

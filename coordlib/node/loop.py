@@ -48,10 +48,11 @@ POSTPONED_MS_MAX: Final = 50
 STALL_MS: Final = 100  # Waking up later than this counts as a stall (see `_wait_and_turn`).
 STALL_WARNING_MS: Final = 300  # The shortest election timeout, by default. Shorter stalls are harmless.
 DRAIN_MS_MAX: Final = 20  # how long to wait for delayed messages after a stall
-WARN_EVERY_MS: Final = 60_000
+WARN_EVERY_MS: Final = 60_000  # the minimum interval between two warnings of the same kind
 NO_QUORUM_MS: Final = 3000  # Log why there is no leader after this time, which is longer than an election.
 STOP_GRACE_SECONDS: Final = 5.0  # Added to the stop timeout, for closing files and sockets.
-SIGNAL_LATENCY_SECONDS: Final = 0.25
+SIGNAL_LATENCY_SECONDS: Final = 0.25  # the longest single wait, so that a pending signal is handled soon
+
 # How long to wait for log handlers, unless they are still busy with earlier records.
 LOG_WAIT_SECONDS: Final = 0.1
 LOG_IDLE_SECONDS: Final = 1.0  # the logging thread exits after being idle for this long
@@ -96,6 +97,7 @@ class _NodeThread(CriticalThread):
         self._writer.close(LOG_WAIT_SECONDS, drain=True)
 
     def log(self, record: logging.LogRecord) -> None:
+        """Queue a record for the logging thread. If that thread was idle, wait briefly for the record to be written."""
         self._records.append(record)
         if self._writer.backlog > 1:
             return  # a call of `_write` is already queued
@@ -131,7 +133,7 @@ class Flag:
 
     def __init__(self) -> None:
         self._is_set = False
-        self._waiting = threading.Lock()
+        self._waiting = threading.Lock()  # held until the flag is set, so that waiters can block on it
         self._waiting.acquire()
 
     def is_set(self) -> bool:
@@ -145,9 +147,9 @@ class Flag:
     def wait(self, timeout_seconds: float) -> bool:
         """Wait up to `timeout_seconds` for the flag to be set, and return True if it is."""
         deadline = time.monotonic() + timeout_seconds
-        while not self._is_set and (left := deadline - time.monotonic()) > 0:
+        while not self._is_set and (left_seconds := deadline - time.monotonic()) > 0:
             # Use short waits, because Python handles a signal that arrives just before a wait only after that wait.
-            if self._waiting.acquire(timeout=min(left, SIGNAL_LATENCY_SECONDS)):
+            if self._waiting.acquire(timeout=min(left_seconds, SIGNAL_LATENCY_SECONDS)):
                 self.set()  # wake the next waiting thread
         return self._is_set
 
@@ -156,18 +158,24 @@ class Kernel(PeerListener, Protocol):
     """The interface through which the node loop drives the I/O-free logic of a member or a client."""
 
     @property
-    def has_usable_leader(self) -> bool: ...
+    def has_usable_leader(self) -> bool:
+        """True if the node knows a leader that can serve its requests."""
 
     @property
-    def deadline(self) -> int: ...
+    def deadline(self) -> int:
+        """The latest time at which `tick` must be called."""
 
-    def tick(self, now: int) -> None: ...
+    def tick(self, now: int) -> None:
+        """Advance the clock to `now`, and fire the timers that are due."""
 
-    def was_late(self, late_ms: int, now: int) -> None: ...
+    def was_late(self, late_ms: int, now: int) -> None:
+        """Record that the node thread woke up `late_ms` later than scheduled."""
 
-    def begin_close(self, now: int, deadline_ms: int) -> None: ...
+    def begin_close(self, now: int, deadline_ms: int) -> None:
+        """Start shutting down, with the aim of finishing before `deadline_ms`."""
 
-    def has_left(self, now: int) -> bool: ...
+    def has_left(self, now: int) -> bool:
+        """Return True once a closing node can stop."""
 
     def status(self, now: int) -> dict[str, Any]: ...
 
@@ -188,17 +196,20 @@ class BaseDriver(Generic[K]):
 
     clock: Callable[[], int] = staticmethod(monotonic_ms)
     wall_clock: Callable[[], int] = staticmethod(wall_ms)
-    _reconnect_ms_max: int
+    _reconnect_ms_max: int  # the longest pause between two attempts to connect; set by each subclass
     _ping_ms = 1000  # the interval at which the transport probes its connections
     _timers_due_ms = NEVER  # when postponed timers must run
-    _busy: str  # why the node thread may be late
+    _busy: str  # the text that tells users why the node thread may be late; set by each subclass
 
     def __init__(self, name: str, settings: MemberSettings | ClientSettings) -> None:
         self.start_error: CoordError | None = None
         self.fatal: CoordError | None = None
         self.late_ms_max = 0
         self.name = name
-        self._shard_text = f" (shard {place_of(settings.group)[0]})" if settings.group else ""
+        self._shard_text = ""
+        if settings.group:
+            shard, _ = place_of(settings.group)
+            self._shard_text = f" (shard {shard})"
         # Do this before anything is opened, so that an error leaves no port or file open.
         self._keys = ClusterKeys.from_secrets(
             settings.secrets, settings.cluster, is_client=isinstance(settings, ClientSettings)
@@ -206,20 +217,20 @@ class BaseDriver(Generic[K]):
         self._make_transport = find_transport(settings.transport)
         self._needs_keys = getattr(self._make_transport, "needs_keys", True)
         _load_cryptography_once()  # load it here, because coordlib's threads never import modules
-        self.replica = Replica(
+        self.replica = Replica(  # this node's copy of the eventual maps
             _random_id(),
             HybridClock(monotonic_ms, wall_ms()),
             threading.RLock(),
             size_bytes_max=settings.tuning.eventual_size_bytes_max,
         )
-        self._questions: deque[Callable[[], None]] = deque()
+        self._questions: deque[Callable[[], None]] = deque()  # functions to run in the node thread; see `ask`
         self._thread: threading.Thread | None = None
         self._beginning = threading.Lock()  # Acquired once, by the node thread or by a stop that precedes it.
-        self._started = Flag()
+        self._started = Flag()  # set when the node first has a leader, or has stopped
         self._stop_deadline_ms: int | None = None  # set when the node is asked to stop
         self._stopped = Flag()
         self._recent_log: deque[tuple[int, str]] = deque(maxlen=RECENT_LOG_MAX)
-        self._late_warned_ms = 0
+        self._late_warned_ms = 0  # when the last warning about a stall was logged
         self._quorum_warning_ms = 0  # when to warn if there is still no leader
         self._quorum_timer = Timer(0)
         # Opened by the node thread.
@@ -273,7 +284,9 @@ class BaseDriver(Generic[K]):
     @property
     def error(self) -> CoordError | None:
         """The error that stopped the node, or None if it is still running or was asked to stop."""
-        return self.fatal or (None if isinstance(self.start_error, ClusterClosed) else self.start_error)
+        if self.fatal is not None:
+            return self.fatal
+        return None if isinstance(self.start_error, ClusterClosed) else self.start_error
 
     @property
     def has_opened(self) -> bool:
@@ -313,6 +326,8 @@ class BaseDriver(Generic[K]):
         return answer[0]
 
     def _ask_later(self, question: Callable[[K, int], None]) -> None:
+        """Have the node thread call `question` with the kernel and the current time, without waiting for it."""
+
         def run() -> None:
             assert self._kernel is not None
             question(self._kernel, self.clock())
@@ -348,18 +363,20 @@ class BaseDriver(Generic[K]):
             self._transport.wake()
 
     def _wake_or_begin(self) -> None:
+        """Wake the node thread, or start it if it is not running yet."""
         if self._transport is not None:
             self._transport.wake()
         elif self._thread is None or not self._thread.is_alive():
-            # A signal handler has interrupted `begin`, and would wait for a thread that cannot start. Only one of the
-            # two threads continues.
+            # A signal handler has interrupted `begin`, and would wait for a thread that cannot start, so start another.
+            # `_beginning` lets only one of the two threads continue.
             self.begin()
 
     # -- the node thread -----------------------------------------------------------------------------------
 
     def _main(self) -> None:
+        """Run the node from start to finish. This is the body of the node thread."""
         if not self._beginning.acquire(blocking=False):
-            return
+            return  # the node has already been stopped, or another thread runs it
         self._thread = threading.current_thread()
         try:
             self._open()
@@ -373,6 +390,7 @@ class BaseDriver(Generic[K]):
             self._end()
 
     def _end(self) -> None:
+        """Close everything, and wake the threads that are waiting for the node to start or stop."""
         try:
             self._close()
         except Exception:
@@ -409,7 +427,9 @@ class BaseDriver(Generic[K]):
     def _make_links(self, kernel: K, cluster: str, disk_id: bytes = b"") -> Links:
         """Create the `Links` object that manages this node's connections. Clients leave `disk_id` empty."""
         assert self._transport is not None
-        identity = ChannelIdentity(cluster, self.name, _random_id(), bool(disk_id), disk_id)
+        incarnation = _random_id()
+        is_member = bool(disk_id)
+        identity = ChannelIdentity(cluster, self.name, incarnation, is_member, disk_id)
         return Links(self._transport, self._keys, identity, kernel, random_bytes=os.urandom, wall_clock=self.wall_clock)
 
     def _close(self) -> None:
@@ -438,6 +458,7 @@ class BaseDriver(Generic[K]):
         raise NotImplementedError
 
     def _loop(self) -> None:
+        """Run turns until the node is asked to stop, and then until the kernel has finished closing."""
         transport = self._transport
         links = self._links
         kernel = self._kernel
@@ -446,13 +467,15 @@ class BaseDriver(Generic[K]):
         now = monotonic_ms()
         self._quorum_warning_ms = now + NO_QUORUM_MS
         kernel.timers.add({self._quorum_timer: partial(self._check_quorum, kernel)})
+        # Starting: the node is looking for a leader.
         while self._stop_deadline_ms is None and not self._started.is_set():
             now = self._wait_and_turn(transport, kernel, links, now)
             if kernel.has_usable_leader:
                 self._started.set()
+        # Running.
         while self._stop_deadline_ms is None:
             now = self._wait_and_turn(transport, kernel, links, now)
-        # One more turn takes the input that callers submitted before they asked for the stop.
+        # Stopping. One more turn takes the input that callers submitted before they asked for the stop.
         transport.wake()
         now = self._wait_and_turn(transport, kernel, links, now)
         kernel.begin_close(now, self._stop_deadline_ms)
@@ -490,6 +513,7 @@ class BaseDriver(Generic[K]):
             links.receive(events, now)
         self._take_input(kernel, now)
         if len(events) >= POLLED_MAX and now < self._timers_due_ms:
+            # More input is probably waiting, so postpone the timers until it has been read.
             self._timers_due_ms = min(self._timers_due_ms, now + POSTPONED_MS_MAX)
         else:
             self._timers_due_ms = NEVER
@@ -498,8 +522,9 @@ class BaseDriver(Generic[K]):
             if late_ms > 0:
                 kernel.was_late(late_ms, now)
             kernel.tick(now)
-        while self._questions:  # before the actions, since a question may cause some
-            self._questions.popleft()()
+        while self._questions:  # before `_carry_out`, because a question may make the kernel request I/O
+            question = self._questions.popleft()
+            question()
         self._carry_out(kernel, now)
         if links.faults.events:
             self._log(links.faults.events)
@@ -517,9 +542,11 @@ class BaseDriver(Generic[K]):
             self._log([LogEvent(logging.WARNING, "node.no-quorum", f"calls wait or fail: {why}", {})])
 
     def _was_late(self, late_ms: int, now: int) -> None:
+        """Record a stall of the node thread, and log a warning if it was long."""
         self.late_ms_max = max(self.late_ms_max, late_ms)
         self._quorum_warning_ms = now + NO_QUORUM_MS  # the time of the pause does not count
-        if late_ms > STALL_WARNING_MS and now - self._late_warned_ms > WARN_EVERY_MS and self._started.is_set():
+        is_warning_due = late_ms > STALL_WARNING_MS and now - self._late_warned_ms > WARN_EVERY_MS
+        if is_warning_due and self._started.is_set():
             self._late_warned_ms = now
             log.warning(
                 "%s: the node thread did not run for %d ms: this process or its machine was paused, or %s",
@@ -544,6 +571,7 @@ class BaseDriver(Generic[K]):
         return self.name + self._shard_text
 
     def _log(self, events: list[LogEvent]) -> None:
+        """Pass the kernel's log events to the Python logger, and keep their text for the status."""
         for event in events:
             # A path may contain bytes that CBOR rejects.
             text = event.message.encode(errors="replace").decode()
@@ -561,4 +589,5 @@ def _load_cryptography_once() -> None:
 
 
 def _random_id() -> int:
+    """Return a random 63-bit number."""
     return int.from_bytes(os.urandom(8), "big") >> 1

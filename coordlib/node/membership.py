@@ -42,17 +42,21 @@ class Membership:
 
     def __init__(self, node_id: str, endpoints: Mapping[str, str]) -> None:
         self.node_id = node_id
-        self.configured = dict(endpoints)
+        self.configured = dict(endpoints)  # the members in this node's settings
         self.cluster_uuid = b""
         self.founders = tuple((name, b"") for name in sorted(endpoints))
-        self.version = self.revision = 0
+        self.version = 0
+        self.revision = 0
         self.on_change: Callable[[], None] = lambda: None
-        self._hints: dict[str, str] = {}  # endpoints that other members use
-        self._chosen: dict[tuple[str, int], str] = {}  # see `dial`; by name and `since`
-        self._answered: dict[tuple[str, int, str], str] = {}  # see `note_answer`
+        self._hints: dict[str, str] = {}  # by name: the endpoints that other members use
+        # The keys include the record's `since`, so that a new member does not inherit the endpoints of an earlier one
+        # with the same name.
+        self._chosen: dict[tuple[str, int], str] = {}  # by (name, since); see `dial`
+        self._answered: dict[tuple[str, int, str], str] = {}  # by (name, since, logged endpoint); see `note_answer`
         self._set_records(MemberRecord(name) for name in endpoints)
 
     def _set_records(self, records: Iterable[MemberRecord]) -> None:
+        """Replace the records, recompute all the attributes that are derived from them, and report the change."""
         self.records = {record.name: record for record in sorted(records)}
         self.voters = tuple(name for name, record in self.records.items() if record.role == VOTER)
         self.disks = {name: record.disk_id for name, record in self.records.items() if record.disk_id}
@@ -79,7 +83,8 @@ class Membership:
         a new address that the cluster has not recorded yet.
         """
         listed = self.listed_endpoint(name)
-        return list(dict.fromkeys((self.configured.get(name, listed), listed)))
+        configured = self.configured.get(name, listed)
+        return [listed] if configured == listed else [configured, listed]
 
     @property
     def quorum(self) -> int:
@@ -94,7 +99,7 @@ class Membership:
     @property
     def member_list(self) -> MemberList:
         """The membership as a `MemberList`, for sending to other members and storing in the identity file."""
-        endpoints = tuple(item for item in self.endpoints.items() if item[1])
+        endpoints = tuple((name, endpoint) for name, endpoint in self.endpoints.items() if endpoint)
         return MemberList(self.cluster_uuid, self.founders, self.version, tuple(self.records.values()), endpoints)
 
     def admits(self, name: str, disk_id: bytes) -> bool:
@@ -103,15 +108,18 @@ class Membership:
 
         Until the member list first changes, the name is sufficient, because `Peers.judge` checks the disk.
         """
-        return self.disks.get(name) == disk_id if self.version else name in self.records
+        if not self.version:
+            return name in self.records
+        return self.disks.get(name) == disk_id
 
     # -- updates
 
     def learn_cluster(self, cluster_uuid: bytes, founders: Iterable[tuple[str, bytes]]) -> None:
-        """Replace the configured members with the founding members of a cluster. Only the first call has any action."""
+        """Replace the configured members with the founding members of a cluster. Later calls do nothing."""
         if not self.cluster_uuid:
-            self.cluster_uuid, self.founders = cluster_uuid, tuple(sorted(founders))
-            self._set_records(MemberRecord(name, "", disk_id) for name, disk_id in self.founders)
+            self.cluster_uuid = cluster_uuid
+            self.founders = tuple(sorted(founders))
+            self._set_records(MemberRecord(name, disk_id=disk_id) for name, disk_id in self.founders)
 
     def learn(self, version: int, records: Iterable[MemberRecord]) -> None:
         """Replace the member list with the committed `records` if `version` is newer than the current version."""
@@ -123,7 +131,7 @@ class Membership:
 
     def replace(self, records: Iterable[MemberRecord]) -> None:
         """Replace the member list with the one from etcd. Member lists from the log are ignored from now on."""
-        self.version = 1 << 62
+        self.version = 1 << 62  # higher than any version in the log
         self._set_records(records)
 
     def learn_disks(self, disks: Iterable[tuple[str, bytes]]) -> bool:
@@ -131,7 +139,7 @@ class Membership:
         known = self.disks | {name: disk_id for name, disk_id in disks if disk_id and name in self.records}
         if self.version or known == self.disks:
             return False
-        self._set_records(MemberRecord(name, "", known.get(name, b"")) for name in self.records)
+        self._set_records(MemberRecord(name, disk_id=known.get(name, b"")) for name in self.records)
         return True
 
     def learn_endpoints(self, endpoints: Iterable[Sequence[str]]) -> None:

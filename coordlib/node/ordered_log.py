@@ -1,9 +1,11 @@
 """
-The contract between a group and its consensus algorithm: an ordered, durable log with a leader.
+The interface between a member and its consensus algorithm: an ordered, durable log with a leader.
 
-`ConsensusGroup` depends on nothing else, such as votes, disks or followers, so the log can be implemented in different
-ways. `ReplicatedLog` uses Raft and the members' own disks, and `EtcdLog` uses etcd. Until there is a cluster,
-`Formation` stands in as a log without a leader.
+The member's `ConsensusGroup` applies this log. It knows nothing of votes, disks or followers, so the log can be
+implemented in different ways.
+
+`ReplicatedLog` uses Raft and the members' own disks, and `EtcdLog` uses etcd. Until there is a cluster, `Formation`
+stands in as a log without a leader.
 
 To add another log, create it in `MemberKernel._enter_cluster`. The kernel needs a `MemberLog`, of which `Formation` is
 the shortest example, and a matching `Consensus`.
@@ -130,7 +132,10 @@ class MemberLog(OrderedLog, Protocol):
     def advance(self, now: int) -> bool:
         """Process the input received so far, and queue the resulting I/O. Return True if there was anything to do."""
 
-    def peer_up(self, name: str, *, is_same_run: bool) -> None: ...
+    def peer_up(self, name: str, *, is_same_run: bool) -> None:
+        """
+        Handle a new connection to a member. `is_same_run` is False if it may have restarted since its last message.
+        """
 
     def peer_down(self, name: str) -> None: ...
 
