@@ -91,7 +91,7 @@ def test_a_backup_restarts_when_the_leader_dies_and_a_cancelled_one_leaves_no_fi
     append(leader, 50)
     world.run(500)
     backup, cancelled = (client.start_operation(backup_gen(client, each)) for each in (path, tmp_path / "other"))
-    assert world.run(1000, lambda: any(each.number == 3 for each in leader.kernel._backups._open.values()))
+    assert world.run(1000, lambda: any(each.last_number == 3 for each in leader.kernel._backups._open.values()))
     cancelled.cancel()
     leader.kill()
     assert world.run(TIMEOUT_MS, lambda: backup.is_done)
