@@ -3,13 +3,16 @@ Monitoring of a running cluster, for operators and their tools. See docs/operate
 
 ::
 
-    observer   a client without a session, which asks all members for their status
-    health     interprets the statuses, to find the leader and describe any problems
-    consumers  the lag and the parked events of consumers
-    overview   the content of the status page and of `coordlib status --watch`
-    web        the ASGI application: probes, metrics, and the files in page/
-    metrics    Prometheus
-    tracing    OpenTelemetry
+    observer    a client without a session, which asks all members for their status
+    health      interprets the statuses, to find the leader and describe any problems
+    hosts       decides whether the hosts in the settings belong to one cluster
+    comparison  compares the members' states, for `coordlib doctor --state`
+    base        what monitoring needs from a cluster object
+    consumers   the lag and the parked events of consumers
+    overview    the content of the status page and of `coordlib status --watch`
+    web         the ASGI application: probes, metrics, and the files in page/
+    metrics     Prometheus
+    tracing     OpenTelemetry
 
 Only the last three need extras. No node depends on this package, and it never handles map values or event data.
 """

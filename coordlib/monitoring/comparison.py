@@ -1,9 +1,12 @@
 """
 Compares the members' states at one log index, for `coordlib doctor --state`. This module performs no I/O.
 
-Every member must receive the query before it passes the index (see `node.member.digests`). The first attempt uses the
-latest applied index, which works if the log is idle. If a member has passed it, the next attempt aims ahead by twice
-the distance that the log has moved. If the log does not get there, the next one uses the latest index again.
+Each member is asked for a *digest*, which is a hash of its state at that index (see `node.member.digests`). It can only
+provide one if the query arrives before it has applied any later entry, so finding an index may take several attempts:
+
+1. The first attempt uses the latest applied index, which works if the log is idle.
+2. If a member has already passed the index, the next attempt aims ahead, by twice the distance that the log has moved.
+3. If the log does not get that far in time, the next attempt uses the latest index again.
 
 Invariant: only digests of the same index are compared, so timing can prevent a result but cannot falsify it.
 """
@@ -58,7 +61,7 @@ class StateComparison:
                 self.older.append(name)
         self._latest_index: int = survey.newest.get("applied_index", 0)
         self._attempts = 0
-        self._begin_attempt(0, now)
+        self._begin_attempt(now, entries_ahead=0)
 
     @property
     def pending(self) -> list[str]:
@@ -77,31 +80,37 @@ class StateComparison:
     @property
     def majority(self) -> list[str]:
         """The group with more than half of all members, including those that were left out. Empty if there is none."""
-        return next((group for group in self.groups if 2 * len(group) > len(self._members)), [])
+        for group in self.groups:
+            if 2 * len(group) > len(self._members):
+                return group
+        return []
 
     def receive(self, replies: Mapping[str, Status], now: int) -> None:
         """Handle the replies to one round of queries. Members that did not answer are omitted."""
-        self._latest_index = max([self._latest_index, *(reply["applied_index"] for reply in replies.values())])
+        for reply in replies.values():
+            self._latest_index = max(self._latest_index, reply["applied_index"])
         if any(reply["stage"] == DigestStage.MISSED for reply in replies.values()):
-            self._begin_attempt(2 * (self._latest_index - self._begin_index), now)
+            entries_moved = self._latest_index - self._begin_index
+            self._begin_attempt(now, entries_ahead=2 * entries_moved)
         elif self._latest_index < self.index and now - self._begin_ms > REACH_MS_MAX:
-            self._begin_attempt(0, now)
+            self._begin_attempt(now, entries_ahead=0)
         else:
             for name in self.pending:
                 self._note_progress(name, replies.get(name, {}), now)
 
-    def _begin_attempt(self, lead: int, now: int) -> None:
-        self.index: int = self._latest_index + lead
+    def _begin_attempt(self, now: int, *, entries_ahead: int) -> None:
+        self.index: int = self._latest_index + entries_ahead
         self.digests: dict[str, bytes] = {}
         self._begin_index: int = self._latest_index
         self._begin_ms: int = now
         self._hashed_bytes = dict.fromkeys(self._members, 0)
-        self._progress_ms = dict.fromkeys(self._members, now)
+        self._progress_ms = dict.fromkeys(self._members, now)  # when each member last made progress
         self._attempts += 1
         if self._attempts > ATTEMPTS_MAX:
             self.failures |= dict.fromkeys(self.pending, "no common position of the log was found. Try again")
 
     def _note_progress(self, name: str, reply: Status, now: int) -> None:
+        """Record the member's digest or its progress, or give up on it if it is stuck. An empty `reply` is silence."""
         if reply.get("stage") == DigestStage.DONE:
             self.digests[name] = reply["digest"]
         elif reply.get("hashed_bytes", 0) > self._hashed_bytes[name]:

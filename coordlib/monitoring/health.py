@@ -1,6 +1,10 @@
 """
 Interpretation of the members' statuses, shared by `coordlib status`, `coordlib doctor` and the status page.
 
+A *status* is the dict in which one member describes itself, and a `Survey` holds the statuses of all members of one
+shard. From these it derives the leader, the *problems* that exist now, and the *incidents* that have happened since the
+members started. This module performs no I/O.
+
 Most keys of a status are treated as optional, because a member reports fewer of them until its cluster is formed.
 """
 
@@ -88,10 +92,13 @@ class Survey:
     def endpoints(self) -> dict[str, str]:
         """The endpoint of each member, sorted by name. The endpoints are empty until the cluster is formed."""
         listed = {name: entry["endpoint"] for name, entry in self.newest.get("members", {}).items()}
-        return dict(sorted((listed or dict.fromkeys(self.statuses, "")).items()))
+        if not listed:
+            return dict.fromkeys(sorted(self.statuses), "")
+        return dict(sorted(listed.items()))
 
     @property
     def silent(self) -> list[str]:
+        """The names of the members that did not respond."""
         return [name for name in self.endpoints if name not in self.statuses]
 
     @property
@@ -107,7 +114,8 @@ class Survey:
     @property
     def leader(self) -> str:
         """The name of the leader in the latest term, as reported by any member, or "" if there is none."""
-        return max((s["leader"] for s in self.statuses.values() if s.get("term") == self.term), default="")
+        reported = [status["leader"] for status in self.statuses.values() if status.get("term") == self.term]
+        return max(reported, default="")  # a member that knows no leader reports "", which sorts before any name
 
     @property
     def commit_index(self) -> int:
@@ -115,6 +123,7 @@ class Survey:
 
     @property
     def headline(self) -> str:
+        """A few words that say which member leads, or that none does."""
         if not self.statuses:
             return "no member answers"
         if not any(status.get("is_formed") for status in self.statuses.values()):
@@ -130,13 +139,14 @@ class Survey:
 
         This is empty if the cluster does not keep its log in etcd.
         """
-        found: Status = self.statuses.get(self.leader, self.newest).get("etcd", {})
-        return found
+        etcd: Status = self.statuses.get(self.leader, self.newest).get("etcd", {})
+        return etcd
 
     @property
     def log(self) -> str:
         """A one-line description of where the log is stored, including request statistics if it is in etcd."""
-        if not (etcd := self.etcd):
+        etcd = self.etcd
+        if not etcd:
             return "Raft, on the disks of the members"
         mean_ms = etcd["requests_ms"] / max(1, etcd["requests"])
         up = [server for server in etcd["servers"].values() if "problem" not in server]
@@ -152,10 +162,16 @@ class Survey:
 
         This is empty if the leader did not respond. The rates of shard 0 cover the transactions of all shards.
         """
-        found = self.statuses.get(self.leader, {}).get("transactions", {})
-        return {name: found[key] / 60 for name in ("commits", "aborts") if (key := f"{name}_per_minute") in found}
+        transactions = self.statuses.get(self.leader, {}).get("transactions", {})
+        rates = {}
+        for name in ("commits", "aborts"):
+            key = f"{name}_per_minute"
+            if key in transactions:
+                rates[name] = transactions[key] / 60
+        return rates
 
     def role(self, name: str) -> str:
+        """Return the role of the member `name` for display, followed by its state if a change is in progress."""
         if name not in self.statuses:
             return "no answer"
         role: str = self.statuses[name].get("role", "not formed")
@@ -172,8 +188,10 @@ class Survey:
 
     def problems(self) -> list[str]:
         """Return a message for each current problem. A message is no longer returned once its cause has been fixed."""
+        texts = list(self.strangers.values())
         # If all members respond, connection problems only concern former members, or a second route to a member.
-        texts = list(self.connection_problems) if self.silent or not self.leader else []
+        if self.silent or not self.leader:
+            texts += self.connection_problems
         for name, endpoint in self.endpoints.items():
             if name in self.statuses:
                 texts += [f"{name}: {text}" for text in self._member_problems(name)]
@@ -181,7 +199,9 @@ class Survey:
                 texts.append(f"{name} at {endpoint} does not answer: is it running and reachable?")
         for status in self.statuses.values():
             texts += etcd_problems(status.get("etcd", {}))
-        return list(dict.fromkeys([*self.strangers.values(), *texts, *self._clock_problems(), *self._state_problems()]))
+        texts += self._clock_problems()
+        texts += self._state_problems()
+        return _without_duplicates(texts)
 
     def incidents(self) -> Iterator[str]:
         """
@@ -190,59 +210,85 @@ class Survey:
         Their causes may no longer exist.
         """
         for name, status in sorted(self.statuses.items()):
-            for code, count in sorted({**status.get("counters", {}), **status.get("wire", {})}.items()):
+            counters = {**status.get("counters", {}), **status.get("wire", {})}
+            for code, count in sorted(counters.items()):
                 if count and code in _BAD_INPUT:
                     yield f"{name}: {count:,} {_BAD_INPUT[code]}"
             if count := status.get("events", {}).get("repaired_files"):
                 yield f"{name}: has repaired {count:,} damaged files of events. Check its disk"
             if status.get("late_ms_max", 0) > LATE_MS_MAX:
-                causes = (
-                    "a CPU limit, or busy threads in its process (then make it a client)"
-                    if "etcd" in status
-                    else "a slow disk, a CPU limit, or busy threads in its process "
-                    '(isolation="process" helps against these)'
-                )
+                if "etcd" in status:
+                    causes = "a CPU limit, or busy threads in its process (then make it a client)"
+                else:
+                    causes = (
+                        "a slow disk, a CPU limit, or busy threads in its process "
+                        '(isolation="process" helps against these)'
+                    )
                 yield f"{name}: once did not run for {status['late_ms_max']:,} ms. Look for {causes}"
 
     def _member_problems(self, name: str) -> Iterator[str]:
+        """Yield the problems of the member `name`, which has responded."""
         status = self.statuses[name]
-        # `problems` already reports these.
-        about_silent = tuple(f"member {other!r} at " for other in self.silent)
-        yield from (text for text in status.get("problems", ()) if not text.startswith(about_silent))
+        # Omit the member's complaints about silent members, because `problems` already reports those.
+        silent_prefixes = tuple(f"member {other!r} at " for other in self.silent)
+        for text in status.get("problems", ()):
+            if not text.startswith(silent_prefixes):
+                yield text
         yield from status.get("wire_problems", {}).values()
-        for other, entry in status.get("members", {}).items():
+
+        members = status.get("members", {})
+        for other, entry in members.items():
             if other in self.statuses and not entry.get("is_up", True):
                 yield (
                     f"cannot reach {other} at {entry['endpoint']}, although {other} runs: "
                     "check the address and firewalls"
                 )
-        if not status.get("members", {}).get(name, {}).get("is_fit", True):
+        if not members.get(name, {}).get("is_fit", True):
             yield "lets any healthier member lead, because it keeps stalling or is closing. Check its disk and its CPU"
+
+        # The member is late if it still lacks entries that the most advanced member applied several seconds ago.
         is_late = status.get("applied_index", 0) < self.newest.get("earlier_applied_index", 0)
         if is_late or self.lag(name) > LAG_MAX:
             yield f"{self.lag(name):,} entries behind. If this number does not fall, its disk or network is too slow"
-        yield from status.get("events", {}).get("damage", ())
-        free_bytes = status.get("disk", {}).get("free_bytes")
-        if status.get("events", {}).get("room_bytes") == 0:
-            yield f"its disk has no room for events, so appends are refused: {DISK_REMEDY}"
-        if free_bytes is not None and (text := disk_problem(free_bytes, status.get("state", {}).get("state_bytes", 0))):
-            yield text
+        yield from _storage_problems(status)
 
     def _clock_problems(self) -> Iterator[str]:
-        clocks = sorted((s["wall_ms"], name) for name, s in self.statuses.items() if "wall_ms" in s)
-        if clocks and (spread_ms := clocks[-1][0] - clocks[0][0]) > CLOCK_SPREAD_MS_MAX + self.duration_ms:
+        clocks = [(status["wall_ms"], name) for name, status in self.statuses.items() if "wall_ms" in status]
+        if not clocks:
+            return
+        earliest_ms, earliest_member = min(clocks)
+        latest_ms, latest_member = max(clocks)
+        spread_ms = latest_ms - earliest_ms
+        if spread_ms > CLOCK_SPREAD_MS_MAX + self.duration_ms:  # the members did not all answer at the same moment
             yield (
-                f"the clock of {clocks[-1][1]} is {format_duration(spread_ms)} ahead of the clock of {clocks[0][1]}. "
-                "Locks stay safe, but dates may be wrong: run NTP on all hosts"
+                f"the clock of {latest_member} is {format_duration(spread_ms)} ahead of the clock of "
+                f"{earliest_member}. Locks stay safe, but dates may be wrong: run NTP on all hosts"
             )
 
     def _state_problems(self) -> Iterator[str]:
         yield from warnings_of(self.newest.get("quotas", {})).values()
         transactions = self.newest.get("transactions", {})
-        if (age_ms := transactions.get("pending_oldest_ms", 0)) > IN_DOUBT_MS_MAX:
+        age_ms = transactions.get("pending_oldest_ms", 0)
+        if age_ms > IN_DOUBT_MS_MAX:
             yield f"a transaction has been unfinished for {format_duration(age_ms)}: see `coordlib tx in-doubt`"
         if transactions.get("heuristics"):
             yield "a branch is unverified after a failover, or was ended by hand: see `coordlib tx in-doubt`"
+
+
+def _storage_problems(status: Status) -> Iterator[str]:
+    events = status.get("events", {})
+    yield from events.get("damage", ())
+    if events.get("room_bytes") == 0:
+        yield f"its disk has no room for events, so appends are refused: {DISK_REMEDY}"
+    free_bytes = status.get("disk", {}).get("free_bytes")
+    if free_bytes is not None:
+        state_bytes = status.get("state", {}).get("state_bytes", 0)
+        if problem := disk_problem(free_bytes, state_bytes):
+            yield problem
+
+
+def _without_duplicates(texts: Iterable[str]) -> list[str]:
+    return list(dict.fromkeys(texts))
 
 
 def by_shard(shards: Sequence[Iterable[str]]) -> list[str]:
@@ -251,27 +297,40 @@ def by_shard(shards: Sequence[Iterable[str]]) -> list[str]:
 
     Each message is prefixed with the shards that reported it, unless all of them did.
     """
-    found: dict[str, list[str]] = {}
+    reporters: dict[str, list[str]] = {}  # the numbers of the shards that have each message
     for index, texts in enumerate(shards):
-        for text in dict.fromkeys(texts):
-            found.setdefault(text, []).append(str(index))
-    return [text if len(where) == len(shards) else f"shard {', '.join(where)}: {text}" for text, where in found.items()]
+        for text in _without_duplicates(texts):
+            reporters.setdefault(text, []).append(str(index))
+    merged = []
+    for text, numbers in reporters.items():
+        if len(numbers) == len(shards):
+            merged.append(text)
+        else:
+            merged.append(f"shard {', '.join(numbers)}: {text}")
+    return merged
 
 
 def headline_of(surveys: Sequence[Survey]) -> str:
+    """Return a headline for the whole cluster, which names the shards without a leader, or else all the leaders."""
     if len(surveys) == 1:
         return surveys[0].headline
-    troubles = by_shard([[] if survey.leader else [survey.headline] for survey in surveys])
-    leaders = sorted(Counter(survey.leader for survey in surveys).items())
-    shares = ", ".join(f"{name} leads {count}" for name, count in leaders)
-    return f"{len(surveys)} shards; {'; '.join(troubles) or shares}"
+    leaderless = by_shard([[] if survey.leader else [survey.headline] for survey in surveys])
+    if leaderless:
+        summary = "; ".join(leaderless)
+    else:
+        shard_counts = Counter(survey.leader for survey in surveys)
+        summary = ", ".join(f"{name} leads {count}" for name, count in sorted(shard_counts.items()))
+    return f"{len(surveys)} shards; {summary}"
 
 
 def problems_of(surveys: Sequence[Survey]) -> list[str]:
+    """Return the problems of all shards, and a message for each member whose state differs between shards."""
     texts = by_shard([survey.problems() for survey in surveys])
-    lists = [survey.newest.get("members", {}) for survey in surveys if survey.leader]
-    for name in sorted({name for members in lists for name in members}):
-        if len({members.get(name, {}).get("state") for members in lists}) > 1:
+    members_by_shard = [survey.newest.get("members", {}) for survey in surveys if survey.leader]
+    names = {name for members in members_by_shard for name in members}
+    for name in sorted(names):
+        states = {members.get(name, {}).get("state") for members in members_by_shard}
+        if len(states) > 1:
             texts.append(
                 f"a change of member {name} is complete in only some shards. If this persists, repeat the change"
             )
@@ -282,8 +341,11 @@ def etcd_problems(etcd: Status) -> list[str]:
     """Return the connection problems and alarms of the etcd servers, given the status of an etcd client."""
     texts: list[str] = []
     for name, server in etcd.get("servers", {}).items():
-        texts += [f"etcd at {name}: {server['problem']}"] if "problem" in server else server.get("alarms", ())
-    return list(dict.fromkeys(texts))
+        if "problem" in server:
+            texts.append(f"etcd at {name}: {server['problem']}")
+        else:
+            texts += server.get("alarms", ())
+    return _without_duplicates(texts)
 
 
 def disk_problem(free_bytes: int, state_bytes: int = 0) -> str:
@@ -301,14 +363,15 @@ def format_rate(rate: float) -> str:
 
 def format_size(size_bytes: int) -> str:
     for shift, unit in ((40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")):
-        if size_bytes >> shift:
+        if size_bytes >> shift:  # at least one whole unit
             return f"{size_bytes / (1 << shift):.1f} {unit}"
     return f"{size_bytes} B"
 
 
 def format_duration(duration_ms: int) -> str:
+    """Format a duration in the largest unit of which it has at least two, rounding down."""
     seconds = max(0, duration_ms) // 1000
-    for length, unit in ((86_400, "days"), (3600, "h"), (60, "min")):
-        if seconds >= 2 * length:
-            return f"{seconds // length} {unit}"
+    for unit_seconds, unit in ((86_400, "days"), (3600, "h"), (60, "min")):
+        if seconds >= 2 * unit_seconds:
+            return f"{seconds // unit_seconds} {unit}"
     return f"{seconds} s"

@@ -34,9 +34,10 @@ def foreign_endpoints(hosts: Sequence[ListedHost], node: str) -> list[str]:
     """
     formed = [host for host in hosts if host.cluster_uuid]
     own = [host for host in formed if host.status["node"] == node]
-    ids = [host.cluster_uuid for host in own or formed]
-    chosen = max(ids, key=ids.count, default="")
-    return [host.endpoint for host in formed if host.cluster_uuid != chosen]
+    candidates = own or formed
+    cluster_uuids = [host.cluster_uuid for host in candidates]
+    chosen_uuid = max(cluster_uuids, key=cluster_uuids.count, default="")
+    return [host.endpoint for host in formed if host.cluster_uuid != chosen_uuid]
 
 
 def problem_of(host: ListedHost, newest: Mapping[str, Any]) -> str:
@@ -67,4 +68,7 @@ def problem_of(host: ListedHost, newest: Mapping[str, Any]) -> str:
 
 
 def _describe(status: Mapping[str, Any]) -> str:
-    return f"id {status['cluster_uuid'][:12]}, with {', '.join(sorted(status.get('members', [status['node']])))}"
+    """Describe the cluster of the member that reported `status`, by its id and its members."""
+    short_id = status["cluster_uuid"][:12]
+    names = status.get("members", [status["node"]])
+    return f"id {short_id}, with {', '.join(sorted(names))}"

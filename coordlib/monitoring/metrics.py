@@ -1,7 +1,8 @@
 """
 Prometheus metrics.
 
-Operations are measured as they run, and all other values are read from the status on each scrape.
+Operations are measured as they run. All other values are read on each scrape from the *status*, which is the dict in
+which a node describes itself (see `Cluster.stats`).
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial
 from itertools import accumulate
 from time import perf_counter
-from typing import Final
+from typing import Any, Final
 
 from prometheus_client import Counter, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -64,7 +65,7 @@ _NUMBERS: Final = (
 )  # fmt: skip
 
 # Statistics of the state machine that are not object counts.
-_NO_OBJECTS: Final = re.compile("^tx_|_bytes|_ms$|_index$|^(duplicates|errors|grants)$")
+_NOT_AN_OBJECT_COUNT: Final = re.compile("^tx_|_bytes|_ms$|_index$|^(duplicates|errors|grants)$")
 
 
 class Metrics(Collector):
@@ -77,9 +78,12 @@ class Metrics(Collector):
 
     def __init__(self, stats: Callable[[], Status]) -> None:
         self._stats = stats
-        self._directory = os.environ.get("PROMETHEUS_MULTIPROC_DIR")
-        if self._directory is not None and not os.access(f"{self._directory}/.", os.W_OK):
-            raise ConfigError(f"PROMETHEUS_MULTIPROC_DIR={self._directory} is not a writable directory: create it")
+        self._multiprocess_dir = os.environ.get("PROMETHEUS_MULTIPROC_DIR")
+        # Appending "/." makes the check fail for anything but a directory.
+        if self._multiprocess_dir is not None and not os.access(f"{self._multiprocess_dir}/.", os.W_OK):
+            raise ConfigError(
+                f"PROMETHEUS_MULTIPROC_DIR={self._multiprocess_dir} is not a writable directory: create it"
+            )
         self._durations = Histogram(
             "coordlib_operation_duration_seconds",
             "Duration of operations, as their callers see it.",
@@ -88,7 +92,7 @@ class Metrics(Collector):
             registry=None,
         )
         self._errors = Counter("coordlib_operation_errors", "Failed operations.", ["operation", "code"], registry=None)
-        self._durations_of = cache(self._durations.labels)
+        self._durations_of = cache(self._durations.labels)  # avoids looking up the label for each operation
         self._lock_waits = Histogram(
             "coordlib_lock_wait_seconds",
             "Time spent in the queue of a lock that was not free.",
@@ -126,24 +130,36 @@ class Metrics(Collector):
             status = self._stats()
         except CoordError:
             status = {}
-        # Values for the cluster object as a whole are reported with its first shard.
-        yield from (_shard_metrics([status, *status["shards"][1:]]) if "shards" in status else _node_metrics(status))
-        stuck = GaugeMetricFamily(
-            "coordlib_consumer_stuck",
-            "1 while a projection or a consumer group is stuck in this process.",
-            labels=["kind", "name", "error"],
-        )
-        for labels in status.get("stuck_consumers", ()):
-            stuck.add_metric(list(map(printable, labels)), 1)
-        yield stuck
+        if "shards" in status:
+            # Values for the cluster object as a whole are reported with its first shard.
+            yield from _shard_metrics([status, *status["shards"][1:]])
+        else:
+            yield from _node_metrics(status)
+        yield _stuck_consumers_metric(status)
         yield from _consumer_metrics(status)
-        if self._directory is None:
+        yield from self._operation_metrics()
+
+    def _operation_metrics(self) -> Iterator[Metric]:
+        """Yield the measurements of operations. In Prometheus's multiprocess mode, they cover all worker processes."""
+        if self._multiprocess_dir is None:
             for collector in self._measured:
                 yield from collector.collect()
-        else:
-            workers: Collector = MultiProcessCollector(None, self._directory)  # type: ignore[no-untyped-call]
-            names = {metric.name for collector in self._measured for metric in collector.describe()}
-            yield from (metric for metric in workers.collect() if metric.name in names)
+            return
+        workers: Collector = MultiProcessCollector(None, self._multiprocess_dir)  # type: ignore[no-untyped-call]
+        # The directory may also contain the application's own metrics.
+        our_names = {metric.name for collector in self._measured for metric in collector.describe()}
+        yield from (metric for metric in workers.collect() if metric.name in our_names)
+
+
+def _stuck_consumers_metric(status: Status) -> Metric:
+    stuck = GaugeMetricFamily(
+        "coordlib_consumer_stuck",
+        "1 while a projection or a consumer group is stuck in this process.",
+        labels=["kind", "name", "error"],
+    )
+    for labels in status.get("stuck_consumers", ()):
+        stuck.add_metric([printable(label) for label in labels], 1)
+    return stuck
 
 
 def _consumer_metrics(status: Status) -> Iterator[Metric]:
@@ -181,9 +197,11 @@ def _lag_metrics(kind: str, label: str, lags: dict[str, Lag]) -> Iterator[Metric
 def _node_metrics(status: Status) -> Iterator[Metric]:
     yield GaugeMetricFamily("coordlib_up", "1 if the node answers.", "node" in status)
     if "node" in status:
-        yield from _numbers(status)
-        yield from _families(status)
-        yield from _log(status)
+        yield from _leader_metrics(status)
+        yield from _number_metrics(status)
+        yield from _labelled_metrics(status)
+        yield from _disk_metrics(status)
+        yield from _log_metrics(status)
 
 
 def _shard_metrics(statuses: Iterable[Status]) -> Iterable[Metric]:
@@ -197,19 +215,39 @@ def _shard_metrics(statuses: Iterable[Status]) -> Iterable[Metric]:
     return families.values()
 
 
-def _numbers(status: Status) -> Iterator[Metric]:
-    has_leader = not status["problems"] if status.get("is_client") else bool(status.get("leader"))
+def _leader_metrics(status: Status) -> Iterator[Metric]:
+    if status.get("is_client"):
+        has_leader = not status["problems"]  # a client reports problems only while it has no usable leader
+    else:
+        has_leader = bool(status.get("leader"))
     yield GaugeMetricFamily("coordlib_has_leader", "1 if this node has a leader.", has_leader)
     yield GaugeMetricFamily("coordlib_is_leader", "1 if this member leads.", status.get("role") == "leader")
-    for name, place, text in _NUMBERS:
-        section, _, key = place.rpartition(".")
-        value = (status.get(section, {}) if section else {**status.get("client", {}), **status}).get(key)
-        if value is not None:
-            kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-            yield kind(f"coordlib_{name}", text, value / 1000 if "_seconds" in name else value)
 
 
-def _log(status: Status) -> Iterator[Metric]:
+def _number_metrics(status: Status) -> Iterator[Metric]:
+    """Yield a metric for each row of `_NUMBERS` for which the status has a value."""
+    for name, path, help_text in _NUMBERS:
+        value = _value_at(status, path)
+        if value is None:
+            continue
+        if "_seconds" in name:
+            value /= 1000
+        family = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+        yield family(f"coordlib_{name}", help_text, value)
+
+
+def _value_at(status: Status, path: str) -> Any:
+    """Return the value at `path`, which is "key" or "section.key", or None if the status has none."""
+    section, _, key = path.rpartition(".")
+    if section:
+        return status.get(section, {}).get(key)
+    if key in status:
+        return status[key]
+    # If the member runs in another process, this process's own values are under "client".
+    return status.get("client", {}).get(key)
+
+
+def _log_metrics(status: Status) -> Iterator[Metric]:
     if not status.get("is_client"):
         kind = GaugeMetricFamily("coordlib_log_info", "Where the log is stored: raft or etcd.", labels=["log"])
         kind.add_metric([status.get("log", "raft")], 1)
@@ -220,23 +258,28 @@ def _log(status: Status) -> Iterator[Metric]:
         )
         size = GaugeMetricFamily("coordlib_etcd_size_bytes", "Size of this server's database.", labels=["server"])
         for name, server in status["etcd"]["servers"].items():
-            up.add_metric([name], not (server.get("problem") or server.get("alarms")))
+            is_healthy = not server.get("problem") and not server.get("alarms")
+            up.add_metric([name], is_healthy)
             if "size_bytes" in server:
                 size.add_metric([name], server["size_bytes"])
         yield from (up, size)
 
 
-def _families(status: Status) -> Iterator[Metric]:
+def _labelled_metrics(status: Status) -> Iterator[Metric]:
+    """Yield the metrics that have a sample for each member, kind of object, wire event or quota."""
     up = GaugeMetricFamily("coordlib_member_up", "1 if this node can reach the given member.", labels=["member"])
     for name, entry in status.get("members", {}).items():
         up.add_metric([name], entry["is_up"])
+
     objects = GaugeMetricFamily("coordlib_objects", "Objects in the replicated state.", labels=["kind"])
     for name, count in status.get("state", {}).items():
-        if not _NO_OBJECTS.search(name):
+        if not _NOT_AN_OBJECT_COUNT.search(name):
             objects.add_metric([name], count)
+
     wire = CounterMetricFamily("coordlib_wire_events", "Frames, lost connections and bad input.", labels=["event"])
     for name, count in status.get("wire", {}).items():
         wire.add_metric([name], count)
+
     used = GaugeMetricFamily("coordlib_quota_used", "How much of this limit is used.", labels=["limit"])
     limits = GaugeMetricFamily(
         "coordlib_quota_limit", "The limit beyond which calls raise QuotaExceeded.", labels=["limit"]
@@ -245,7 +288,12 @@ def _families(status: Status) -> Iterator[Metric]:
         used.add_metric([name], amount)
         limits.add_metric([name], maximum)
     yield from (up, objects, wire, used, limits)
+
+
+def _disk_metrics(status: Status) -> Iterator[Metric]:
     if disk := status.get("disk"):
+        # The member counts the writes that took less than 1, 2, 4, ... ms, with a last bucket for longer ones.
+        # Prometheus expects upper bounds in seconds, and cumulative counts.
         bounds = [str(2**power / 1000) for power in range(len(disk["writes"]) - 1)]
         yield HistogramMetricFamily(
             "coordlib_disk_write_duration_seconds",

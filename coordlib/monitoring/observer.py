@@ -38,6 +38,8 @@ class MonitoringClient:
     """
     A client that stays connected to all members in order to query their status. Thread-safe.
 
+    Each instance talks to one shard. The instance for shard 0 owns those for the other shards (see `shards`).
+
     Entering a `with` block waits until one member responds, and raises `StartError` if none does.
 
     Args:
@@ -56,7 +58,7 @@ class MonitoringClient:
         self._settings = settings
         self.driver = ClientDriver(settings, wants_session=False)
         self.driver.begin()
-        self._settled_ms = 0
+        self._settled_ms = 0  # the time at which `SETTLE_MS` ends, or 0 until `_begin_settling` is called
 
     def __enter__(self) -> Self:
         try:
@@ -80,6 +82,7 @@ class MonitoringClient:
         settings = self._settings
         count = self.driver.shard_count
         with self._lock:
+            # Without a group in the settings, the number of shards is learned from the members.
             if settings.group is None and not self._others and self.driver.is_running:
                 self._others = [MonitoringClient(settings.for_shard(index, count)) for index in range(1, count)]
         return [self, *self._others]
@@ -102,6 +105,7 @@ class MonitoringClient:
                 shard._reconnect_without([endpoint_of(endpoint, index) for endpoint in foreign])
 
     def _ask_host(self, endpoint: str) -> ListedHost:
+        """Return the answer of the host at `endpoint`. If it is silent, the result has no status and no rejection."""
         # Each host needs its own client, because a client talks to only one cluster, and to one member of each name.
         settings = replace(self._settings, endpoints=(endpoint,), name="", group=None)
         driver = ClientDriver(settings, wants_session=False, discovers_members=False)
@@ -110,19 +114,20 @@ class MonitoringClient:
             while True:
                 # Give a slow host more time than an address at which nothing listens.
                 is_reachable = endpoint in self.driver.names or driver.has_connection(self._timeout_ms / 1000)
-                is_late = driver.clock() >= self._settled_ms + (self._timeout_ms if is_reachable else 0)
+                extra_ms = self._timeout_ms if is_reachable else 0
+                is_late = driver.clock() >= self._settled_ms + extra_ms
                 if statuses := driver.ask_status(self._timeout_ms / 1000):
                     (status,) = statuses.values()
                     return ListedHost(endpoint, status)
                 if is_late:
                     break
                 time.sleep(0.01)
-            own = driver.stats()
+            client_stats = driver.stats()
         finally:
             driver.stop(0)
-        if endpoint in self.driver.names or own["wire"].get("handshake-no-address"):
-            return ListedHost(endpoint, {})
-        return ListedHost(endpoint, {}, own["wire_problems"].get(endpoint, ""))
+        if endpoint in self.driver.names or client_stats["wire"].get("handshake-no-address"):
+            return ListedHost(endpoint, status={})  # the host is silent, but has not rejected us
+        return ListedHost(endpoint, status={}, rejection=client_stats["wire_problems"].get(endpoint, ""))
 
     def _reconnect_without(self, unwanted: Sequence[str]) -> None:
         self.driver.stop(0)
@@ -130,7 +135,9 @@ class MonitoringClient:
         self._connect(replace(self._settings, endpoints=endpoints))
 
     def _begin_settling(self) -> None:
-        self._settled_ms = self._settled_ms or self.driver.clock() + min(SETTLE_MS, self._timeout_ms)
+        """Start the period in which the members have to connect, unless it has already started."""
+        if not self._settled_ms:
+            self._settled_ms = self.driver.clock() + min(SETTLE_MS, self._timeout_ms)
 
     def surveys(self) -> list[Survey]:
         """
@@ -138,28 +145,38 @@ class MonitoringClient:
 
         The shards are queried in parallel, because each query may have to wait for unresponsive members.
         """
-        surveys = [] if self._others else [self.survey()]  # this reveals the number of shards
-        return surveys + _in_parallel(shard.survey for shard in self.shards[len(surveys) :])
+        if self._others:
+            return _in_parallel(shard.survey for shard in self.shards)
+        first = self.survey()  # this reveals the number of shards
+        return [first, *_in_parallel(shard.survey for shard in self.shards[1:])]
 
     def survey(self) -> Survey:
         """Ask every member for its status in this shard, and return the responses as a `Survey`."""
-        driver = self.driver
         self._begin_settling()
         while True:
-            begin_ms = driver.clock()
-            statuses = driver.ask_status(self._timeout_ms / 1000)
-            own = driver.stats()
-            # A member of another cluster may have been asked before the client recognised it.
-            statuses = {name: status for name, status in statuses.items() if name not in own["mismatches"]}
-            problems = [*own["problems"][1:], *own["wire_problems"].values()]
-            has_contact = bool(own["connected"] or own["mismatches"] or own["wire_problems"])
-            survey = Survey(
-                self._settings.cluster, statuses, problems, driver.clock() - begin_ms, has_contact, self._hosts
-            )
+            begin_ms = self.driver.clock()
+            survey = self._survey_once(begin_ms)
             # Only a member of a formed cluster knows whose answers are missing.
-            if (survey.newest.get("is_formed") and not survey.silent) or begin_ms >= self._settled_ms:
+            is_complete = survey.newest.get("is_formed") and not survey.silent
+            if is_complete or begin_ms >= self._settled_ms:
                 return survey
             time.sleep(0.05)
+
+    def _survey_once(self, begin_ms: int) -> Survey:
+        statuses = self.driver.ask_status(self._timeout_ms / 1000)
+        client_stats = self.driver.stats()
+        mismatches = client_stats["mismatches"]
+        wire_problems = client_stats["wire_problems"]
+        reasons = client_stats["problems"][1:]  # the first line only says that there is no contact with a leader
+        return Survey(
+            cluster=self._settings.cluster,
+            # A member of another cluster may have been asked before the client recognised it.
+            statuses={name: status for name, status in statuses.items() if name not in mismatches},
+            connection_problems=[*reasons, *wire_problems.values()],
+            duration_ms=self.driver.clock() - begin_ms,
+            has_contact=bool(client_stats["connected"] or mismatches or wire_problems),
+            hosts=self._hosts,
+        )
 
     def check_events(self) -> Survey:
         """
@@ -170,15 +187,20 @@ class MonitoringClient:
         self.survey()  # waits for the connections
         statuses = self.driver.ask_status(self._timeout_ms / 1000, checks_events=True)
         finished = {}
-        silences = dict.fromkeys(statuses, 0)
+        silences = dict.fromkeys(statuses, 0)  # for each awaited member, its unanswered queries in a row
         while True:
             for name in list(silences):
                 events = statuses.get(name, {}).get("events")
-                silences[name] = 0 if events else silences[name] + 1
-                if events and not events["is_checking"] and events["checks"]:
+                if not events:
+                    silences[name] += 1
+                    if silences[name] > SILENCES_MAX:
+                        del silences[name]
+                elif not events["checks"]:  # the member has restarted
+                    del silences[name]
+                elif events["is_checking"]:
+                    silences[name] = 0
+                else:
                     finished[name] = statuses[name]
-                # A member that reports no checks has restarted.
-                if name in finished or silences[name] > SILENCES_MAX or (events and not events["checks"]):
                     del silences[name]
             if not silences:
                 return Survey(self._settings.cluster, finished)
@@ -198,7 +220,8 @@ class MonitoringClient:
     def ask_gen(self, body: bytes, *, may_be_stale: bool) -> OpGen[Any]:
         """Send one query as a step of an operation that runs on `driver`. See `query`."""
         kind = RequestKind.LOCAL_QUERY if may_be_stale else RequestKind.QUERY
-        return commands.decode_reply((yield Request(kind, body, self.driver.clock() + self._timeout_ms)))
+        reply = yield Request(kind, body, self.driver.clock() + self._timeout_ms)
+        return commands.decode_reply(reply)
 
     def query(self, bodies: Sequence[bytes], *, may_be_stale: bool) -> list[Any]:
         """
@@ -223,6 +246,7 @@ class MonitoringClient:
 
 
 def _in_parallel(calls: Iterable[Callable[[], T]]) -> list[T]:
+    """Make all the calls at once, and return their results in order. If any have failed, raise the first error."""
     results = []
     for result, error in do_all(dict(enumerate(calls))).values():
         if error is not None:

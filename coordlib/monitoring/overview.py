@@ -1,19 +1,24 @@
 """
 The content of the status page and of `coordlib status --watch`, formatted for display.
 
-Both render whatever tables they are given. To show a new kind of state, add a method to `_Tables` and list it in
-`_Tables.all`.
+`take_overview` gathers everything into an `Overview`, from two sources. The members' statuses, which form one `Survey`
+for each shard, give the cluster's health and the figures of each member. Queries of the replicated state give the
+tables of locks, maps and so on. `_ShardReader` builds those tables for one shard, and the tables of several shards are
+then merged.
+
+The page and the command render whatever tables they are given. To show a new kind of state, add a method to
+`_ShardReader` and list it in `_ShardReader.tables`.
 """
 
 from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice, zip_longest
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from coordlib.errors import CoordError
 from coordlib.escaping import printable
@@ -35,19 +40,27 @@ from coordlib.monitoring.health import (
     problems_of,
 )
 from coordlib.monitoring.observer import MonitoringClient
-from coordlib.node.client.lock_listing import contention_order, name_before, summaries_gen
+from coordlib.node.client.lock_listing import LockSummary, contention_order, name_before, summaries_gen
 from coordlib.node.loop import wall_ms
 from coordlib.operations.request import run
 from coordlib.txn.gtid import mint_ms_of, text_of
 
 __all__ = ["MemberOverview", "Overview", "OverviewTable", "take_overview"]
 
-ROWS_MAX: Final = 50
-RECENT_MAX: Final = 20
-OWNERS_NAMED: Final = 3
+T = TypeVar("T")
+_NamedRow = TypeVar("_NamedRow", MapRow, StreamRow)
+
+ROWS_MAX: Final = 50  # per table
+RECENT_MAX: Final = 20  # the number of recent events, and of recent log messages
+OWNERS_NAMED: Final = 3  # further holders or waiters of a lock are only counted
 LOCK_PAGES_MAX: Final = 10  # per shard; see `summaries_gen`
 GROUP_LAG_MS_MAX: Final = 300_000  # as in docs/operate/alerts.yml
-_FOLDERS: Final = {"group": "joined", "barrier": "waiting", "latch": "done"}  # what their items stand for
+
+_RECIPE_LABELS: Final = {"group": "joined", "barrier": "waiting", "latch": "done"}
+"""The recipes that keep their items in a map named "coordlib.<kind>", and the word that follows the count of items."""
+
+_BARRIER_MARKERS: Final = ("passed", "broken")
+"""The items of a barrier that record how a round ended, and so are not waiting parties."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +88,8 @@ class OverviewTable:
 
 @dataclass(frozen=True, slots=True)
 class MemberOverview:
+    """One member as it is displayed. `facts` maps a label, such as "Lag", to a formatted value."""
+
     name: str
     role: str
     endpoint: str
@@ -84,6 +99,8 @@ class MemberOverview:
 
 @dataclass(frozen=True, slots=True)
 class Overview:
+    """Everything that is displayed at one moment. The status page receives it as JSON."""
+
     cluster: str
     health: str  # "healthy", "degraded" or "unavailable"
     headline: str
@@ -105,100 +122,172 @@ def take_overview(observer: MonitoringClient, read_groups: ReadGroups, prefix: s
         prefix: List only the locks, maps and other objects whose names begin with this prefix.
     """
     surveys = observer.surveys()
-    found: dict[int, list[OverviewTable]] = {}
-    readers: list[_Tables] = []
-    failures: list[list[str]] = [[] for _ in surveys]
-    for index, survey in enumerate(surveys):
-        if survey.newest.get("is_formed"):
-            is_stale = survey.leader not in survey.statuses
-            reader = _Tables(observer.shards[index], prefix.encode(), may_be_stale=is_stale)
-            try:
-                found[index] = reader.all()
-                readers.append(reader)
-            except CoordError as error:
-                failures[index].append(f"the replicated state cannot be read now: {error.message}")
-    tables = found.get(0, []) if len(surveys) == 1 else [_shards(surveys), *_merge_shard_tables(found)]
-    problems = [*problems_of(surveys), *by_shard(failures)]
-    if len(readers) == len(surveys):  # the events of a group may be on any shard
-        try:
-            groups = sorted(read_groups([reader.ask for reader in readers]), key=_urgency)
-        except CoordError as error:
-            problems.append(f"the consumer groups cannot be read now: {error.message}")
-        else:
-            tables.insert(0, _consumer_groups([group for group in groups if group.name.startswith(prefix)]))
-            problems += [text for group in groups[:ROWS_MAX] for text in _group_problems(group, len(surveys))]
-    tables = [table for table in (_etcd(surveys[0]), *tables, _log(surveys)) if table.rows or table.empty]
-    has_leaders = all(survey.leader for survey in surveys)
-    endpoints = {name: where for survey in reversed(surveys) for name, where in survey.endpoints.items()}
+    state_tables, state_problems = _read_state(observer, surveys, read_groups, prefix)
+    problems = [*problems_of(surveys), *state_problems]
+    tables = [_etcd_table(surveys[0]), *state_tables, _log_table(surveys)]
     return Overview(
         cluster=surveys[0].cluster,
-        health="unavailable" if not has_leaders else "degraded" if problems else "healthy",
+        health=_health(surveys, problems),
         headline=headline_of(surveys),
         problems=[printable(text) for text in problems],
         commit_index=sum(survey.commit_index for survey in surveys),
         rates=surveys[0].rates,
         totals=_totals(surveys),
-        members=[_member(surveys, name, endpoint) for name, endpoint in sorted(endpoints.items())],
-        tables=[replace(table, rows=[tuple(map(printable, row)) for row in table.rows], ranks=()) for table in tables],
+        members=_members(surveys),
+        tables=[_for_display(table) for table in tables if table.rows or table.empty],
     )
 
 
+def _read_state(
+    observer: MonitoringClient, surveys: Sequence[Survey], read_groups: ReadGroups, prefix: str
+) -> tuple[list[OverviewTable], list[str]]:
+    """Query the replicated state of all shards. Return its tables, and the problems that were found on the way."""
+    tables_by_shard: dict[int, list[OverviewTable]] = {}
+    readers: list[_ShardReader] = []  # only of the shards that could be read
+    failures: list[list[str]] = [[] for _ in surveys]
+    for index, survey in enumerate(surveys):
+        if not survey.newest.get("is_formed"):
+            continue
+        leader_answers = survey.leader in survey.statuses
+        reader = _ShardReader(observer.shards[index], prefix.encode(), may_be_stale=not leader_answers)
+        try:
+            tables_by_shard[index] = reader.tables()
+            readers.append(reader)
+        except CoordError as error:
+            failures[index].append(f"the replicated state cannot be read now: {error.message}")
+    problems = by_shard(failures)
+
+    if len(surveys) == 1:
+        tables = tables_by_shard.get(0, [])
+    else:
+        tables = [_shards_table(surveys), *_merge_shard_tables(tables_by_shard)]
+
+    if len(readers) == len(surveys):  # the events of a consumer group may be on any shard
+        try:
+            groups = sorted(read_groups([reader.ask for reader in readers]), key=_urgency)
+        except CoordError as error:
+            problems.append(f"the consumer groups cannot be read now: {error.message}")
+        else:
+            matching = [group for group in groups if group.name.startswith(prefix)]
+            tables.insert(0, _consumer_groups_table(matching))
+            for group in groups[:ROWS_MAX]:
+                problems += _group_problems(group, len(surveys))
+    return tables, problems
+
+
+def _health(surveys: Sequence[Survey], problems: Sequence[str]) -> str:
+    if not all(survey.leader for survey in surveys):
+        return "unavailable"
+    return "degraded" if problems else "healthy"
+
+
+def _for_display(table: OverviewTable) -> OverviewTable:
+    """Escape the cells of `table`, and drop its ranks, which are only needed for merging."""
+    rows = [tuple(map(printable, row)) for row in table.rows]
+    return replace(table, rows=rows, ranks=())
+
+
+# --- from the members' statuses -----------------------------------------------------------------------------
+
+
 def _totals(surveys: Sequence[Survey]) -> dict[str, str]:
+    """Return the object counts and the size of the state by label, summed over `surveys`. Empty if none is known."""
     state: Counter[str] = Counter()
     for survey in surveys:
         state.update(survey.newest.get("state", {}))
-    counts = {name.capitalize(): f"{state[name]:,}" for name in ("sessions", "locks", "keys", "events")}
-    return {**counts, "State": format_size(state["state_bytes"])} if state else {}
+    if not state:
+        return {}
+    totals = {name.capitalize(): f"{state[name]:,}" for name in ("sessions", "locks", "keys", "events")}
+    totals["State"] = format_size(state["state_bytes"])
+    return totals
+
+
+def _members(surveys: Sequence[Survey]) -> list[MemberOverview]:
+    endpoints: dict[str, str] = {}
+    for survey in reversed(surveys):  # a member has an endpoint in each shard, and that of the first shard is shown
+        endpoints.update(survey.endpoints)
+    return [_member(surveys, name, endpoint) for name, endpoint in sorted(endpoints.items())]
 
 
 def _member(surveys: Sequence[Survey], name: str, endpoint: str) -> MemberOverview:
     """Return the overview of the member `name`, with its figures summed over all shards."""
     statuses = [survey.statuses.get(name, {}) for survey in surveys]
-    disks = [status["disk"] for status in statuses if "disk" in status]
     facts = dict.fromkeys(("Applied", "Lag", "Mean write", "Disk free"), "-")
-    disk_used = None
     if all("applied_index" in status for status in statuses):
-        facts["Applied"] = f"{sum(status['applied_index'] for status in statuses):,}"
-        facts["Lag"] = f"{sum(survey.lag(name) for survey in surveys):,}"
-    if write_count := sum(sum(disk.get("writes", ())) for disk in disks):
-        facts["Mean write"] = f"{sum(disk['writes_ms'] for disk in disks) / write_count:.1f} ms"
-    if disks and disks[0].get("size_bytes"):
+        applied = sum(status["applied_index"] for status in statuses)
+        lag = sum(survey.lag(name) for survey in surveys)
+        facts["Applied"] = f"{applied:,}"
+        facts["Lag"] = f"{lag:,}"
+
+    disks = [status["disk"] for status in statuses if "disk" in status]
+    write_count = sum(sum(disk.get("writes", ())) for disk in disks)  # "writes" is a histogram
+    if write_count:
+        writes_ms = sum(disk["writes_ms"] for disk in disks)
+        facts["Mean write"] = f"{writes_ms / write_count:.1f} ms"
+    disk_used = None
+    if disks and disks[0].get("size_bytes"):  # all shards are in one data directory
         facts["Disk free"] = format_size(disks[0]["free_bytes"])
         disk_used = 1 - disks[0]["free_bytes"] / disks[0]["size_bytes"]
+
     if surveys[0].etcd:
         del facts["Mean write"], facts["Disk free"]
-    if (etcd := statuses[0].get("etcd")) and etcd["requests"]:
+    etcd = statuses[0].get("etcd")
+    if etcd and etcd["requests"]:
         facts["Mean etcd request"] = f"{etcd['requests_ms'] / etcd['requests']:.1f} ms"
         facts["Failed requests"] = f"{etcd['failures']:,}"
+    return MemberOverview(name, _role(surveys, name), printable(endpoint), facts, disk_used)
+
+
+def _role(surveys: Sequence[Survey], name: str) -> str:
+    """Return the member's most notable role. If its roles differ between shards, add a count: "leader, 1 of 3"."""
     roles = [survey.role(name) for survey in surveys]
-    role = min(roles, key=lambda role: (role == "follower", role == "leader"))  # the most unusual role
-    if roles.count(role) < len(roles):
-        role = f"{role}, {roles.count(role)} of {len(roles)}"
-    return MemberOverview(name, role, printable(endpoint), facts, disk_used)
+    unusual = [role for role in roles if role not in ("leader", "follower")]
+    if unusual:
+        role = unusual[0]
+    elif "leader" in roles:
+        role = "leader"
+    else:
+        role = "follower"
+    count = roles.count(role)
+    return role if count == len(roles) else f"{role}, {count} of {len(roles)}"
 
 
-def _etcd(survey: Survey) -> OverviewTable:
-    rows = [
-        (name, "leader" if server["is_leader"] else "follower", server["version"], format_size(server["size_bytes"]))
-        if "version" in server
-        else (name, server.get("problem", "-"), "-", "-")
-        for name, server in survey.etcd.get("servers", {}).items()
-    ]
+def _etcd_table(survey: Survey) -> OverviewTable:
+    rows = []
+    for name, server in survey.etcd.get("servers", {}).items():
+        if "version" in server:
+            role = "leader" if server["is_leader"] else "follower"
+            rows.append((name, role, server["version"], format_size(server["size_bytes"])))
+        else:
+            rows.append((name, server.get("problem", "-"), "-", "-"))
     return OverviewTable("The log is in etcd", ("Server", "State", "Version", ">Size"), rows)
 
 
-def _shards(surveys: Sequence[Survey]) -> OverviewTable:
-    totals = ("Locks", "Keys", "Events", "State")
-    rows = [
-        (
-            str(index),
-            survey.leader or "none",
-            f"{survey.commit_index:,}",
-            *(_totals([survey]).get(name, "-") for name in totals),
-        )
-        for index, survey in enumerate(surveys)
-    ]
-    return OverviewTable("Shards", ("Shard", "Leader", ">Commit", *(f">{name}" for name in totals)), rows)
+def _shards_table(surveys: Sequence[Survey]) -> OverviewTable:
+    labels = ("Locks", "Keys", "Events", "State")
+    columns = ("Shard", "Leader", ">Commit", *(f">{label}" for label in labels))
+    rows = []
+    for index, survey in enumerate(surveys):
+        totals = _totals([survey])
+        figures = [totals.get(label, "-") for label in labels]
+        rows.append((str(index), survey.leader or "none", f"{survey.commit_index:,}", *figures))
+    return OverviewTable("Shards", columns, rows)
+
+
+def _log_table(surveys: Sequence[Survey]) -> OverviewTable:
+    """Return the table of the members' most recent log messages, newest first."""
+    messages = []
+    for index, survey in enumerate(surveys):
+        for name, status in survey.statuses.items():
+            source = f"{name}, shard {index}" if len(surveys) > 1 else name
+            for age_ms, text in status.get("recent_log", ()):
+                messages.append((age_ms, source, text))
+    messages.sort()
+    rows = [(source, text, format_duration(age_ms)) for age_ms, source, text in messages[:RECENT_MAX]]
+    return OverviewTable("Log of the members", ("Member", "Message", ">Age"), rows)
+
+
+# --- consumer groups ----------------------------------------------------------------------------------------
 
 
 def _needs_attention(group: GroupProgress) -> bool:
@@ -206,19 +295,20 @@ def _needs_attention(group: GroupProgress) -> bool:
 
 
 def _urgency(group: GroupProgress) -> tuple[bool, int, str]:
+    """Return a sort key that puts groups that need attention first, starting with the most parked events."""
     return not _needs_attention(group), -group.parked, group.name
 
 
-def _parked(group: GroupProgress) -> str:
-    return f"{group.parked:,}{'+' if group.parked == PARKED_COUNTED_MAX else ''}"
+def _format_parked(group: GroupProgress) -> str:
+    return _format_count(group.parked, may_be_higher=group.parked == PARKED_COUNTED_MAX)
 
 
-def _consumer_groups(groups: Sequence[GroupProgress]) -> OverviewTable:
+def _consumer_groups_table(groups: Sequence[GroupProgress]) -> OverviewTable:
     rows = [
         (
             group.name,
             str(group.workers),
-            _parked(group),
+            _format_parked(group),
             f"{group.lag.events:,}",
             format_duration(group.lag.age_ms) if group.lag.events else "-",
         )
@@ -232,55 +322,50 @@ def _consumer_groups(groups: Sequence[GroupProgress]) -> OverviewTable:
 def _group_problems(group: GroupProgress, shard_count: int) -> Iterator[str]:
     subject = f"consumer group {group.name!r}"
     if group.parked:
-        events = "1 parked event" if group.parked == 1 else f"{_parked(group)} parked events"
-        command = f"coordlib maps list coordlib.parked --prefix {shlex.quote(prefix_of(group.name))}"
-        # The command reads only one shard, which may not be that of the group.
-        yield f"{subject} has {events}: `{command if shard_count == 1 else 'ConsumerGroup.parked()'}` shows the errors"
+        events = "1 parked event" if group.parked == 1 else f"{_format_parked(group)} parked events"
+        if shard_count == 1:
+            command = f"coordlib maps list coordlib.parked --prefix {shlex.quote(prefix_of(group.name))}"
+        else:
+            command = "ConsumerGroup.parked()"  # `maps list` reads only one shard, which may not be that of the group
+        yield f"{subject} has {events}: `{command}` shows the errors"
     if group.lag.age_ms > GROUP_LAG_MS_MAX:
         advice = "" if group.workers else ", and has no worker. Start one, or see `Admin.delete_consumer_group`"
         yield f"{subject} is {format_duration(group.lag.age_ms)} behind{advice}"
 
 
-def _merge_shard_tables(shards: Mapping[int, Sequence[OverviewTable]]) -> Iterator[OverviewTable]:
+# --- from the replicated state ------------------------------------------------------------------------------
+
+
+def _merge_shard_tables(tables_by_shard: Mapping[int, Sequence[OverviewTable]]) -> Iterator[OverviewTable]:
     """Merge the corresponding tables of all shards, adding a column with the shard number."""
-    for tables in zip(*shards.values(), strict=True):
+    for tables in zip(*tables_by_shard.values(), strict=True):  # one table of the same kind from each shard
         first = tables[0]
-        # Interleave the rows, so that each shard's newest events are near the top.
-        layers = zip_longest(*(table.rows for table in tables))
-        rows = [(*row, str(index)) for layer in layers for index, row in zip(shards, layer, strict=True) if row]
-        if ranks := [rank for layer in zip_longest(*(table.ranks for table in tables)) for rank in layer if rank]:
-            rows = [row for _, row in sorted(zip(ranks, rows, strict=True))]
+        rows_by_shard = []
+        for shard, table in zip(tables_by_shard, tables, strict=True):
+            rows_by_shard.append([(*row, str(shard)) for row in table.rows])
+
+        # Unless the rows are sorted below, interleaving them keeps each shard's newest events near the top.
+        rows = _interleave(rows_by_shard)
+        ranks = _interleave(table.ranks for table in tables)
+        if ranks:
+            rows = [row for _rank, row in sorted(zip(ranks, rows, strict=True))]
         elif first.columns[0] == "Name":
             rows.sort()
         has_more = len(rows) > ROWS_MAX or any(table.has_more for table in tables)
         yield replace(first, columns=(*first.columns, ">Shard"), rows=rows[:ROWS_MAX], has_more=has_more)
 
 
-def _log(surveys: Sequence[Survey]) -> OverviewTable:
-    lines = [
-        (age_ms, f"{name}, shard {index}" if len(surveys) > 1 else name, text)
-        for index, survey in enumerate(surveys)
-        for name, status in survey.statuses.items()
-        for age_ms, text in status.get("recent_log", ())
-    ]
-    rows = [(name, text, format_duration(age_ms)) for age_ms, name, text in sorted(lines)[:RECENT_MAX]]
-    return OverviewTable("Log of the members", ("Member", "Message", ">Age"), rows)
+def _interleave(sequences: Iterable[Sequence[T]]) -> list[T]:
+    """Return the first item of each sequence, then the second item of each, and so on."""
+    items: list[T] = []
+    for layer in zip_longest(*sequences):
+        items += [item for item in layer if item is not None]
+    return items
 
 
-def _text(name: bytes) -> str:
-    return name.decode("utf-8", "backslashreplace")
-
-
-def _owners(first: list[str], count: int) -> str:
-    if not first:
-        return str(count or "-")
-    others = f" and {count - OWNERS_NAMED:,} more" if count > OWNERS_NAMED else ""
-    return ", ".join(first[:OWNERS_NAMED]) + others
-
-
-class _Tables:
+class _ShardReader:
     """
-    A builder for the overview tables of one shard.
+    A reader that queries the replicated state of one shard, and formats it as tables.
 
     The number of queries and the size of their replies are bounded.
     """
@@ -290,7 +375,7 @@ class _Tables:
         self._prefix = prefix
         self._may_be_stale = may_be_stale
 
-    def all(self) -> list[OverviewTable]:
+    def tables(self) -> list[OverviewTable]:
         return [
             self._stuck_transactions(),
             self._locks(),
@@ -298,66 +383,55 @@ class _Tables:
             self._streams(),
             self._events(),
             self._services(),
-            self._groups(),
+            self._recipes(),
         ]
 
     def ask(self, body: bytes) -> Any:
+        """Send one query, and return its decoded reply."""
         return self._observer.query([body], may_be_stale=self._may_be_stale)[0]
 
-    def _named(self, listing: Any) -> tuple[list[Any], bool]:
-        """Return the first rows of `listing` whose names start with the prefix, and whether there are more."""
+    def _rows_with_prefix(self, listing: Any, row_type: type[_NamedRow]) -> tuple[list[_NamedRow], bool]:
+        """Return the first rows of the query `listing` whose names have the prefix, and whether there are more."""
         prefix = self._prefix.rstrip(b"\0")
-        page, *_ = self.ask(listing.encode(name_before(prefix), ROWS_MAX + 1))
-        rows = [row for row in page if row[0].startswith(prefix)]
+        page, *_ = self.ask(listing.encode(after=name_before(prefix), limit=ROWS_MAX + 1))
+        rows = [row for row in map(row_type.from_fields, page) if row.name.startswith(prefix)]
         return rows[:ROWS_MAX], len(rows) > ROWS_MAX
-
-    def _age(self, date_ms: int) -> str:
-        return format_duration(max(0, wall_ms() - date_ms))
 
     def _locks(self) -> OverviewTable:
         ask_gen = partial(self._observer.ask_gen, may_be_stale=self._may_be_stale)
         locks = run(self._observer.driver, summaries_gen(ask_gen, self._prefix, LOCK_PAGES_MAX))
         shown = dict(islice(locks.items(), ROWS_MAX))
-        replies = self._observer.query([Locks.contenders.encode(key) for key in shown], may_be_stale=self._may_be_stale)
+        queries = [Locks.contenders.encode(name) for name in shown]
+        replies = self._observer.query(queries, may_be_stale=self._may_be_stale)
         rows = []
         for lock, (contender_rows,) in zip(shown.values(), replies, strict=True):
             contenders = [ContenderRow.from_fields(row) for row in contender_rows]
-            if not contenders or contenders[0].token != lock.token:  # the lock may have a new holder by now
-                contenders = [ContenderRow(lock.owner, lock.state, lock.token, held_ms=0)]
-            holders = []
-            waiters = []
-            for contender in contenders:
-                if contender.state == "waiting":
-                    waiters.append(contender.owner)
-                elif contender.state == "holding":
-                    holders.append(contender.owner)
-                else:
-                    holders.append(f"{contender.owner} ({contender.state})".lstrip())
-            owners = _owners(holders, len(holders)), _owners(waiters, lock.waiters)
-            rows.append((lock.name, *owners, str(lock.token), format_duration(int(1000 * lock.held_seconds))))
+            rows.append(_lock_row(lock, contenders))
         columns = ("Name", "Holder", "Waiters", ">Token", ">Held")
         ranks = [contention_order(lock) for lock in shown.values()]
-        return OverviewTable("Locks", columns, rows, "No lock is held.", len(locks) > ROWS_MAX, ranks=ranks)
+        has_more = len(locks) > ROWS_MAX
+        return OverviewTable("Locks", columns, rows, empty="No lock is held.", has_more=has_more, ranks=ranks)
 
     def _maps(self) -> OverviewTable:
-        maps, has_more = self._named(Maps.listing)
+        maps, has_more = self._rows_with_prefix(Maps.listing, MapRow)
         rows = [
-            (_text(row.name), f"{row.key_count:,}", format_size(row.size_bytes), f"{row.revision:,}")
-            for row in map(MapRow.from_fields, maps)
+            (_decode_name(row.name), f"{row.key_count:,}", format_size(row.size_bytes), f"{row.revision:,}")
+            for row in maps
         ]
-        return OverviewTable("Maps", ("Name", ">Keys", ">Size", ">Revision"), rows, "There are no maps.", has_more)
+        columns = ("Name", ">Keys", ">Size", ">Revision")
+        return OverviewTable("Maps", columns, rows, empty="There are no maps.", has_more=has_more)
 
     def _streams(self) -> OverviewTable:
-        listed, has_more = self._named(Streams.listing)
-        streams = [StreamRow.from_fields(row) for row in listed]
-        rows = [(_text(stream.name), f"{stream.version:,}", f"{stream.position:,}") for stream in streams]
-        return OverviewTable("Streams", ("Name", ">Version", ">Position"), rows, "There are no streams.", has_more)
+        streams, has_more = self._rows_with_prefix(Streams.listing, StreamRow)
+        rows = [(_decode_name(stream.name), f"{stream.version:,}", f"{stream.position:,}") for stream in streams]
+        columns = ("Name", ">Version", ">Position")
+        return OverviewTable("Streams", columns, rows, empty="There are no streams.", has_more=has_more)
 
     def _events(self) -> OverviewTable:
         body = Streams.scan.encode(0, UINT_MAX, is_backward=True, category=None, types=(), count=RECENT_MAX)
         recent = EventScan(*self.ask(body))
         rows = [
-            (_text(event.stream), event.type, f"{event.position:,}", self._age(event.time_ms))
+            (_decode_name(event.stream), event.type, f"{event.position:,}", _format_age(event.time_ms))
             for event in map(StoredEvent.unpack, recent.events)
             if event.stream.startswith(self._prefix)
         ]
@@ -378,31 +452,92 @@ class _Tables:
                 resources = ", ".join(branch.resource for branch in transaction.pending)
                 rows.append((text_of(transaction.gtid), resources, format_duration(age_ms)))
         columns = ("Transaction", "Committed, but not yet in", ">Age")
+        # The list is oldest first, so further transactions can be stuck only if all of these are.
         has_more = page.has_more and len(rows) == len(page.rows)
         return OverviewTable("Stuck transactions", columns, rows, has_more=has_more, is_problem=True)
 
     def _services(self) -> OverviewTable:
         page, has_more = self.ask(Services.listing.encode(limit=ROWS_MAX))
         hosts = [ServiceRow(*row) for row in page]
-        rows = [(host.service, host.owner, self._age(host.since_ms)) for host in hosts]
+        rows = [(host.service, host.owner, _format_age(host.since_ms)) for host in hosts]
         return OverviewTable("Services", ("Name", "Host", ">Age"), rows, has_more=has_more)
 
-    def _groups(self) -> OverviewTable:
+    def _recipes(self) -> OverviewTable:
         """Return the table of groups, barriers and latches. Elections are listed with the locks instead."""
         rows = []
         has_more = False
-        for kind, meaning in _FOLDERS.items():
+        for kind, label in _RECIPE_LABELS.items():
             page = ScanPage(*self.ask(Maps.scan.encode(f"coordlib.{kind}".encode(), is_keys_only=True)))
-            is_cut = page.has_more
-            counts: Counter[str] = Counter()
-            for key in page.flat:
-                if found := split_key(key):
-                    name, item = found
-                    counts[name] += kind != "barrier" or item not in ("passed", "broken")
-            for place, (name, count) in enumerate(counts.items(), start=1):
+            counts = _count_items(kind, page.flat)
+            for number, (name, count) in enumerate(counts.items(), start=1):
                 if name.encode().startswith(self._prefix):
-                    rows.append((name, kind, f"{count:,}{'+' if is_cut and place == len(counts) else ''} {meaning}"))
-            has_more |= is_cut or len(rows) > ROWS_MAX
-        return OverviewTable(
-            "Groups, barriers and latches", ("Name", "Kind", ">State"), rows[:ROWS_MAX], has_more=has_more
-        )
+                    # The items of the last recipe may continue on the next page.
+                    may_be_higher = page.has_more and number == len(counts)
+                    rows.append((name, kind, f"{_format_count(count, may_be_higher=may_be_higher)} {label}"))
+            if page.has_more or len(rows) > ROWS_MAX:
+                has_more = True
+        columns = ("Name", "Kind", ">State")
+        return OverviewTable("Groups, barriers and latches", columns, rows[:ROWS_MAX], has_more=has_more)
+
+
+def _lock_row(lock: LockSummary, contenders: list[ContenderRow]) -> tuple[str, ...]:
+    """Return the cells that describe `lock`. Its `contenders` were read later, by a separate query."""
+    if not contenders or contenders[0].token != lock.token:
+        # The lock has changed hands between the two queries, so show only what the summary knows.
+        contenders = [ContenderRow(lock.owner, lock.state, lock.token, held_ms=0)]
+    holders = []
+    waiters = []
+    for contender in contenders:
+        if contender.state == "waiting":
+            waiters.append(contender.owner)
+        elif contender.state == "holding":
+            holders.append(contender.owner)
+        else:
+            holders.append(f"{contender.owner} ({contender.state})".lstrip())  # the owner is empty if it has died
+    return (
+        lock.name,
+        _format_owners(holders, len(holders)),
+        _format_owners(waiters, lock.waiters),
+        str(lock.token),
+        format_duration(int(1000 * lock.held_seconds)),
+    )
+
+
+def _count_items(kind: str, keys: Iterable[bytes]) -> dict[str, int]:
+    """Count the items of each recipe of one kind, given the keys of their map. A key has a name and an item."""
+    counts: dict[str, int] = {}
+    for key in keys:
+        parts = split_key(key)
+        if not parts:
+            continue
+        name, item = parts
+        counts.setdefault(name, 0)  # a barrier that has only a marker is listed too
+        is_marker = kind == "barrier" and item in _BARRIER_MARKERS
+        if not is_marker:
+            counts[name] += 1
+    return counts
+
+
+# --- cells --------------------------------------------------------------------------------------------------
+
+
+def _decode_name(name: bytes) -> str:
+    return name.decode("utf-8", "backslashreplace")
+
+
+def _format_age(date_ms: int) -> str:
+    return format_duration(max(0, wall_ms() - date_ms))
+
+
+def _format_count(count: int, *, may_be_higher: bool) -> str:
+    return f"{count:,}+" if may_be_higher else f"{count:,}"
+
+
+def _format_owners(names: list[str], count: int) -> str:
+    """Describe `count` holders or waiters of a lock. `names` has the first ones, as far as they are known."""
+    if not names:
+        return str(count) if count else "-"
+    text = ", ".join(names[:OWNERS_NAMED])
+    if count > OWNERS_NAMED:
+        text += f" and {count - OWNERS_NAMED:,} more"
+    return text

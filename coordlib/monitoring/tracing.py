@@ -37,11 +37,9 @@ class Spans:
         parent = trace.get_current_span()
         if not parent.is_recording():
             return ignore_result  # otherwise each step of coordlib's own threads would begin a trace
-        span = self._tracer.start_span(
-            target if name == "services.call" else name,
-            kind=trace.SpanKind.INTERNAL if name in _INTERNAL else trace.SpanKind.CLIENT,
-            attributes=_attributes(name, target),
-        )
+        span_name = target if name == "services.call" else name
+        kind = trace.SpanKind.INTERNAL if name in _INTERNAL else trace.SpanKind.CLIENT
+        span = self._tracer.start_span(span_name, kind=kind, attributes=_attributes(name, target))
         if name in _PARENTS:
             _make_current(span)
         return partial(_end, span, parent)
@@ -52,7 +50,8 @@ def _attributes(name: OperationName, target: str) -> dict[str, str]:
         return {"rpc.system.name": "coordlib", "rpc.method": target}
     attributes = {"db.system.name": "coordlib", "db.operation.name": name}
     if target:
-        attributes["coordlib.participants" if name.startswith("transactions.") else "db.collection.name"] = target
+        key = "coordlib.participants" if name.startswith("transactions.") else "db.collection.name"
+        attributes[key] = target
     return attributes
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import hmac
 import os
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 from importlib import resources
@@ -78,16 +78,12 @@ def make_application(
         raise ConfigError(f"read_only must be True or False; got {read_only!r}")
     if token is None:
         token = os.environ.get("COORDLIB_HTTP_TOKEN", "").strip() or None
-    if token is not None and not (isinstance(token, str) and re.fullmatch("[!-~]{16,}", token)):
-        raise ConfigError("the HTTP token needs 16 or more ASCII characters, and no space: try `openssl rand -hex 16`")
-    if token in [secret.strip() for secret in node.observer_settings.secrets]:
-        raise ConfigError(
-            "the HTTP token is the cluster's secret, which must never be sent to a browser: use a different token"
-        )
+    if token is not None:
+        _check_token(token, node.observer_settings.secrets)
     site = _Site(node, stats, metrics, read_groups, token, read_only)
     return Starlette(
         routes=[
-            *(Route(path, _file(*file)) for path, file in _FILES.items()),
+            *(Route(path, _static_file(name, media_type)) for path, (name, media_type) in _FILES.items()),
             Route("/livez", site.livez),
             Route("/readyz", _in_thread(site.readyz)),
             Route("/metrics", site.guarded(site.metrics)),
@@ -97,11 +93,20 @@ def make_application(
     )
 
 
+def _check_token(token: object, secrets: Sequence[str]) -> None:
+    if not isinstance(token, str) or not re.fullmatch("[!-~]{16,}", token):
+        raise ConfigError("the HTTP token needs 16 or more ASCII characters, and no space: try `openssl rand -hex 16`")
+    if token in [secret.strip() for secret in secrets]:
+        raise ConfigError(
+            "the HTTP token is the cluster's secret, which must never be sent to a browser: use a different token"
+        )
+
+
 def _text(status: int, text: str) -> Response:
     return PlainTextResponse(f"{text}\n", status, _HEADERS)
 
 
-def _file(name: str, media_type: str) -> Endpoint:
+def _static_file(name: str, media_type: str) -> Endpoint:
     content = (resources.files("coordlib.monitoring") / "page" / name).read_bytes()
 
     async def endpoint(_: Request) -> Response:
@@ -111,6 +116,7 @@ def _file(name: str, media_type: str) -> Endpoint:
 
 
 def _in_thread(answer: Callable[[Request], Response]) -> Endpoint:
+    """Wrap the blocking handler `answer` in an endpoint that runs it on a thread."""
     limiter = CapacityLimiter(THREADS_MAX)
 
     async def endpoint(request: Request) -> Response:
@@ -126,11 +132,17 @@ def _observer(node: MonitoredNode) -> MonitoringClient:
     `node.component` calls this on first use, and closes the client when the node closes.
     """
     timing = Timing(request_timeout_ms=ANSWER_MS)
-    settings = [shard.observer_settings for shard in node.shards if shard.observer_settings]
-    return MonitoringClient(*(replace(one, name=f"page-{os.getpid()}", timing=timing) for one in settings))
+    shards = [
+        replace(shard.observer_settings, name=f"page-{os.getpid()}", timing=timing)
+        for shard in node.shards
+        if shard.observer_settings
+    ]
+    return MonitoringClient(*shards)
 
 
 class _Site:
+    """The request handlers. All except `livez` may block, so they run on threads."""
+
     def __init__(
         self,
         node: MonitoredNode,
@@ -157,12 +169,14 @@ class _Site:
         except CoordError:
             status = {}
         shards = status.get("shards", [status])
-        if not all("node" in shard for shard in shards):
-            return _text(503, "the member does not answer" if "client" in status else "the node does not answer")
+        if not all("node" in shard for shard in shards):  # every complete status has this key
+            reason = "the member does not answer" if "client" in status else "the node does not answer"
+            return _text(503, reason)
         if not all(shard.get("leader") for shard in shards) or not self._node.is_ready():
             return _text(503, "no contact with a leader")
-        is_current = all(shard.get("is_current", True) for shard in shards)
-        return _text(200, "ok") if is_current else _text(503, "the member is catching up")
+        if not all(shard.get("is_current", True) for shard in shards):
+            return _text(503, "the member is catching up")
+        return _text(200, "ok")
 
     def guarded(self, answer: Callable[[Request], Response]) -> Endpoint:
         """Wrap the blocking handler `answer` in an endpoint that checks the token and then runs it on a thread."""
@@ -200,7 +214,8 @@ class _Site:
         token = request.query_params.get("token", "")
         if not name or not re.fullmatch("[0-9]{1,19}", token):
             return _text(400, "Give the lock's name and its holder's fencing token: ?name=...&token=...")
-        for shard in self._node.shards:  # the lock of a recipe is on the shard of the recipe's name
+        # Try every shard, because a recipe's lock is placed by the recipe's name, and not by its own.
+        for shard in self._node.shards:
             with suppress(LockLost):
                 shard.run(_break_lock_gen(name.encode(), int(token)))
                 break
@@ -213,4 +228,5 @@ class _Site:
 def _break_lock_gen(name: bytes, token: int) -> operations.OpGen[None]:
     # The guard protects a new holder that acquired the lock while the operator was deciding.
     body = Locks.revoke.encode_guarded((name, token), name)
-    commands.decode_reply((yield operations.Request(RequestKind.COMMAND, body, monotonic_ms() + ANSWER_MS)))
+    reply = yield operations.Request(RequestKind.COMMAND, body, monotonic_ms() + ANSWER_MS)
+    commands.decode_reply(reply)  # raises `LockLost` if the guard has failed

@@ -3,15 +3,16 @@
 
 const REFRESH_MS = 1000;
 const TIMEOUT_MS = 10000;
-const RATES_MAX = 60;
+const RATES_MAX = 60; // the number of points in the chart of a rate
 const TOKEN_KEY = `coordlib-token ${location.pathname}`;
 
 const $ = (id) => document.getElementById(id);
 const rates = { commits: [], aborts: [], entries: [] };
 let last = null; // the commit index and the time when the rates were last drawn
 let timer = 0;
-let round = 0;
+let round = 0; // counts the calls of refresh, so that an outdated response can be ignored
 
+// Create an element. Falsy children are skipped, so that `condition && child` makes a child optional.
 function element(tag, attributes, ...children) {
   const made = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
@@ -66,6 +67,7 @@ function breakButton(table, row) {
   return element("button", { "data-name": name, "data-holder": holder, "data-token": token }, "Break");
 }
 
+// A column whose title begins with ">" is right-aligned.
 function tableCard(table, readOnly) {
   const canBreak = table.title === "Locks" && !readOnly;
   const columns = canBreak ? [...table.columns, ">"] : table.columns;
@@ -88,10 +90,16 @@ function drawRate(id, rate) {
   const text = rate?.toLocaleString("en", { maximumFractionDigits: rate < 10 ? 1 : 0 }) ?? "-";
   patch($(id).querySelector("dd"), [new Text(text)]);
   if (rate === undefined) return;
-  const history = rates[id] = [...rates[id], rate].slice(-RATES_MAX);
+  const history = [...rates[id], rate].slice(-RATES_MAX);
+  rates[id] = history;
   if (history.length < 2) return;
   const top = Math.max(1, ...history);
-  const points = history.map((one, place) => `${100 * place / (history.length - 1)},${39 - 37 * one / top}`).join(" ");
+  // The chart is 100 units wide and 40 high. The line keeps a small margin at the top and the bottom.
+  const points = history.map((value, place) => {
+    const x = 100 * place / (history.length - 1);
+    const y = 39 - 37 * value / top;
+    return `${x},${y}`;
+  }).join(" ");
   $(id).querySelector("polyline").setAttribute("points", points);
   $(id).querySelector("polygon").setAttribute("points", `0,40 ${points} 100,40`);
 }
