@@ -24,8 +24,10 @@ __all__ = ["ClientSettings", "EtcdAddress", "MemberSettings", "Timing", "Tuning"
 
 T = TypeVar("T")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")
-_ENDPOINT = re.compile(r"(tcp://(\[[0-9A-Fa-f:.]+\]|[^:/\s\[\]]+):(\d{1,5})|ipc://.+|memory://.+)\Z")
+_ENDPOINT = re.compile(r"(tcp://(\[[0-9A-Fa-f:.]+\]|[^:/\s\[\]]+):(?P<port>\d{1,5})|ipc://.+|memory://.+)\Z")
+# HOST[:PORT], where an IPv6 address is in brackets.
 _SERVER = r"(\[[0-9A-Fa-f:.]+\]|[\w.-]+)(?::(\d{1,5}))?"
+# etcd[s]://[USER[:PASSWORD]@]SERVER,...[/PATH][?OPTIONS]
 _ETCD_URL = (
     r"etcd(?P<tls>s?)://((?P<user>[^:@/?]+)(:(?P<password>[^@/?]*))?@)?"
     rf"(?P<servers>{_SERVER}(, ?{_SERVER})*)(?P<path>/[^@?:,\s]*)?(\?(?P<options>[^@]*))?"
@@ -56,7 +58,7 @@ def check_name(value: object, setting: str) -> str:
 
 def check_endpoint(value: object, setting: str) -> str:
     match = _ENDPOINT.match(value) if isinstance(value, str) else None
-    if match is None or (match.group(3) and int(match.group(3)) > 65535):
+    if match is None or (match["port"] and int(match["port"]) > 65535):
         raise ConfigError(f"{setting} must look like tcp://10.0.0.1:7400; got {value!r}")
     return str(value)
 
@@ -84,8 +86,10 @@ def check_secrets(value: object) -> tuple[str, ...]:
             "secret is missing: create one with `coordlib keys new` and use the same one on every member "
             "(for example in COORDLIB_SECRET)"
         )
-    texts = tuple(s.decode("utf-8", "surrogateescape") if isinstance(s, bytes) else s for s in secrets)
-    if not all(isinstance(s, str) and s for s in texts):
+    texts = tuple(
+        secret.decode("utf-8", "surrogateescape") if isinstance(secret, bytes) else secret for secret in secrets
+    )
+    if not all(isinstance(text, str) and text for text in texts):
         raise ConfigError("secret must be a non-empty string, or a list of them with the newest first")
     if len(texts) > 4:
         raise ConfigError("secret takes at most 4 entries: the new one and those still in use")
@@ -93,9 +97,11 @@ def check_secrets(value: object) -> tuple[str, ...]:
 
 
 def milliseconds(seconds: object, setting: str, *, low: int = 1, high: int = 86_400_000) -> int:
+    """Validate a setting that is given in seconds, and return it in milliseconds. `low` and `high` are in ms."""
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
         raise ConfigError(f"{setting} must be a number of seconds; got {seconds!r}")
-    value = round(seconds * 1000) if seconds == seconds and abs(seconds) < 1e9 else -1
+    can_be_rounded = abs(seconds) < 1e9  # False for NaN and infinity, which then fail the check of the range
+    value = round(seconds * 1000) if can_be_rounded else -1
     if not low <= value <= high:
         raise ConfigError(f"{setting} must be between {low / 1000:g} and {high / 1000:g} seconds; got {seconds!r}")
     return value
@@ -105,7 +111,7 @@ def drift_percent(bound: object) -> int:
     """Validate the `drift_bound` setting, and convert it to a whole percentage, rounding up."""
     if isinstance(bound, bool) or not isinstance(bound, int | float) or not 0 <= bound <= 0.2:
         raise ConfigError(f"drift_bound must be between 0 and 0.2; got {bound!r}")
-    return math.ceil(round(bound * 100, 6))
+    return math.ceil(round(bound * 100, 6))  # without `round`, 0.07 * 100 is slightly above 7
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -338,24 +344,22 @@ class EtcdAddress:
                 "log must look like etcd://10.0.0.1:2379,10.0.0.2:2379 or "
                 "etcds://user:password@host/path?ca_file=ca.pem. In a password, write @ / ? % as %40 %2F %3F %25"
             )
-        servers = [(host.strip("[]"), int(port or 2379)) for host, port in re.findall(_SERVER, match["servers"])]
-        if not all(0 < port < 65536 for _, port in servers):
-            raise ConfigError("log: a port must be between 1 and 65535")
-        options = [option.partition("=") for option in (match["options"] or "").split("&") if option]
-        if not all(name in _ETCD_FILES and path for name, _, path in options):
-            raise ConfigError(f"log: the options are {', '.join(_ETCD_FILES)}, and each needs a path")
-        files = {name: unquote(path) for name, _, path in options}
+        servers = _parse_etcd_servers(match["servers"])
+        files = _parse_etcd_files(match["options"] or "")
         user = unquote(match["user"] or "")
         password = unquote(match["password"] or "")
-        if files.keys() - {"password_file"} and not match["tls"]:
+        has_certificates = any(name != "password_file" for name in files)
+        if has_certificates and not match["tls"]:
             raise ConfigError("log names certificates, but etcd:// has no TLS: write etcds://")
         if "key_file" in files and "cert_file" not in files:
             raise ConfigError("log has a key_file: give its cert_file, too")
-        if bool(user) != bool(password) + ("password_file" in files):
+        password_count = [bool(password), "password_file" in files].count(True)
+        expected_count = 1 if user else 0
+        if password_count != expected_count:
             raise ConfigError("log: give a user together with either a password or a password_file")
         path = unquote(match["path"] or "").rstrip("/") or "/coordlib"
         return cls(
-            servers=tuple(servers),
+            servers=servers,
             prefix=f"{path}/{cluster}/".encode(),
             has_tls=bool(match["tls"]),
             user=user,
@@ -369,8 +373,30 @@ class EtcdAddress:
         return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in self.servers]
 
     def __str__(self) -> str:
-        path = self.prefix.decode().rsplit("/", 2)[0]
-        return f"etcd{'s' * self.has_tls}://{','.join(self.names)}{path}"
+        scheme = "etcds" if self.has_tls else "etcd"
+        path = self.prefix.decode().rsplit("/", 2)[0]  # without the final "/<cluster>/"
+        return f"{scheme}://{','.join(self.names)}{path}"
+
+
+def _parse_etcd_servers(text: str) -> tuple[tuple[str, int], ...]:
+    """Return the host and port of each server in an etcd URL."""
+    servers = [(host.strip("[]"), int(port or 2379)) for host, port in re.findall(_SERVER, text)]
+    if not all(0 < port < 65536 for _host, port in servers):
+        raise ConfigError("log: a port must be between 1 and 65535")
+    return tuple(servers)
+
+
+def _parse_etcd_files(options: str) -> dict[str, str]:
+    """Parse the options of an etcd URL, such as "ca_file=ca.pem&cert_file=cert.pem". All of them name files."""
+    files = {}
+    for option in options.split("&"):
+        if not option:
+            continue
+        name, _, path = option.partition("=")
+        if name not in _ETCD_FILES or not path:
+            raise ConfigError(f"log: the options are {', '.join(_ETCD_FILES)}, and each needs a path")
+        files[name] = unquote(path)
+    return files
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -402,7 +428,11 @@ class MemberSettings:
             raise ConfigError(f"reads must be 'quorum' or 'lease'; got {self.reads!r}")
         if self.log != "":
             self._check_for_etcd()
-            return
+        else:
+            self._check_for_raft()
+
+    def _check_for_raft(self) -> None:
+        """Validate the settings of a member that keeps the log itself."""
         try:
             check_name(self.node, "node")
         except ConfigError as error:
@@ -474,7 +504,9 @@ class MemberSettings:
 
         If the log is in etcd, this is a private temporary directory whose name is derived from the member's identity.
         """
-        return (self.runtime_dir or self._find_runtime_dir(create=False)) if self.log else self.data_dir
+        if not self.log:
+            return self.data_dir
+        return self.runtime_dir or self._find_runtime_dir(create=False)
 
     def with_directory(self) -> MemberSettings:
         """
@@ -486,13 +518,14 @@ class MemberSettings:
 
     def _find_runtime_dir(self, *, create: bool) -> str:
         address = EtcdAddress.parse(self.log, self.cluster)
-        member = repr((sorted(address.servers), address.prefix, self.node or self.bind)).encode()
-        name = f"coordlib-{os.geteuid()}-{sha256(member).hexdigest()[:16]}"
+        identity = repr((sorted(address.servers), address.prefix, self.node or self.bind)).encode()
+        name = f"coordlib-{os.geteuid()}-{sha256(identity).hexdigest()[:16]}"
         stem = os.path.join(os.path.abspath(os.environ.get("TMPDIR") or "/tmp"), name)
         return private_directory(stem, create=create)
 
     @property
     def local_socket(self) -> str | None:
+        """The endpoint of the Unix socket in the member's directory, or None if it has none."""
         return f"ipc://{self.directory}/socket" if self.directory and self.transport == "zmq" else None
 
     @property
@@ -510,19 +543,15 @@ class MemberSettings:
         members = {name: endpoint_of(endpoint, index) for name, endpoint in self.members.items()}
         for name, endpoint in members.items():
             check_endpoint(endpoint, f"the endpoint of shard {index} of member {name!r}")
-            if index and endpoint in self.members.values():
+            if index > 0 and endpoint in self.members.values():
                 raise ConfigError(
                     f"with shards={count} each member listens on {count} ports in a row, so member "
                     f"{name!r} also needs {endpoint}, which another member uses. Choose ports that are at "
                     f"least {count} apart"
                 )
-        return replace(
-            self,
-            members=members,
-            bind=self.bind and endpoint_of(self.bind, index),
-            data_dir=self.data_dir and directory_of(self.data_dir, index, count),
-            group=group_of(index, count),
-        )
+        bind = None if self.bind is None else endpoint_of(self.bind, index)
+        data_dir = None if self.data_dir is None else directory_of(self.data_dir, index, count)
+        return replace(self, members=members, bind=bind, data_dir=data_dir, group=group_of(index, count))
 
     def for_client(self, name: str = "") -> ClientSettings:
         """Return the settings for a client that runs on the same host as this member."""

@@ -2,8 +2,10 @@
 The table of all settings, and the code that reads them from arguments, a TOML file and the environment.
 
 The sources take precedence in that order, and command-line options count as arguments. This module only converts
-values, which the classes in `coordlib.config.model` then validate. `local_dir` replaces all the settings that identify
-a cluster.
+values, which the classes in `coordlib.config.model` then validate.
+
+Two settings are shorthands, which are expanded after the sources have been merged. `secret_file` becomes `secret`, and
+`local_dir` becomes all the settings of a single-member cluster for development.
 """
 
 from __future__ import annotations
@@ -71,6 +73,7 @@ RANGE: Final = SettingType("LOW,HIGH", lambda text: tuple(map(float, _split(text
 TEXTS: Final = SettingType("TEXT,...", _split, (list,))
 MEMBERS: Final = SettingType("NAME=ENDPOINT,...", _parse_members, (dict,))
 
+# The values of `Setting.roles`.
 MEMBER: Final = frozenset({"member"})
 CLIENT: Final = frozenset({"client"})
 BOTH: Final = MEMBER | CLIENT
@@ -121,7 +124,8 @@ SETTINGS: Final = {
     "transaction_timeout": Setting(NUMBER, BOTH, "default number of seconds until a transaction is aborted", 5.0),
 }
 
-# If a source has any setting of such a group, the whole group is ignored in sources with lower precedence.
+# Each of these groups lists alternative ways to say the same thing. If a source has any setting of a group, the whole
+# group is ignored in sources with lower precedence.
 _SECRET: Final = ("secret", "secret_file")
 _ADDRESSES: Final = ("endpoints", "members", "log")
 
@@ -139,11 +143,14 @@ _TIMES: Final = (
     "transaction_timeout",
 )
 _CLIENT_DEFAULTS: Final = {name: row.default for name, row in SETTINGS.items()} | {"start_timeout": 10.0}
+
+# The variables that Kubernetes sets for a Service. See `_is_service_link`.
 _SERVICE_LINK: Final = re.compile(
     r"COORDLIB(_.+)?_(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)\Z"
 )
 
-# What a shell would have removed from a path. It can be in the middle if the application has prefixed a directory.
+# Syntax that a shell would have expanded or removed. It can be in the middle of a path, if the application has put
+# another directory in front.
 _SHELL_SYNTAX: Final = {
     "literal quotes": re.compile(r"""^["']|"$|/(["']).*\1(/|$)"""),
     "an unexpanded ~": re.compile(r"^~|/~(/|$)"),
@@ -166,7 +173,8 @@ def variable_of(name: str) -> str:
 
 def is_client_mode(path: FilePath | None = None, environment: Mapping[str, str] | None = None) -> bool:
     """Return True if `mode` is "client" in the TOML file `path`, or in the environment if the file does not set it."""
-    return _merge(["mode"], [], {}, path, environment).get("mode") == "client"
+    values = _merge(["mode"], groups=[], arguments={}, path=path, environment=environment)
+    return values.get("mode") == "client"
 
 
 def load_member(
@@ -182,7 +190,8 @@ def load_member(
         ConfigError: A setting is missing, unknown or malformed, or a file cannot be read.
     """
     values = _load(MEMBER, [_SECRET], arguments, path, environment)
-    _require(values, ["cluster"] if "log" in values else ["cluster", "node", "members"])
+    required = ["cluster"] if "log" in values else ["cluster", "node", "members"]
+    _require(values, required)
     variables = os.environ if environment is None else environment
     directory = variables.get(variable_of("data_dir"))
     if directory and directory == values.get("data_dir") and not os.path.isabs(directory):
@@ -229,13 +238,15 @@ def load_client(
 ) -> dict[str, Any]:
     """Collect a client's settings from the arguments, a TOML file and the environment, for `make_client_settings`."""
     values = _load(CLIENT, [_SECRET, _ADDRESSES], arguments, path, environment)
-    _require(values, ["cluster"] if values.keys() & _ADDRESSES else ["cluster", "endpoints"])
+    has_address = any(name in values for name in _ADDRESSES)
+    required = ["cluster"] if has_address else ["cluster", "endpoints"]
+    _require(values, required)
     return values
 
 
 def load_secret(arguments: Mapping[str, object], path: FilePath | None = None) -> dict[str, Any]:
     """Collect settings as `load_client` does, for a command that needs only the cluster's name and secret."""
-    values = _load(CLIENT, [_SECRET], arguments, path, None)
+    values = _load(CLIENT, [_SECRET], arguments, path, environment=None)
     _require(values, ["cluster"])
     return values
 
@@ -254,9 +265,11 @@ def make_client_settings(given: Mapping[str, Any], name: str) -> ClientSettings:
             "a client does not look for members in etcd, so COORDLIB_LOG is not enough. Give the members a fixed port "
             "with `bind`, and set COORDLIB_ENDPOINTS=tcp://HOST:PORT here"
         )
+    if isinstance(endpoints, str):
+        endpoints = _split(endpoints)
     return ClientSettings(
         cluster=values["cluster"],
-        endpoints=tuple(_split(endpoints) if isinstance(endpoints, str) else endpoints),
+        endpoints=tuple(endpoints),
         secrets=check_secrets(values["secret"]),
         transport=values["transport"],
         name=name,
@@ -304,13 +317,21 @@ def _merge(
     path: FilePath | None,
     environment: Mapping[str, str] | None,
 ) -> dict[str, Any]:
-    """Merge the settings in `names` from the arguments, the file and the environment."""
-    values = _read_environment(os.environ if environment is None else environment, names)
-    in_file = {} if path is None else _read_file(os.fspath(path), names)
-    given = {name: arguments[name] for name in names if arguments.get(name) is not None}
-    for stronger in (in_file, given):
-        hidden = {name for group in groups if stronger.keys() & group for name in group}
-        values = {name: value for name, value in values.items() if name not in hidden} | stronger
+    """
+    Merge the settings in `names` from the arguments, the file and the environment.
+
+    A source that has one setting of a group in `groups` overrides all the settings of that group.
+    """
+    if environment is None:
+        environment = os.environ
+    values = _read_environment(environment, names)
+    from_file = {} if path is None else _read_file(os.fspath(path), names)
+    from_arguments = {name: arguments[name] for name in names if arguments.get(name) is not None}
+    for source in (from_file, from_arguments):  # in order of increasing precedence
+        for group in groups:
+            if any(name in source for name in group):
+                values = {name: value for name, value in values.items() if name not in group}
+        values |= source
     return values
 
 
@@ -389,7 +410,7 @@ def _read_environment(environment: Mapping[str, str], names: Container[str]) -> 
     """Read the settings in `names` from COORDLIB_* variables. Empty variables are treated as unset."""
     # `Cluster.asgi` reads the first of these, and `coordlib locks run` sets the second.
     known = ["http_token", "lock_token", *SETTINGS]
-    found = {}
+    values = {}
     for variable, text in environment.items():
         if variable.startswith("COORDLIB_") and text != "" and not _is_service_link(variable, text):
             name = variable.removeprefix("COORDLIB_").lower()
@@ -397,8 +418,8 @@ def _read_environment(environment: Mapping[str, str], names: Container[str]) -> 
                 hint = _did_you_mean(name, known, variable_of)
                 raise ConfigError(f"unknown environment variable {variable}: {hint}")
             if name in names:
-                found[name] = convert(name, text, variable)
-    return found
+                values[name] = convert(name, text, variable)
+    return values
 
 
 def _is_service_link(variable: str, value: str) -> bool:
@@ -424,17 +445,17 @@ def _read_file(path: str, names: Container[str]) -> dict[str, Any]:
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as exc:
         raise ConfigError(f"{path} is not valid TOML: {exc}") from exc
     base = os.path.dirname(os.path.abspath(path))
-    found = {}
+    values = {}
     for name, value in table.items():
         if name not in SETTINGS:
             raise ConfigError(f"{path}: unknown key {name!r}: {_did_you_mean(name, SETTINGS, str)}")
         if name in names:
-            found[name] = convert(name, value, f"{path}: {name}")
+            values[name] = convert(name, value, f"{path}: {name}")
             if name in _DIRECTORIES:
                 check_data_path(value, f"{path}: {name}", base)
             if SETTINGS[name].kind is PATH:
-                found[name] = os.path.join(base, value)
-    return found
+                values[name] = os.path.join(base, value)
+    return values
 
 
 def _read_secrets(path: str) -> list[str]:
@@ -446,12 +467,12 @@ def _read_secrets(path: str) -> list[str]:
         raise ConfigError(f"cannot read secret_file {path}: {exc}{advice}") from exc
 
 
-def _did_you_mean(unknown: str, known: Iterable[str], form: Callable[[str], str]) -> str:
+def _did_you_mean(unknown: str, known: Iterable[str], spell: Callable[[str], str]) -> str:
     """Return a hint that suggests the closest match for `unknown`, or lists all known names if none is close."""
     with fork.importing:
         import difflib  # only for an error
 
-    similar = difflib.get_close_matches(unknown, known, 1, 0.7)
-    return (
-        f"did you mean {form(similar[0])}?" if similar else f"the known names are {', '.join(map(form, sorted(known)))}"
-    )
+    similar = difflib.get_close_matches(unknown, known, n=1, cutoff=0.7)
+    if similar:
+        return f"did you mean {spell(similar[0])}?"
+    return f"the known names are {', '.join(map(spell, sorted(known)))}"
