@@ -1,4 +1,9 @@
-"""`cluster.admin`, and the operations behind it."""
+"""
+`cluster.admin`, and the operations behind it: backups, transfers of the leadership, and cluster-wide settings.
+
+`Admin` and `AsyncAdmin` only run the generators (`*_gen`) at the end of this module, so that each operation is written
+once for both.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +11,7 @@ import os
 from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from coordlib import cbor
 from coordlib.api.admin.members import AsyncMembers, Members
@@ -25,7 +30,7 @@ from coordlib.wire.messages import Piece, RequestKind
 
 __all__ = ["Admin", "AsyncAdmin", "LockSummary", "backup_gen", "pieces_gen", "stream_gen", "transfer_gen"]
 
-ATTEMPTS: Final = 3
+ATTEMPTS: Final = 3  # of a backup
 POLL_SECONDS: Final = 0.02
 
 
@@ -207,11 +212,13 @@ class AsyncAdmin:
 
 def list_locks_gen(node: Node, prefix: str) -> OpGen[list[LockSummary]]:
     """Return the held locks of all shards. See `Admin.locks`."""
-    encoded = b"" if prefix == "" else encode_name(prefix, "prefix")
+    encoded_prefix = b"" if prefix == "" else encode_name(prefix, "prefix")
     locks: list[LockSummary] = []
-    for shard in range((yield from count_gen(node))):
-        found = yield from summaries_gen(partial(ask_gen, node, RequestKind.QUERY, to=shard), encoded)
-        locks += found.values()
+    shard_count = yield from count_gen(node)
+    for shard in range(shard_count):
+        ask_shard_gen = partial(ask_gen, node, RequestKind.QUERY, to=shard)
+        summaries = yield from summaries_gen(ask_shard_gen, encoded_prefix)
+        locks += summaries.values()
     return sorted(locks, key=contention_order)
 
 
@@ -219,18 +226,32 @@ def transfer_gen(node: Node, to: str | None) -> OpGen[str]:
     """Transfer the leadership to another member, and return its name. See `Admin.transfer_leadership`."""
     target = "" if to is None else check_name(to, "the member that is to lead")
     deadline_ms = node.clock() + node.request_timeout_ms
-    status_query = cbor.encode_interruptibly((0, ""))
-    term, before, _ = yield from ask_gen(node, RequestKind.TRANSFER, status_query)
+    before = yield from _ask_transfer_gen(node)
     # Include the term, so that a retransmitted request cannot depose the next leader.
-    _, leader, is_under_way = yield from ask_gen(node, RequestKind.TRANSFER, cbor.encode_interruptibly((term, target)))
-    while is_under_way and node.clock() < deadline_ms:
+    status = yield from _ask_transfer_gen(node, before.term, target)
+    while status.is_under_way and node.clock() < deadline_ms:
         yield Pause(POLL_SECONDS)
-        _, leader, is_under_way = yield from ask_gen(node, RequestKind.TRANSFER, status_query)
-    if leader == target or (not target and leader != before):
-        return str(leader)
+        status = yield from _ask_transfer_gen(node)
+    if status.leader == target or (not target and status.leader != before.leader):
+        return status.leader
     raise CommitTimeout(
-        f"the successor has not taken over in time, and {leader!r} leads now. Check `coordlib status`, then try again"
+        f"the successor has not taken over in time, and {status.leader!r} leads now. "
+        "Check `coordlib status`, then try again"
     )
+
+
+class _TransferStatus(NamedTuple):
+    """The leader's reply to a request for a transfer."""
+
+    term: int
+    leader: str
+    is_under_way: bool
+
+
+def _ask_transfer_gen(node: Node, term: int = 0, target: str = "") -> OpGen[_TransferStatus]:
+    """Ask the leader of `term` to hand over to `target`. No leader has term 0, so the defaults only read the status."""
+    fields = yield from ask_gen(node, RequestKind.TRANSFER, cbor.encode_interruptibly((term, target)))
+    return _TransferStatus(*fields)
 
 
 def limit_history_gen(node: Node, size_bytes: int) -> OpGen[None]:
@@ -244,24 +265,34 @@ def backup_gen(node: Node, path: str | os.PathLike[str]) -> OpGen[Revision]:
     """Write a backup of the cluster to `path`, retrying if the leader abandons it. See `Admin.backup`."""
     for _ in range(ATTEMPTS - 1):
         with suppress(ConditionFailed):
-            return (yield from _file_gen(node, os.fspath(path)))
-    return (yield from _file_gen(node, os.fspath(path)))
+            return (yield from _backup_once_gen(node, os.fspath(path)))
+    return (yield from _backup_once_gen(node, os.fspath(path)))
 
 
-def _file_gen(node: Node, path: str) -> OpGen[Revision]:
+def _backup_once_gen(node: Node, path: str) -> OpGen[Revision]:
     with closing(BackupWriter(path)) as file:
         return (yield from stream_gen(node, file))
 
 
 def stream_gen(node: Node, stream: BackupStream) -> OpGen[Revision]:
     """Write a backup of all shards in a single attempt, and return the revision of shard 0."""
-    if (count := (yield from count_gen(node))) > 1:
-        stream.write(cbor.encode_interruptibly((Piece.SHARDS.value, count)))
+    shard_count = yield from count_gen(node)
+    if shard_count > 1:
+        stream.write(cbor.encode_interruptibly((Piece.SHARDS.value, shard_count)))
     revision = yield from pieces_gen(node, stream.write)
-    for shard in range(1, count):
+    for shard in range(1, shard_count):
         yield from pieces_gen(node, stream.write, shard)
     yield Do(stream.finish)
     return revision
+
+
+class _BackupHeader(NamedTuple):
+    """The first piece of a shard's backup."""
+
+    kind: int  # `Piece.HEADER`
+    cluster_uuid: bytes
+    log_index: int
+    date_ms: int
 
 
 def pieces_gen(node: Node, write: Callable[[bytes], None], shard: int = 0) -> OpGen[Revision]:
@@ -272,14 +303,15 @@ def pieces_gen(node: Node, write: Callable[[bytes], None], shard: int = 0) -> Op
         ConditionFailed: The leader abandoned the backup.
     """
 
-    def piece_gen(number: int, name: str) -> OpGen[list[Any]]:
-        return ask_gen(node, RequestKind.BACKUP, cbor.encode_interruptibly((number, name)), to=shard)
+    def piece_gen(number: int, backup_name: str) -> OpGen[list[Any]]:
+        return ask_gen(node, RequestKind.BACKUP, cbor.encode_interruptibly((number, backup_name)), to=shard)
 
+    # The first request starts a backup. Its reply has the name by which later requests refer to that backup.
     number = 0
-    name, piece = yield from piece_gen(number, "")
-    _, _, index, _ = cbor.decode(piece)
-    while piece:
+    backup_name, piece = yield from piece_gen(number, backup_name="")
+    header = _BackupHeader(*cbor.decode(piece))
+    while piece:  # an empty piece marks the end
         yield Do(partial(write, piece))
         number += 1
-        _, piece = yield from piece_gen(number, name)
-    return Revision(index)
+        _name, piece = yield from piece_gen(number, backup_name)
+    return Revision(header.log_index)

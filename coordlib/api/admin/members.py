@@ -1,4 +1,9 @@
-"""Listing, adding, removing, replacing and promoting the members of a running cluster. Changes apply to every shard."""
+"""
+Listing, adding, removing, replacing and promoting the members of a running cluster.
+
+A change has three steps. The caller checks that it is safe, records it in the log of every shard, and then polls the
+list of members until the leaders have carried it out. See `coordlib.machine.members` for the states of a member.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +15,7 @@ from coordlib.api.base import Node, ask_gen, deadline_of
 from coordlib.api.routing import ask_each_gen, count_gen
 from coordlib.config.model import check_endpoint, check_name
 from coordlib.errors import CommitTimeout, ConditionFailed, DefiniteError, IndeterminateError, MemberRemoved, UsageError
-from coordlib.machine import members as machine
-from coordlib.machine.members import LEARNER, LEAVING, REPLACED, VOTER, MemberRecord
+from coordlib.machine.members import LEARNER, LEAVING, REPLACED, VOTER, MemberRecord, MemberRegistry
 from coordlib.operations.request import OpGen, Pause
 from coordlib.sharding import endpoint_of
 from coordlib.wire.messages import RequestKind
@@ -21,6 +25,7 @@ __all__ = ["AsyncMembers", "MemberInfo", "MemberState", "Members"]
 POLL_SECONDS: Final = 0.05
 INCOMPLETE: Final = "incomplete"
 _UNDER_WAY: Final[tuple[MemberState, ...]] = (REPLACED, LEAVING, "joining", INCOMPLETE)
+"""The states of a member during a change. If its shards differ, the first state that applies is reported."""
 
 MemberState = Literal["voter", "learner", "joining", "leaving", "replaced", "incomplete"]
 """The values of `MemberInfo.state`."""
@@ -58,69 +63,81 @@ class _MembersBase:
         return f"<coordlib.{type(self).__name__}>"
 
     def _list_gen(self) -> OpGen[list[MemberInfo]]:
-        return _merged((yield from self._shard_lists_gen()))
+        shard_lists = yield from self._shard_lists_gen()
+        return _merged(shard_lists)
 
     def _shard_lists_gen(self) -> OpGen[list[list[MemberInfo]]]:
-        replies = yield from ask_each_gen(self._node, RequestKind.QUERY, machine.MemberRegistry.member_list.encode())
-        return [_shard_list(*reply) for reply in replies]
+        """Return each shard's own list of the members."""
+        replies = yield from ask_each_gen(self._node, RequestKind.QUERY, MemberRegistry.member_list.encode())
+        return [_shard_list(rows, contacts) for rows, contacts in replies]
 
     def _change_gen(
         self, add: Mapping[str, str] | None, remove: Collection[str], learner: bool, timeout: float | None
     ) -> OpGen[None]:
-        add = {} if add is None else add
-        if not isinstance(add, Mapping) or isinstance(remove, str) or not isinstance(remove, Collection):
-            raise UsageError("add must be a mapping of names to endpoints, and remove must be a list of names")
-        names = [check_name(name, "a member's name") for name in (*add, *remove)]
-        if len(set(names)) < len(names):
-            raise UsageError("a member is named twice: use `replace` to give a name to a new disk")
-        for name, endpoint in add.items():
-            check_endpoint(endpoint, f"the endpoint of {name!r}")
+        if add is None:
+            add = {}
+        names = _check_arguments(add, remove)
         deadline_ms = deadline_of(self._node, timeout)
-        shards = yield from self._shard_lists_gen()
-        members = _merged(shards)
-        _check_endpoints([member for member in members if member.name not in remove], add, len(shards))
-        _check_majority(members, remove, 0 if learner else len(add))
+        shard_lists = yield from self._shard_lists_gen()
+        members = _merged(shard_lists)
+        staying = [member for member in members if member.name not in remove]
+        _check_endpoints(staying, add, len(shard_lists))
+        new_voter_count = 0 if learner else len(add)
+        _check_majority(members, remove, new_voter_count)
+
         bodies = []
-        for index, shard in enumerate(shards):
-            added = [(name, endpoint_of(endpoint, index), not learner) for name, endpoint in add.items()]
-            # Already removed by an interrupted change.
-            gone = {m.name for m in members} - {m.name for m in shard}
-            bodies.append(machine.MemberRegistry.request.encode(added, [n for n in remove if n not in gone], (), ()))
+        is_voter = not learner
+        for index, shard_list in enumerate(shard_lists):
+            additions = [(name, endpoint_of(endpoint, index), is_voter) for name, endpoint in add.items()]
+            # An interrupted change may have removed a member from this shard, but not yet from the others.
+            already_removed = _names_of(members) - _names_of(shard_list)
+            removals = [name for name in remove if name not in already_removed]
+            bodies.append(MemberRegistry.request.encode(add=additions, remove=removals, replace=(), promote=()))
         try:
             yield from self._request_gen(bodies)
             if timeout != 0:
                 members = yield from self._await_gen(names, _UNDER_WAY, deadline_ms)
-                _check_outcome(members, add, remove)
-        except MemberRemoved as removed:
-            if removed.details.get("node") not in remove:
+                _check_outcome(members, added=add, removed=remove)
+        except MemberRemoved as error:
+            # This error is expected if the caller has removed its own member.
+            if error.details.get("node") not in remove:
                 raise
 
     def _replace_gen(self, name: str, endpoint: str | None, timeout: float | None) -> OpGen[None]:
         check_name(name, "a member's name")
-        place = "" if endpoint is None else check_endpoint(endpoint, f"the endpoint of {name!r}")
+        new_endpoint = "" if endpoint is None else check_endpoint(endpoint, f"the endpoint of {name!r}")
         deadline_ms = deadline_of(self._node, timeout)
-        members = yield from self._list_gen()
-        count = yield from count_gen(self._node)
-        _check_endpoints(members, {name: place} if place else {}, count)
-        _check_majority(members, [name], 0)
-        places = [place and endpoint_of(place, index) for index in range(count)]
-        yield from self._request_gen([machine.MemberRegistry.request.encode((), (), [(name, at)], ()) for at in places])
+        before = yield from self._list_gen()
+        shard_count = yield from count_gen(self._node)
+        wanted = {name: new_endpoint} if new_endpoint else {}
+        _check_endpoints(before, wanted, shard_count)
+        _check_majority(before, leaving=[name], new_voter_count=0)
+
+        bodies = []
+        for index in range(shard_count):
+            shard_endpoint = endpoint_of(new_endpoint, index) if new_endpoint else ""  # "" keeps the old endpoint
+            replacements = [(name, shard_endpoint)]
+            bodies.append(MemberRegistry.request.encode(add=(), remove=(), replace=replacements, promote=()))
+        yield from self._request_gen(bodies)
         if timeout != 0:
             after = yield from self._await_gen([name], [REPLACED], deadline_ms)
-            known = {member.since for member in members if member.name == name}
-            _check_outcome([member for member in after if member.since not in known], [name], ())
+            # A member that has been replaced has a new record, which can be recognised by its `since`.
+            old_since = {member.since for member in before if member.name == name}
+            without_old_record = [member for member in after if member.since not in old_since]
+            _check_outcome(without_old_record, added=[name], removed=())
 
     def _promote_gen(self, name: str, timeout: float | None) -> OpGen[None]:
         check_name(name, "a member's name")
         deadline_ms = deadline_of(self._node, timeout)
-        count = yield from count_gen(self._node)
-        yield from self._request_gen([machine.MemberRegistry.request.encode((), (), (), [name])] * count)
+        shard_count = yield from count_gen(self._node)
+        body = MemberRegistry.request.encode(add=(), remove=(), replace=(), promote=[name])
+        yield from self._request_gen([body] * shard_count)
         if timeout != 0:
             members = yield from self._await_gen([name], _UNDER_WAY, deadline_ms)
-            _check_outcome(members, [name], ())
+            _check_outcome(members, added=[name], removed=())
 
     def _wait_gen(self, timeout: float | None) -> OpGen[None]:
-        yield from self._await_gen(None, _UNDER_WAY, deadline_of(self._node, timeout))
+        yield from self._await_gen(names=None, states=_UNDER_WAY, deadline_ms=deadline_of(self._node, timeout))
 
     def _request_gen(self, bodies: Sequence[bytes]) -> OpGen[None]:
         """
@@ -132,7 +149,7 @@ class _MembersBase:
             try:
                 yield from ask_gen(self._node, RequestKind.COMMAND, body, to=index)
             except DefiniteError as error:
-                if not index:
+                if index == 0:  # no shard has been changed
                     raise
                 raise CommitTimeout(
                     f"the change has reached only {index} of {len(bodies)} shards: repeat it. In the next shard: "
@@ -153,15 +170,22 @@ class _MembersBase:
             except (DefiniteError, IndeterminateError) as error:
                 why = f"its progress is unknown ({error})"  # the change itself has not failed
             else:
-                if not any(m.state in states and (names is None or m.name in names) for m in members):
+                awaited = [member for member in members if names is None or member.name in names]
+                if not any(member.state in states for member in awaited):
                     return members
-                why = "; ".join(filter(None, map(_describe, members)))
+                obstacles = [_obstacle_of(member) for member in members]
+                why = "; ".join(text for text in obstacles if text)
             if self._node.clock() >= deadline_ms:
                 raise CommitTimeout(f"the change of members is not complete, and continues in the background: {why}")
             yield Pause(POLL_SECONDS)
 
 
+def _names_of(members: Sequence[MemberInfo]) -> set[str]:
+    return {member.name for member in members}
+
+
 def _shard_list(rows: list[Any], contacts: dict[str, Any]) -> list[MemberInfo]:
+    """Convert one shard's reply to `MemberRegistry.member_list`."""
     members = []
     for record in map(MemberRecord._make, rows):
         endpoint, is_up = contacts.get(record.name, (record.endpoint, False))
@@ -169,20 +193,34 @@ def _shard_list(rows: list[Any], contacts: dict[str, Any]) -> list[MemberInfo]:
     return members
 
 
-def _merged(shards: Sequence[Sequence[MemberInfo]]) -> list[MemberInfo]:
+def _merged(shard_lists: Sequence[Sequence[MemberInfo]]) -> list[MemberInfo]:
     """Merge the member lists of all shards. A change counts as in progress until every shard has completed it."""
+    records_by_name: dict[str, list[MemberInfo]] = {}
+    for shard_list in shard_lists:
+        for member in shard_list:
+            records_by_name.setdefault(member.name, []).append(member)
     members = []
-    for name in sorted({member.name for shard in shards for member in shard}):
-        records = [member for shard in shards for member in shard if member.name == name]
-        states = {record.state for record in records}
-        if len(states) > 1 or len(records) < len(shards):
-            states.add(INCOMPLETE)
-        state = next((state for state in _UNDER_WAY if state in states), records[0].state)
-        members.append(replace(records[0], state=state, is_up=all(record.is_up for record in records)))
+    for name in sorted(records_by_name):
+        records = records_by_name[name]
+        state = _merged_state(records, len(shard_lists))
+        is_up = all(record.is_up for record in records)
+        members.append(replace(records[0], state=state, is_up=is_up))
     return members
 
 
-def _describe(member: MemberInfo) -> str:
+def _merged_state(records: Sequence[MemberInfo], shard_count: int) -> MemberState:
+    """Return the state of one member in the whole cluster, given its record in each shard that has one."""
+    states = {record.state for record in records}
+    if len(states) > 1 or len(records) < shard_count:
+        states.add(INCOMPLETE)
+    for state in _UNDER_WAY:
+        if state in states:
+            return state
+    return records[0].state  # all shards agree
+
+
+def _obstacle_of(member: MemberInfo) -> str:
+    """Explain how `member` may be holding up a change, or return "" if it is not."""
     if member.state == INCOMPLETE:
         return f"the change of {member.name!r} has reached only some shards: repeat it"
     if member.state in (LEAVING, REPLACED):
@@ -192,30 +230,52 @@ def _describe(member: MemberInfo) -> str:
     return "" if member.state in (VOTER, LEARNER) else f"{member.name!r} is catching up"
 
 
+def _check_arguments(add: Mapping[str, str], remove: Collection[str]) -> list[str]:
+    """Validate the arguments of `Members.change`, and return the names of all members that they mention."""
+    is_list_of_names = isinstance(remove, Collection) and not isinstance(remove, str)
+    if not isinstance(add, Mapping) or not is_list_of_names:
+        raise UsageError("add must be a mapping of names to endpoints, and remove must be a list of names")
+    names = [check_name(name, "a member's name") for name in (*add, *remove)]
+    if len(set(names)) < len(names):
+        raise UsageError("a member is named twice: use `replace` to give a name to a new disk")
+    for name, endpoint in add.items():
+        check_endpoint(endpoint, f"the endpoint of {name!r}")
+    return names
+
+
 def _check_outcome(members: Sequence[MemberInfo], added: Collection[str], removed: Collection[str]) -> None:
     """Raise ConditionFailed if another caller reverted the change that we waited for before it was complete."""
-    names = {member.name for member in members}
-    if undone := sorted((set(added) - names) | (set(removed) & names)):
+    names = _names_of(members)
+    not_added = set(added) - names
+    not_removed = set(removed) & names
+    if undone := sorted(not_added | not_removed):
         raise ConditionFailed(
             f"another caller has taken back the change of {', '.join(undone)}: see `coordlib members list`"
         )
 
 
-def _check_endpoints(members: Sequence[MemberInfo], wanted: Mapping[str, str], shards: int) -> None:
+def _check_endpoints(members: Sequence[MemberInfo], wanted: Mapping[str, str], shard_count: int) -> None:
     """
     Raise ConditionFailed if an endpoint in `wanted` would collide with that of another member.
 
     The state machine cannot check this, because the endpoints of founding members are usually not in the log.
     """
-    owners = {endpoint_of(m.endpoint, index): m.name for m in members if m.endpoint for index in range(shards)}
+    owners: dict[str, str] = {}  # the name of the member that listens at each endpoint
+    for member in members:
+        if member.endpoint:
+            for index in range(shard_count):
+                owners[endpoint_of(member.endpoint, index)] = member.name
     for name, endpoint in wanted.items():
-        for index in range(shards):
-            at = check_endpoint(endpoint_of(endpoint, index), f"the endpoint of shard {index} of {name!r}")
-            if owners.setdefault(at, name) != name:
-                raise ConditionFailed(f"{owners[at]!r} and {name!r} would both listen at {at}; nothing was changed")
+        for index in range(shard_count):
+            shard_endpoint = check_endpoint(endpoint_of(endpoint, index), f"the endpoint of shard {index} of {name!r}")
+            owner = owners.setdefault(shard_endpoint, name)
+            if owner != name:
+                raise ConditionFailed(
+                    f"{owner!r} and {name!r} would both listen at {shard_endpoint}; nothing was changed"
+                )
 
 
-def _check_majority(members: Sequence[MemberInfo], leaving: Collection[str], added_count: int) -> None:
+def _check_majority(members: Sequence[MemberInfo], leaving: Collection[str], new_voter_count: int) -> None:
     """
     Raise `ConditionFailed` if removing the members in `leaving` would leave the cluster without a quorum.
 
@@ -224,7 +284,9 @@ def _check_majority(members: Sequence[MemberInfo], leaving: Collection[str], add
     voters = [member for member in members if member.state == VOTER]
     staying = [member for member in voters if member.name not in leaving]
     silent = [member.name for member in staying if not member.is_up]
-    if silent and staying != voters and 2 * len(silent) >= len(staying) + added_count:
+    removes_a_voter = staying != voters
+    half_would_be_silent = 2 * len(silent) >= len(staying) + new_voter_count
+    if removes_a_voter and silent and half_would_be_silent:
         raise ConditionFailed(
             f"without {', '.join(leaving)} the cluster would have no quorum; nothing was changed. "
             f"First start, replace or remove the members that do not answer: {', '.join(silent)}"
@@ -266,7 +328,9 @@ class Members(_MembersBase):
         Raises:
             ConditionFailed: Another member already has this name or endpoint. Nothing was changed.
         """
-        self._node.run(self._change_gen({name: endpoint}, (), learner, timeout), "members.change")
+        self._node.run(
+            self._change_gen({name: endpoint}, remove=(), learner=learner, timeout=timeout), "members.change"
+        )
 
     def remove(self, name: str, *, timeout: float | None = 60.0) -> None:
         """
@@ -278,7 +342,7 @@ class Members(_MembersBase):
             ConditionFailed: There is no such member, or the remaining members would have no quorum. Nothing was
                 changed.
         """
-        self._node.run(self._change_gen(None, [name], False, timeout), "members.change")
+        self._node.run(self._change_gen(add=None, remove=[name], learner=False, timeout=timeout), "members.change")
 
     def change(
         self,
@@ -343,11 +407,15 @@ class AsyncMembers(_MembersBase):
 
     async def add(self, name: str, endpoint: str, *, learner: bool = False, timeout: float | None = 60.0) -> None:
         """Add a member, which becomes a voter once it has caught up. See `Members.add`."""
-        await self._node.arun(self._change_gen({name: endpoint}, (), learner, timeout), "members.change")
+        await self._node.arun(
+            self._change_gen({name: endpoint}, remove=(), learner=learner, timeout=timeout), "members.change"
+        )
 
     async def remove(self, name: str, *, timeout: float | None = 60.0) -> None:
         """Remove a member, whether or not it is running. See `Members.remove`."""
-        await self._node.arun(self._change_gen(None, [name], False, timeout), "members.change")
+        await self._node.arun(
+            self._change_gen(add=None, remove=[name], learner=False, timeout=timeout), "members.change"
+        )
 
     async def change(
         self,
