@@ -58,7 +58,9 @@ _GROUPS: Final = {
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one subcommand and return its exit code. Errors are printed as one message, without a traceback."""
-    return _run(list(sys.argv[1:] if argv is None else argv), after_imports=lambda: None)
+    if argv is None:
+        argv = sys.argv[1:]
+    return _run(list(argv), after_imports=lambda: None)
 
 
 def run_as_process() -> int:
@@ -84,7 +86,7 @@ def run_as_process() -> int:
 def _run(argv: list[str], after_imports: Callable[[], None]) -> int:
     command = _command_of(argv)
     if command != "serve":
-        # These commands print all problems themselves.
+        # All other commands print their problems themselves, so they need no log.
         logging.getLogger("coordlib").addHandler(logging.NullHandler())
     try:
         arguments = _parse(argv)  # this imports the subcommand's module
@@ -93,7 +95,8 @@ def _run(argv: list[str], after_imports: Callable[[], None]) -> int:
         sys.stdout.flush()
         return code
     except CoordError as error:
-        show_error(f"coordlib {command}: {error.args[0] if error.args else error}")
+        message = error.args[0] if error.args else error
+        show_error(f"coordlib {command}: {message}")
         return EXIT_ERROR
     except KeyboardInterrupt:
         show_error(f"coordlib {command}: interrupted")
@@ -147,9 +150,14 @@ def _parser(only: str | None = None) -> argparse.ArgumentParser:
             command.set_defaults(run=module.run)
             module.add_arguments(command)
 
-    # argparse cannot group commands.
-    parser.epilog = "\n\n".join(
-        "\n".join([f"{title}:", *(f"  {name:<10}{_SUMMARIES[name]}" for name in names)])
-        for title, names in _GROUPS.items()
-    )
+    parser.epilog = _grouped_commands()
     return parser
+
+
+def _grouped_commands() -> str:
+    """Return the list of commands for `--help`. It is written by hand, because argparse cannot group commands."""
+    sections = []
+    for title, names in _GROUPS.items():
+        lines = [f"  {name:<10}{_SUMMARIES[name]}" for name in names]
+        sections.append("\n".join([f"{title}:", *lines]))
+    return "\n\n".join(sections)

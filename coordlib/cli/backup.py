@@ -31,7 +31,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     name = arguments.file
     with ExitStack() as stack:
-        if (file := _open_stream(name)) is not None:
+        file = _open_stream(name)
+        if file is not None:
             stack.enter_context(file)
         client = stack.enter_context(Client(arguments))
         if file is None:
@@ -57,7 +58,8 @@ def _open_stream(path: str) -> BinaryIO | None:
                 "standard output is a terminal, which would damage the backup. Redirect it to a file, and run "
                 "`kubectl exec` or `docker exec` without -t"
             )
-        if sys.stderr is not None and os.path.sameopenfile(STDOUT, STDERR) and not names_descriptor(os.devnull, STDOUT):
+        is_shared_with_stderr = sys.stderr is not None and os.path.sameopenfile(STDOUT, STDERR)
+        if is_shared_with_stderr and not names_descriptor(os.devnull, STDOUT):
             raise UsageError(
                 "standard error goes to the same place as standard output, so messages would damage the backup. "
                 "Remove 2>&1"

@@ -1,11 +1,11 @@
-"""The client used by commands that read or change replicated state, and a helper for formatting tables."""
+"""The client used by commands that read or change replicated state, and helpers for formatting tables."""
 
 from __future__ import annotations
 
 import argparse
 import heapq
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final, Self
 
@@ -17,23 +17,28 @@ from coordlib.escaping import printable
 from coordlib.operations.request import Destination
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["PAGE", "Client", "format_table", "local_member"]
+__all__ = ["PAGE", "Client", "format_records", "format_table", "local_member"]
 
 PAGE: Final = 500
 """The number of rows that each query of a paginated listing requests."""
+
+
+def _first_field(row: Any) -> Any:
+    """Return the key by which most listings are sorted, such as a name or a transaction id."""
+    return row[0]
 
 
 class Client:
     """A context manager that connects to the cluster specified by a command's arguments."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
-        if (member := local_member_arguments(arguments)) is not None:
-            # Start a member, as `connect` does, because it may not be running in any other process.
-            self.cluster = Cluster(**member)
+        member = local_member_arguments(arguments)
+        if member is None:
+            name = f"{arguments.command}-{system.host_name()}.{os.getpid()}"
+            self.cluster = Cluster._client(client_settings(arguments, name))
         else:
-            self.cluster = Cluster._client(
-                client_settings(arguments, f"{arguments.command}-{system.host_name()}.{os.getpid()}")
-            )
+            # With `local_dir`, start the member as `connect` does, because no other process may be running it.
+            self.cluster = Cluster(**member)
         self._node = self.cluster._node
 
     def __enter__(self) -> Self:
@@ -61,7 +66,7 @@ class Client:
         listing: Callable[[Any], bytes],
         *,
         after: Any = None,
-        key: Callable[[Any], Any] = lambda row: row[0],
+        key: Callable[[Any], Any] = _first_field,
         to: Destination = None,
     ) -> Iterator[Any]:
         """
@@ -72,16 +77,16 @@ class Client:
             key: Returns the key of a row.
         """
         while True:
-            page, is_more, *_ = self.query(listing(after), to)
+            page, has_more, *_ = self.query(listing(after), to)
             yield from page
-            if not is_more or not page:
+            if not has_more or not page:
                 return
             after = key(page[-1])
 
-    def named(self, listing: Any) -> Iterator[Any]:
-        """Yield the rows of a listing from all shards, merged in order of name."""
-        lists = [self.rows(lambda after: listing.encode(after, PAGE), to=shard) for shard in self.shards]
-        yield from heapq.merge(*lists, key=lambda row: row[0])
+    def rows_of_all_shards(self, listing: Any) -> Iterator[Any]:
+        """Yield the rows of the query `listing` from all shards, merged in order of name."""
+        rows_by_shard = [self.rows(lambda after: listing.encode(after, PAGE), to=shard) for shard in self.shards]
+        yield from heapq.merge(*rows_by_shard, key=_first_field)
 
 
 def local_member(arguments: argparse.Namespace) -> AbstractContextManager[object]:
@@ -92,6 +97,17 @@ def local_member(arguments: argparse.Namespace) -> AbstractContextManager[object
 
 def format_table(rows: Sequence[Sequence[object]]) -> list[str]:
     """Format `rows` as lines of text with aligned columns. The first row is the header."""
-    cells = [[printable(str(cell)) for cell in row] for row in rows]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]
+    text_rows = [[printable(str(cell)) for cell in row] for row in rows]
+    widths = [max(map(len, column)) for column in zip(*text_rows, strict=True)]
+    lines = []
+    for row in text_rows:
+        padded = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
+        lines.append("  ".join(padded).rstrip())
+    return lines
+
+
+def format_records(records: Sequence[Mapping[str, object]]) -> list[str]:
+    """Format one or more dicts with the same keys as a table, whose header consists of those keys."""
+    header = list(records[0])
+    rows = [list(record.values()) for record in records]
+    return format_table([header, *rows])

@@ -34,8 +34,9 @@ class _LimitedProtocol(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         self.opened_at = time.monotonic()
         super().connection_made(transport)
-        connections = [each for each in self.connections if isinstance(each, _LimitedProtocol)]
-        for excess in sorted(connections, key=lambda each: each.opened_at)[:-CONNECTIONS_MAX]:
+        connections = [connection for connection in self.connections if isinstance(connection, _LimitedProtocol)]
+        connections.sort(key=lambda connection: connection.opened_at)
+        for excess in connections[:-CONNECTIONS_MAX]:  # all but the newest
             excess.transport.abort()
 
 
@@ -72,7 +73,8 @@ def serving(application: ASGIApp, address: str) -> Iterator[str]:
     with listener:
         thread.start()
         try:
-            yield f"http://{host or 'localhost'}:{listener.getsockname()[1]}/"
+            bound_port = listener.getsockname()[1]  # the system has chosen one if `port` is 0
+            yield f"http://{host or 'localhost'}:{bound_port}/"
         finally:
             server.should_exit = True
             thread.join(2 * STOP_SECONDS)

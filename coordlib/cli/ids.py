@@ -10,7 +10,7 @@ import argparse
 import sys
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from typing import Final
+from typing import Final, NamedTuple
 
 from coordlib.api.ids import WINDOW_MS_MAX
 from coordlib.cli.client import PAGE, Client
@@ -34,10 +34,10 @@ from coordlib.node.loop import wall_ms
 
 __all__ = ["FORMS", "add_arguments", "run", "time_ms"]
 
-BLOCK: Final = 1000
+BLOCK: Final = 1000  # the maximum number of ids that are generated and printed at a time
 ROUNDING_MS: Final = 60_000
 """A margin for rounding, because windows are aligned to their layout's time unit, which is at most 10 seconds."""
-_UNIX: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def _from_decimal(text: str) -> int:
@@ -46,11 +46,16 @@ def _from_decimal(text: str) -> int:
     return int(text)
 
 
-FORMS: Final[dict[str, tuple[Callable[[str], int], Callable[[int], str]]]] = {
-    "decimal": (_from_decimal, str),
-    "base32": (from_base32, to_base32),
-    "base62": (from_base62, to_base62),
-    "hex": (from_hex, to_hex),
+class _Form(NamedTuple):
+    parse: Callable[[str], int]
+    format: Callable[[int], str]
+
+
+FORMS: Final = {
+    "decimal": _Form(_from_decimal, str),
+    "base32": _Form(from_base32, to_base32),
+    "base62": _Form(from_base62, to_base62),
+    "hex": _Form(from_hex, to_hex),
 }
 """The functions that parse and format an id, for each value of `--form`."""
 
@@ -83,12 +88,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    action: Callable[[argparse.Namespace], int] = {"inspect": _inspect, "mint": _mint, "skip": _skip}[arguments.action]
-    return action(arguments)
+    actions: dict[str, Callable[[argparse.Namespace], int]] = {"inspect": _inspect, "mint": _mint, "skip": _skip}
+    return actions[arguments.action](arguments)
 
 
 def _inspect(arguments: argparse.Namespace) -> int:
-    number = FORMS[arguments.form][0](arguments.id)
+    number = FORMS[arguments.form].parse(arguments.id)
     if arguments.name is not None and arguments.layout is not None:
         raise UsageError("give --name to use the layout of the cluster, or --layout, but not both")
     if arguments.name is None:
@@ -105,18 +110,20 @@ def _inspect(arguments: argparse.Namespace) -> int:
 def _mint(arguments: argparse.Namespace) -> int:
     if arguments.count < 0:
         raise UsageError("-n must be 0 or more")
-    write = FORMS[arguments.form][1]
+    form = FORMS[arguments.form]
     name = "default" if arguments.name is None else arguments.name
     with Client(arguments) as client:
-        ids = client.cluster.ids(name, layout=_preset(arguments) or _replicated_layout(client, name))
+        layout = _preset(arguments) or _replicated_layout(client, name)
+        ids = client.cluster.ids(name, layout=layout)
         size = min(BLOCK, ids.layout.sequences)
         for done in range(0, arguments.count, size):
             block = ids.mint_many(min(size, arguments.count - done))
-            sys.stdout.write("".join([f"{write(number)}\n" for number in block]))
+            sys.stdout.write("".join([f"{form.format(number)}\n" for number in block]))
     return 0
 
 
 def _skip(arguments: argparse.Namespace) -> int:
+    """Make the restored cluster generate only ids that are later than any that its original can have generated."""
     if not arguments.original_is_stopped:
         raise UsageError(
             "this ends all leases of ids, and skips all windows that the original cluster can have granted. If the "
@@ -127,7 +134,9 @@ def _skip(arguments: argparse.Namespace) -> int:
     with Client(arguments) as client:
         date_ms, ahead_ms = _latest_time(client)
         newest_ms = max(wall_ms(), not_before_ms, date_ms)
-        floor_ms, is_raised = client.command(IdWindows.skip.encode(newest_ms + ahead_ms + WINDOW_MS_MAX + ROUNDING_MS))
+        # The original's last lease may have begun `ahead_ms` after that time, and lasted for the longest window.
+        wanted_ms = newest_ms + ahead_ms + WINDOW_MS_MAX + ROUNDING_MS
+        floor_ms, is_raised = client.command(IdWindows.skip.encode(wanted_ms))
     floor = datetime.fromtimestamp(floor_ms / 1000, UTC).isoformat(timespec="seconds")
     if not is_raised:
         show(f"nothing to do: all windows before {floor} are already skipped")
@@ -152,11 +161,11 @@ def time_ms(text: str) -> int:
         time = datetime.fromisoformat(text)
     except ValueError:
         time = None
-    if time is None or time.tzinfo is None or time < _UNIX:
+    if time is None or time.tzinfo is None or time < _UNIX_EPOCH:
         raise UsageError(
             f"--not-before must be milliseconds since 1970 or a time like 2026-01-31T23:59:59.999Z, not {text!r}"
         )
-    return (time - _UNIX) // timedelta(milliseconds=1) + 1  # round up
+    return (time - _UNIX_EPOCH) // timedelta(milliseconds=1) + 1  # round up
 
 
 def _latest_time(client: Client) -> tuple[int, int]:
@@ -190,14 +199,15 @@ def _replicated_layout(client: Client, name: str) -> Layout | None:
     if layout is None:
         return None
     for preset in LAYOUTS.values():
-        if layout == GeneratorLayout(
+        preset_layout = GeneratorLayout(
             time_bits=preset.time_bits,
             sequence_bits=preset.sequence_bits,
             worker_bits=preset.worker_bits,
             unit_ms=preset.unit_ms,
             epoch_ms=preset.epoch,
             worker_is_lowest=preset.worker_is_lowest,
-        ):
+        )
+        if layout == preset_layout:
             return preset
     return Layout(
         time_bits=layout.time_bits,

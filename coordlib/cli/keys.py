@@ -29,7 +29,7 @@ from coordlib.cli.client import format_table, local_member
 from coordlib.cli.options import ENVIRONMENT_HELP, add_actions, add_setting_options
 from coordlib.cli.output import show
 from coordlib.cli.settings import client_settings
-from coordlib.config.model import check_name, check_secrets
+from coordlib.config.model import ClientSettings, check_name, check_secrets
 from coordlib.config.sources import load_secret
 from coordlib.errors import ConfigError, UsageError
 from coordlib.machine.commands import KeyRole
@@ -75,43 +75,52 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.action == "client":
         show(_client_key(arguments))
         return 0
-    is_rotating = arguments.action == "rotate"
-    if is_rotating:
-        arguments.secret_file = arguments.secret_file or os.environ.get("COORDLIB_SECRET_FILE")
-        if not arguments.secret_file:
-            raise ConfigError("this command changes the file that holds the current secret: give --secret-file FILE")
+    if arguments.action == "status":
+        return _run_status(arguments)
+    return _run_rotate(arguments)
+
+
+def _run_status(arguments: argparse.Namespace) -> int:
     settings = client_settings(arguments, f"keys-{os.getpid()}")
-    keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster, is_client=not is_rotating)
-    ids = [id.hex() for id in keys.epoch_ids]
-    with local_member(arguments), MonitoringClient(settings) as observer:
-        surveys = observer.surveys()
-    obstacles = by_shard([_member_obstacles(survey, ids) for survey in surveys])
-    if not (is_rotating and arguments.ignore_clients):
-        obstacles += by_shard([_client_obstacles(survey) for survey in surveys])
-    if obstacles or not is_rotating:
-        rows = sorted(
-            {(name, " ".join(_reported(survey, name, "ids")) or "-") for survey in surveys for name in survey.endpoints}
-        )
-        show(*format_table([("member", "ids of its secrets"), *rows, ("(yours)", " ".join(ids))]), "")
+    our_ids = _secret_ids(settings, is_client=True)
+    surveys = _take_surveys(arguments, settings)
+    obstacles = _obstacles(surveys, our_ids, ignore_clients=False)
+    _show_ids(surveys, our_ids)
     if obstacles:
-        show("Nothing was changed:" if is_rotating else "Not done yet:", *(f"  - {text}" for text in obstacles))
+        show("Not done yet:", *(f"  - {text}" for text in obstacles))
         return 1
-    if is_rotating:
-        _rotate(arguments.secret_file, settings.secrets, is_finishing=arguments.finish)
-    elif len(ids) > 1:
+    if len(our_ids) > 1:
         show("All connected processes have the new secret. Next: `coordlib keys rotate --finish`.")
     else:
         show("All members accept only this secret.")
     return 0
 
 
+def _run_rotate(arguments: argparse.Namespace) -> int:
+    arguments.secret_file = arguments.secret_file or os.environ.get("COORDLIB_SECRET_FILE")
+    if not arguments.secret_file:
+        raise ConfigError("this command changes the file that holds the current secret: give --secret-file FILE")
+    settings = client_settings(arguments, f"keys-{os.getpid()}")
+    our_ids = _secret_ids(settings, is_client=False)  # a client key is not enough to rotate the secret
+    surveys = _take_surveys(arguments, settings)
+    obstacles = _obstacles(surveys, our_ids, ignore_clients=arguments.ignore_clients)
+    if obstacles:
+        _show_ids(surveys, our_ids)
+        show("Nothing was changed:", *(f"  - {text}" for text in obstacles))
+        return 1
+    if arguments.finish:
+        _finish_rotation(arguments.secret_file, settings.secrets)
+    else:
+        _begin_rotation(arguments.secret_file, settings.secrets)
+    return 0
+
+
 def _client_key(arguments: argparse.Namespace) -> str:
     """Derive a client key from the newest secret. The cluster does not have to be running."""
-    claims = Claims(
-        check_name(arguments.key_name, "the name of a key"),
-        KeyRole.READ_ONLY if arguments.read_only else KeyRole.CLIENT,
-        0 if arguments.expires is None else _expiry_ms(arguments.expires),
-    )
+    name = check_name(arguments.key_name, "the name of a key")
+    role = KeyRole.READ_ONLY if arguments.read_only else KeyRole.CLIENT
+    expiry_ms = 0 if arguments.expires is None else _expiry_ms(arguments.expires)  # 0 means never
+    claims = Claims(name, role, expiry_ms)
     values = load_secret(vars(arguments), arguments.config)
     cluster = check_name(values["cluster"], "cluster")
     keys = ClusterKeys.from_secrets(check_secrets(values.get("secret")), cluster, is_client=True)
@@ -122,7 +131,8 @@ def _expiry_ms(text: str) -> int:
     now = datetime.now(UTC)
     try:
         if duration := re.fullmatch(r"(\d+)([dhms])", text):
-            expiry = now + timedelta(**{_UNITS[duration[2]]: int(duration[1])})
+            amount, unit = duration.groups()
+            expiry = now + timedelta(**{_UNITS[unit]: int(amount)})
         else:
             expiry = datetime.fromisoformat(text)
     except (ValueError, OverflowError):
@@ -137,22 +147,52 @@ def _expiry_ms(text: str) -> int:
     return round(expiry.timestamp() * 1000)
 
 
-def _reported(survey: Survey, name: str, what: str) -> list[str]:
-    return list(survey.statuses.get(name, {}).get("keys", {}).get(what, ()))
+def _secret_ids(settings: ClientSettings, *, is_client: bool) -> list[str]:
+    """Return the ids of the secrets in `settings`, newest first. An id identifies a secret without revealing it."""
+    keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster, is_client=is_client)
+    return [epoch_id.hex() for epoch_id in keys.epoch_ids]
 
 
-def _member_obstacles(survey: Survey, ids: list[str]) -> list[str]:
+def _take_surveys(arguments: argparse.Namespace, settings: ClientSettings) -> list[Survey]:
+    with local_member(arguments), MonitoringClient(settings) as observer:
+        return observer.surveys()
+
+
+def _reported(survey: Survey, name: str, field: str) -> list[str]:
+    """Return a list from the "keys" section of a member's status. It is empty if the member has not reported it."""
+    return list(survey.statuses.get(name, {}).get("keys", {}).get(field, ()))
+
+
+def _show_ids(surveys: list[Survey], our_ids: list[str]) -> None:
+    rows = set()  # a member normally reports the same ids in every shard
+    for survey in surveys:
+        for name in survey.endpoints:
+            their_ids = _reported(survey, name, "ids")
+            rows.add((name, " ".join(their_ids) or "-"))
+    table = format_table([("member", "ids of its secrets"), *sorted(rows), ("(yours)", " ".join(our_ids))])
+    show(*table, "")
+
+
+def _obstacles(surveys: list[Survey], our_ids: list[str], *, ignore_clients: bool) -> list[str]:
+    """Return the reasons why the next step of a rotation would not be safe yet."""
+    texts = by_shard([_member_obstacles(survey, our_ids) for survey in surveys])
+    if not ignore_clients:
+        texts += by_shard([_client_obstacles(survey) for survey in surveys])
+    return texts
+
+
+def _member_obstacles(survey: Survey, our_ids: list[str]) -> list[str]:
     # Without a leader, the list of members may be out of date.
     texts = [] if survey.leader else ["the cluster has no leader: see `coordlib status`"]
     for name in survey.endpoints:
-        theirs = _reported(survey, name, "ids")
+        their_ids = _reported(survey, name, "ids")
         if name in survey.silent:
             texts.append(f"member {name!r} does not answer: start it, or remove it from the cluster")
-        elif not theirs:
+        elif not their_ids:
             texts.append(f"member {name!r} does not report its secrets: see `coordlib status`")
-        elif theirs[0] not in ids:
+        elif their_ids[0] not in our_ids:
             texts.append(f"member {name!r} has a newer secret than you: continue with its secret file")
-        elif theirs != ids:
+        elif their_ids != our_ids:
             texts.append(
                 f"member {name!r} has other secrets than you: give all hosts the newest file, and restart them"
             )
@@ -167,24 +207,36 @@ def _client_obstacles(survey: Survey) -> list[str]:
     ]
 
 
-def _rotate(path: str, secrets: Sequence[str], *, is_finishing: bool) -> None:
-    if is_finishing and len(secrets) == 1:
-        raise UsageError(f"{path} has only one secret, so there is nothing to finish")
-    if not is_finishing and len(secrets) > 1:
+def _begin_rotation(path: str, secrets: Sequence[str]) -> None:
+    if len(secrets) > 1:
         raise UsageError(f"{path} has a new secret already. Next: `coordlib keys rotate --finish`")
-    try:
-        _replace(Path(path).resolve(), secrets[:1] if is_finishing else [generate_secret(os.urandom), *secrets])
-    except OSError as error:
-        raise ConfigError(f"cannot replace {path}: {error.strerror}. Use a copy in a directory of your own") from error
-    last = (
-        "`coordlib keys status`. The old secret works until then" if is_finishing else "`coordlib keys rotate --finish`"
+    _save_secrets(path, [generate_secret(os.urandom), *secrets])
+    _show_next_steps(f"{path} now has a new secret and the old one", last_step="`coordlib keys rotate --finish`")
+
+
+def _finish_rotation(path: str, secrets: Sequence[str]) -> None:
+    if len(secrets) == 1:
+        raise UsageError(f"{path} has only one secret, so there is nothing to finish")
+    _save_secrets(path, secrets[:1])
+    _show_next_steps(
+        f"{path} now has only the new secret", last_step="`coordlib keys status`. The old secret works until then"
     )
+
+
+def _show_next_steps(result: str, last_step: str) -> None:
     show(
-        f"{path} now has {'only the new secret' if is_finishing else 'a new secret and the old one'}. Next:",
+        f"{result}. Next:",
         "  1. Copy it to all members and clients. Client keys must be derived from the new secret.",
         "  2. Restart them, one host at a time. After each host, wait until `coordlib status` shows no problem.",
-        f"  3. Run {last}.",
+        f"  3. Run {last_step}.",
     )
+
+
+def _save_secrets(path: str, secrets: Sequence[str]) -> None:
+    try:
+        _replace(Path(path).resolve(), secrets)
+    except OSError as error:
+        raise ConfigError(f"cannot replace {path}: {error.strerror}. Use a copy in a directory of your own") from error
 
 
 def _replace(path: Path, secrets: Sequence[str]) -> None:

@@ -11,7 +11,7 @@ from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import lock_spec
 from coordlib.api.routing import shard_for
 from coordlib.cli import locks_run
-from coordlib.cli.client import Client, format_table
+from coordlib.cli.client import Client, format_records
 from coordlib.cli.options import ENVIRONMENT_HELP, add_actions
 from coordlib.cli.output import show
 
@@ -23,7 +23,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     action = add_actions(parser)
     listing = action("list", "list the locks with their holders and waiters, the most contended first")
     listing.add_argument("--prefix", default="", help="only names that begin with this text")
-    listing.set_defaults(lock=None)
     showing = action("show", "show all holders and waiters of a lock")
     break_ = action("break", "revoke a lock from its holders, and wait until they confirm")
     break_.add_argument(
@@ -40,25 +39,52 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    action = arguments.action
-    name = arguments.lock
+    """Run any action except "run", for which the parser calls `locks_run.run` instead."""
+    actions = {"list": _list, "show": _show, "break": _break}
     with Client(arguments) as client:
-        if action == "break":
-            was_held = _lock(client, name).break_(force=arguments.force)
-            text = f"lock {name!r} was taken from its holders" if was_held else _not_held(client, name)
-            show(json.dumps({"lock": name, "was_held": was_held}) if arguments.json else text)
-            return 0
-        if name is None:
-            rows = _list(client, arguments.prefix)
-        else:
-            rows = [each._asdict() for each in _lock(client, name).contenders()]
-        if arguments.json:
-            show(json.dumps(rows))
-        elif not rows:
-            show("no lock is held" if name is None else _not_held(client, name))
-        else:
-            show(*format_table([list(rows[0]), *(list(row.values()) for row in rows)]))
+        actions[arguments.action](arguments, client)
     return 0
+
+
+def _list(arguments: argparse.Namespace, client: Client) -> None:
+    rows = [
+        {
+            "lock": lock.name,
+            "holder": lock.owner,
+            "state": lock.state,
+            "token": lock.token,
+            "waiters": lock.waiters,
+            "held_seconds": lock.held_seconds,
+        }
+        for lock in client.cluster.admin.locks(arguments.prefix)
+    ]
+    if arguments.json:
+        show(json.dumps(rows))
+    elif rows:
+        show(*format_records(rows))
+    else:
+        show("no lock is held")
+
+
+def _show(arguments: argparse.Namespace, client: Client) -> None:
+    name = arguments.lock
+    rows = [contender._asdict() for contender in _lock(client, name).contenders()]
+    if arguments.json:
+        show(json.dumps(rows))
+    elif rows:
+        show(*format_records(rows))
+    else:
+        show(_not_held(client, name))
+
+
+def _break(arguments: argparse.Namespace, client: Client) -> None:
+    name = arguments.lock
+    was_held = _lock(client, name).break_(force=arguments.force)
+    text = f"lock {name!r} was taken from its holders" if was_held else _not_held(client, name)
+    if arguments.json:
+        show(json.dumps({"lock": name, "was_held": was_held}))
+    else:
+        show(text)
 
 
 def _not_held(client: Client, name: str) -> str:
@@ -75,19 +101,6 @@ def _not_held(client: Client, name: str) -> str:
 
 def _lock(client: Client, name: str) -> Lock:
     """Return the lock `name`. The internal lock of an election or projection is on the same shard as that object."""
-    shard = shard_for(client.cluster._node, re.sub(r"^coordlib\.(election|projection)\.", "", name))
+    object_name = re.sub(r"^coordlib\.(election|projection)\.", "", name)
+    shard = shard_for(client.cluster._node, object_name)
     return Lock(lock_spec(shard, name))
-
-
-def _list(client: Client, prefix: str) -> list[dict[str, object]]:
-    return [
-        {
-            "lock": lock.name,
-            "holder": lock.owner,
-            "state": lock.state,
-            "token": lock.token,
-            "waiters": lock.waiters,
-            "held_seconds": lock.held_seconds,
-        }
-        for lock in client.cluster.admin.locks(prefix)
-    ]

@@ -69,7 +69,8 @@ def run(arguments: argparse.Namespace) -> int:
         if arguments.skip and arguments.wait is None:
             arguments.wait = 0
         signals = system.stop_and_user_signals()
-        command = _Command(arguments.argv, milliseconds(arguments.kill_after, "--kill-after", low=0) / 1000)
+        kill_after_seconds = milliseconds(arguments.kill_after, "--kill-after", low=0) / 1000
+        command = _Command(arguments.argv, kill_after_seconds)
         command.forward(signals)
         with closing(StandbyMember(arguments)) as member:
             with member.connect() as cluster:
@@ -138,6 +139,7 @@ class _Command:
         self._pids: set[int] = set()  # the child and its descendants, including those whose parent has exited
 
     def forward(self, signals: list[int]) -> None:
+        """Handle `signals` from now on. They end this process until the command starts, and are then forwarded."""
         for number in signals:
             if signal.getsignal(number) != signal.SIG_IGN:  # the command must ignore it too, as under nohup
                 signal.signal(number, self._on_signal)
@@ -150,9 +152,11 @@ class _Command:
         if not self._is_forwarding:
             raise SystemExit(128 + number)  # this withdraws any request for the lock
         self._was_signalled = True
-        self.was_stopped |= _is_stop_signal(number)
+        if _is_stop_signal(number):
+            self.was_stopped = True
         # The terminal sends Ctrl-C and Ctrl-\ to the whole group, and a second copy could abort the command's clean-up.
-        if number not in (signal.SIGINT, signal.SIGQUIT) or not _is_in_foreground():
+        is_from_terminal = number in (signal.SIGINT, signal.SIGQUIT) and _is_in_foreground()
+        if not is_from_terminal:
             self._received.append(number)
 
     def start(self, grant: Grant) -> None:
@@ -188,7 +192,7 @@ class _Command:
                 raise LockLost(f"the command was stopped: {error}") from error
             time.sleep(POLL_SECONDS)
         status = self._process.wait()
-        return status if status >= 0 else 128 - status
+        return status if status >= 0 else 128 - status  # a status of -N means that signal N killed it
 
     def _is_running(self) -> bool:
         self._update_pids()

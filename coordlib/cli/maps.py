@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Iterator
 from typing import Any
 
 from coordlib.api.base import ABSENT
@@ -10,9 +11,9 @@ from coordlib.api.maps.map import Map
 from coordlib.cli.client import Client
 from coordlib.cli.options import add_actions, add_list_options
 from coordlib.cli.output import show, show_error
-from coordlib.cli.values import named_rows, parse_json, print_rows, read_argument, to_json
+from coordlib.cli.values import parse_json, print_rows, read_argument, to_json
 from coordlib.errors import UsageError
-from coordlib.machine.maps import Maps
+from coordlib.machine.maps import MapRow, Maps
 
 __all__ = ["add_arguments", "run"]
 
@@ -39,31 +40,48 @@ def run(arguments: argparse.Namespace) -> int:
     """Run `coordlib maps` and return its exit code, which is 1 if the key for `get` or `delete` does not exist."""
     with Client(arguments) as client:
         if arguments.map is None:
-            rows = named_rows(client, Maps.listing, ("map", "keys", "bytes", "revision"), arguments.prefix)
-            print_rows(arguments, rows, "no maps")
+            print_rows(arguments, _map_rows(client, arguments.prefix or ""), empty="no maps")
             return 0
-        items: Map[Any, Any] = client.cluster.map(arguments.map)
+        map_: Map[Any, Any] = client.cluster.map(arguments.map)
         if arguments.action == "list":
-            found = items.items(prefix=arguments.prefix, limit=arguments.count + 1)
-            print_rows(arguments, ({"key": key, "value": value} for key, value in found), "no keys")
+            items = map_.items(prefix=arguments.prefix, limit=arguments.count + 1)
+            rows = ({"key": key, "value": value} for key, value in items)
+            print_rows(arguments, rows, empty="no keys")
             return 0
-        key = _key(arguments.key, arguments.key_type)
+        key = _parse_key(arguments.key, arguments.key_type)
         if arguments.action == "put":
             text = read_argument(arguments.value)
             value = text if arguments.text else parse_json(text, "For plain text, add --text")
-            items.put(key, value, ttl=arguments.ttl)
+            map_.put(key, value, ttl=arguments.ttl)
             return 0
-        if arguments.action == "delete" and items.delete(key):
-            return 0
-        if arguments.action == "get" and (value := items.get(key, ABSENT)) is not ABSENT:
-            show(to_json(value))
-            return 0
-    show_error(f"coordlib maps: {arguments.map!r} has no key {key!r}")
-    return 1
+        if arguments.action == "delete":
+            was_present = map_.delete(key)
+        else:  # "get"
+            value = map_.get(key, ABSENT)
+            was_present = value is not ABSENT
+            if was_present:
+                show(to_json(value))
+    if not was_present:
+        show_error(f"coordlib maps: {arguments.map!r} has no key {key!r}")
+        return 1
+    return 0
 
 
-def _key(text: str, kind: str) -> str | int | bytes:
+def _map_rows(client: Client, prefix: str) -> Iterator[dict[str, Any]]:
+    """Yield a row for each map whose name starts with `prefix`."""
+    for fields in client.rows_of_all_shards(Maps.listing):
+        row = MapRow.from_fields(fields)
+        name = row.name.decode("utf-8", "backslashreplace")
+        if name.startswith(prefix):
+            yield {"map": name, "keys": row.key_count, "bytes": row.size_bytes, "revision": row.revision}
+
+
+def _parse_key(text: str, key_type: str) -> str | int | bytes:
     try:
-        return int(text) if kind == "int" else bytes.fromhex(text) if kind == "hex" else text
+        if key_type == "int":
+            return int(text)
+        if key_type == "hex":
+            return bytes.fromhex(text)
     except ValueError:
-        raise UsageError(f"the key {text!r} does not fit --key-type {kind}") from None
+        raise UsageError(f"the key {text!r} does not fit --key-type {key_type}") from None
+    return text

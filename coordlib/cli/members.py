@@ -32,7 +32,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     promote = action("promote", "make a learner a voter, or cancel a pending removal")
     promote.add_argument("member", metavar="NAME")
-    changes = (add, remove, replace, promote, action("wait", "wait until all changes are complete"))
+    wait = action("wait", "wait until all changes are complete")
+    changes = (add, remove, replace, promote, wait)
     for sub in changes:
         text = "how long to wait before exiting with code 1, which does not cancel the change; default: 60"
         sub.add_argument("--wait", metavar="SECONDS", type=float, default=60.0, help=text)
@@ -57,8 +58,11 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.json:
         show(json.dumps([asdict(member) for member in members]))
         return code
-    rows = [(m.name, m.state, "yes" if m.is_up else "no", m.endpoint) for m in members]
-    show(*format_table([("member", "state", "answers", "endpoint"), *rows]))
+    rows = [("member", "state", "answers", "endpoint")]
+    for member in members:
+        answers = "yes" if member.is_up else "no"
+        rows.append((member.name, member.state, answers, member.endpoint))
+    show(*format_table(rows))
     for line in _advice(members):
         show(line)
     return code
@@ -69,7 +73,8 @@ def _advice(members: list[MemberInfo]) -> Iterator[str]:
     awaited = [member for member in members if member.state in ("joining", "replaced") and not member.is_up]
     for member in awaited:
         yield f"Start {member.name} at {member.endpoint}. A new member needs an empty data_dir."
-    if any(not is_loopback(host_of(member.endpoint) or "localhost") for member in awaited):
+    awaited_hosts = [host_of(member.endpoint) for member in awaited]
+    if any(host and not is_loopback(host) for host in awaited_hosts):
         for member in members:
             if member.is_up and is_loopback(host_of(member.endpoint)):
                 yield (
@@ -79,10 +84,9 @@ def _advice(members: list[MemberInfo]) -> Iterator[str]:
 
 
 def _change(members: Members, arguments: argparse.Namespace) -> None:
+    """Perform the action. There is nothing to do for "list"."""
     if arguments.action == "add":
-        added = {name: endpoint for name, _, endpoint in (text.partition("=") for text in arguments.added)}
-        if len(added) < len(arguments.added) or not all(added.values()):
-            raise UsageError("name each new member once, as NAME=ENDPOINT: n4=tcp://10.0.0.4:7400")
+        added = _parse_new_members(arguments.added)
         members.change(add=added, remove=arguments.remove, learner=arguments.learner, timeout=arguments.wait)
     elif arguments.action == "remove":
         members.change(remove=arguments.names, timeout=arguments.wait)
@@ -93,3 +97,13 @@ def _change(members: Members, arguments: argparse.Namespace) -> None:
         members.promote(arguments.member, timeout=arguments.wait)
     elif arguments.action == "wait":
         members.wait(timeout=arguments.wait)
+
+
+def _parse_new_members(texts: list[str]) -> dict[str, str]:
+    endpoints = {}
+    for text in texts:
+        name, _, endpoint = text.partition("=")
+        if not endpoint or name in endpoints:
+            raise UsageError("name each new member once, as NAME=ENDPOINT: n4=tcp://10.0.0.4:7400")
+        endpoints[name] = endpoint
+    return endpoints

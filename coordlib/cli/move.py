@@ -1,10 +1,15 @@
-"""The command `coordlib move`, which moves a stopped cluster from its members' directories to etcd, or back."""
+"""
+The command `coordlib move`, which moves a stopped cluster from its members' directories to etcd, or back.
+
+This module only checks the arguments and reports the result. See `coordlib.node.process.move` for the procedure.
+"""
 
 from __future__ import annotations
 
 import argparse
 import os
 from contextlib import closing
+from typing import TYPE_CHECKING, Any
 
 from coordlib.cli.files import reporting_file_errors
 from coordlib.cli.offline import (
@@ -25,6 +30,9 @@ from coordlib.node.process.restore import open_directory
 from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
 
+if TYPE_CHECKING:
+    from coordlib.node.process.move import StoredCluster
+
 __all__ = ["add_arguments", "run"]
 
 
@@ -43,31 +51,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     values, not_before_ms = load_settings(arguments)
     directory = values["data_dir"]
-    cluster = values["cluster"]
-    node = values["node"]
     if values["shards"] > 1:
         raise UsageError("a log in etcd has no shards. Nothing was changed")
     check_owner(directory)
-    with stored_cluster(arguments.to or arguments.source, cluster, values.get("secret")) as stored:
+    with stored_cluster(arguments.to or arguments.source, values["cluster"], values.get("secret")) as stored:
         if arguments.source:
-            machine = stored.move_out(directory, node, wall_ms(), not_before_ms)
+            machine = stored.move_out(directory, values["node"], wall_ms(), not_before_ms)
             show(f"moved into {directory}. No member starts with {stored.address} any more")
             print_next_steps(values, machine)
             return 0
-        if not os.path.exists(os.path.join(directory, IDENTITY_NAME)):
-            raise UsageError(f"{directory} is not the directory of a member: correct data_dir")
-        is_closed = read_identity(PosixFileSystem(), directory).cluster_name == stored.moved_name
-        with closing(open_directory(directory, stored.moved_name if is_closed else cluster, node)) as storage:
-            member = Survivor(storage, values, 0, arguments.timeout)
-            awaited = stored.move_in(
-                directory,
-                member.found,
-                member.machine,
-                storage.events(0),
-                events_limit(values),
-                wall_ms(),
-                not_before_ms,
-            )
+        awaited = _move_to_etcd(stored, values, not_before_ms, arguments.timeout)
     show(f"{directory} is closed: no member starts there any more")
     if awaited:
         show(
@@ -80,3 +73,19 @@ def run(arguments: argparse.Namespace) -> int:
             "without data_dir"
         )
     return 0
+
+
+def _move_to_etcd(stored: StoredCluster, values: dict[str, Any], not_before_ms: int, timeout: float) -> list[str]:
+    """Do this member's part of the move, and return the members at which the command still has to be run."""
+    directory = values["data_dir"]
+    if not os.path.exists(os.path.join(directory, IDENTITY_NAME)):
+        raise UsageError(f"{directory} is not the directory of a member: correct data_dir")
+    # An earlier run may have closed the directory, which it does by changing the cluster name that is stored there.
+    is_closed = read_identity(PosixFileSystem(), directory).cluster_name == stored.moved_name
+    cluster_name = stored.moved_name if is_closed else values["cluster"]
+    with closing(open_directory(directory, cluster_name, values["node"])) as storage:
+        member = Survivor(storage, values, shard=0, seconds=timeout)
+        events = storage.events(0)
+        return stored.move_in(
+            directory, member.disk, member.machine, events, events_limit(values), wall_ms(), not_before_ms
+        )

@@ -55,16 +55,23 @@ def events_limit(values: dict[str, Any]) -> int:
 
 
 class Survivor:
-    """One shard of a stopped member, with its stored data and the statuses that the other members report for it."""
+    """
+    One shard of a stopped member. Creating it reads the shard's data, and checks that the cluster has no leader.
+
+    Attributes:
+        disk: The content of the shard's directory.
+        machine: The state that results from replaying its whole log.
+        alive: The status of each member of the same cluster that answered within `seconds`, by name.
+    """
 
     def __init__(self, storage: LogStorage, values: dict[str, Any], shard: int, seconds: float) -> None:
         self.storage = storage
         self.node = values["node"]
-        self.found = storage.open()
-        self.machine = load_directory(storage, self.found)
-        statuses = query_statuses(values, shard, known_endpoints(self.found.identity, self.machine), seconds)
+        self.disk = storage.open()
+        self.machine = load_directory(storage, self.disk)
+        statuses = query_statuses(values, shard, known_endpoints(self.disk.identity, self.machine), seconds)
         refuse_leader(statuses)
-        cluster_id = self.found.identity.cluster_uuid.hex()
+        cluster_id = self.disk.identity.cluster_uuid.hex()
         self.alive = {name: status for name, status in statuses.items() if status["cluster_uuid"] == cluster_id}
 
     def loss(self) -> str:
@@ -74,15 +81,16 @@ class Survivor:
         Raise `UsageError` if a running member has a newer log and would lose less.
         """
         node = self.node
-        (group,) = self.found.groups.values()
+        (group,) = self.disk.groups.values()
         end = group.entries[-1] if group.entries else group.snapshot
         assert end is not None
         for name, status in self.alive.items():
-            if (status.get("last_term", end.term), status["last_index"]) > (end.term, end.index):
+            their_end = (status.get("last_term", end.term), status["last_index"])
+            if their_end > (end.term, end.index):
                 raise UsageError(
                     f"{name} has a newer log than {node}. Nothing was changed. Stop {name}, and repair there"
                 )
-        names = {name for name, _, _ in self.machine.members()}
+        names = {name for name, _endpoint, _disk_id in self.machine.members()}
         lost = sorted(names - self.alive.keys() - {node})
         return (
             f"{len(lost)} of {len(names)} members are missing: {', '.join(lost)}. The log of {node} ends with "
@@ -96,6 +104,7 @@ def load_settings(arguments: argparse.Namespace) -> tuple[dict[str, Any], int]:
     check_name(values["cluster"], "cluster")
     not_before_ms = time_ms(arguments.not_before or "0")
     if values.get("log"):
+        # Only `restore` can write to etcd without a member's directory.
         if arguments.command != "restore" or values.get("data_dir"):
             raise ConfigError(
                 "this needs the settings of a member with a disk: give node, members and data_dir, but no log"
@@ -115,27 +124,31 @@ def check_owner(directory: str) -> None:
 
 
 def query_statuses(
-    values: dict[str, Any], shard: int, more: Iterable[tuple[str, str]], seconds: float
+    values: dict[str, Any], shard: int, extra_members: Iterable[tuple[str, str]], seconds: float
 ) -> dict[str, dict[str, Any]]:
     """
     Query the members of `shard`, and return the status of each member that responds within `seconds`.
 
-    `more` lists the names and endpoints of further members that are not in the settings.
+    `extra_members` lists the names and endpoints of further members that are not in the settings.
     """
-    places = [*((name, endpoint_of(at, shard)) for name, at in values["members"].items()), *more]
+    members = [(name, endpoint_of(endpoint, shard)) for name, endpoint in values["members"].items()]
+    members += extra_members
     timeout_ms = milliseconds(seconds, "--timeout", low=100, high=600_000)
     settings = ClientSettings(
         cluster=values["cluster"],
-        endpoints=tuple(sorted({endpoint for _, endpoint in places})),
+        endpoints=tuple(sorted({endpoint for _, endpoint in members})),
         secrets=check_secrets(values.get("secret")),
         transport=values.get("transport", "zmq"),
         group=group_of(shard, values["shards"]) if shard else None,
     )
     driver = ClientDriver(settings, wants_session=False)
-    awaited = ({name for name, _ in places} - {values["node"]}) or {values["node"]}
+    # This host's own member should be stopped, so it is awaited only if there is no other.
+    awaited = {name for name, _ in members if name != values["node"]}
+    if not awaited:
+        awaited = {values["node"]}
     deadline = time.monotonic() + timeout_ms / 1000
     try:
-        while time.monotonic() < deadline and not awaited <= set(driver.stats()["connected"]):
+        while time.monotonic() < deadline and not awaited.issubset(driver.stats()["connected"]):
             time.sleep(POLL_SECONDS)
         for problem in driver.stats()["wire_problems"].values():
             show(f"WARNING: a member may be running: {problem}")

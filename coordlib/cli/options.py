@@ -25,7 +25,11 @@ ENVIRONMENT_HELP: Final = (
 
 
 def add_actions(parser: argparse.ArgumentParser) -> Callable[..., argparse.ArgumentParser]:
-    """Return a function that adds a subcommand to `parser`, by default with the options for connecting to a cluster."""
+    """
+    Return a function that adds an action to `parser`, such as the "list" in `coordlib locks list`.
+
+    Each action gets the options for connecting to a cluster, unless it is added with `attaches=False`.
+    """
     actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
 
     def action(name: str, text: str, *, attaches: bool = True) -> argparse.ArgumentParser:
@@ -43,12 +47,12 @@ def add_setting_options(parser: argparse.ArgumentParser, *names: str) -> None:
     """Add `--config` and an option for each setting in `names` to `parser`. `cli.settings` converts the values."""
     parser.add_argument("--config", metavar="FILE", help="read settings from this TOML file, such as a member's")
     for name in names:
-        kind, _, text, default = SETTINGS[name]
-        if kind is FLAG:
-            parser.add_argument(option_of(name), action="store_const", const="1", help=text)
+        setting = SETTINGS[name]
+        if setting.kind is FLAG:
+            parser.add_argument(option_of(name), action="store_const", const="1", help=setting.help)
         else:
-            text = text if default is None else f"{text}; default: {default}"
-            parser.add_argument(option_of(name), metavar=kind.form, help=text)
+            text = setting.help if setting.default is None else f"{setting.help}; default: {setting.default}"
+            parser.add_argument(option_of(name), metavar=setting.kind.form, help=text)
 
 
 def add_connection_options(parser: argparse.ArgumentParser) -> None:
@@ -68,10 +72,10 @@ def add_list_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print a JSON list")
 
 
-def add_restore_options(parser: argparse.ArgumentParser, not_before: str) -> None:
+def add_restore_options(parser: argparse.ArgumentParser, not_before_help: str) -> None:
     parser.add_argument(
         "--original-is-stopped",
         action="store_true",
         help="confirm that all members and applications of the original cluster have stopped",
     )
-    parser.add_argument("--not-before", metavar="TIME", help=not_before)
+    parser.add_argument("--not-before", metavar="TIME", help=not_before_help)

@@ -54,7 +54,7 @@ def run(arguments: argparse.Namespace) -> int:
                 raise UsageError(f"{path} is not the directory of a member: correct data_dir")
             storage = stack.enter_context(closing(open_directory(path, values["cluster"], node)))
             shards.append(Survivor(storage, values, index, arguments.timeout))
-        if not any(needs_repair(shard.found, [node, *shard.alive]) for shard in shards):
+        if not any(needs_repair(shard.disk, [node, *shard.alive]) for shard in shards):
             raise UsageError(
                 f"no repair is needed: {', '.join([node, *shards[0].alive])} can elect a leader. Nothing was changed. "
                 f"Start {node}, and use `coordlib members replace` for lost members"
@@ -69,7 +69,7 @@ def run(arguments: argparse.Namespace) -> int:
         if not arguments.majority_is_lost:
             raise UsageError("nothing was changed. If they are lost for good, repeat this with --majority-is-lost")
         for shard in shards:
-            repair(shard.storage, shard.found, shard.machine, wall_ms(), not_before_ms)
+            repair(shard.storage, shard.disk, shard.machine, wall_ms(), not_before_ms)
     show(f"repaired {directory}")
     print_next_steps(values, shards[0].machine)
     return 0

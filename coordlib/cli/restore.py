@@ -40,10 +40,8 @@ def run(arguments: argparse.Namespace) -> int:
     values, not_before_ms = load_settings(arguments)
     is_stdin = names_descriptor(arguments.file, STDIN)
     name = "the backup" if is_stdin else arguments.file
-    # In a container, the member's volume may be the only place that is writable and large enough.
-    volume = values.get("data_dir") and ownership.nearest_directory(values["data_dir"])
-    spool_directory = volume if volume and os.access(volume, os.W_OK) else None
-    pieces = read_backup(STDIN if is_stdin else arguments.file, spool_directory)
+    source = STDIN if is_stdin else arguments.file
+    pieces = read_backup(source, _spool_directory(values.get("data_dir")))
     if not arguments.original_is_stopped:
         raise UsageError(
             f"{name} is intact; nothing was restored yet. All writes after this backup will be lost. If the "
@@ -57,10 +55,19 @@ def run(arguments: argparse.Namespace) -> int:
         return 0
     check_owner(values["data_dir"])
     for shard in range(values["shards"]):
-        refuse_leader(query_statuses(values, shard, (), arguments.timeout))
+        refuse_leader(query_statuses(values, shard, extra_members=(), seconds=arguments.timeout))
     machine = restore(
         pieces, values["data_dir"], values["cluster"], values["node"], wall_ms(), not_before_ms, values["shards"]
     )
     show(f"restored {name} into {values['data_dir']}")
     print_next_steps(values, machine)
     return 0
+
+
+def _spool_directory(data_dir: str | None) -> str | None:
+    """Return the directory for a temporary copy of a backup that comes from a pipe, or None for the default."""
+    if not data_dir:
+        return None
+    # In a container, the member's volume may be the only place that is writable and large enough.
+    volume = ownership.nearest_directory(data_dir)
+    return volume if os.access(volume, os.W_OK) else None

@@ -44,7 +44,8 @@ def _request_stop(_signal: int, _frame: FrameType | None) -> None:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = ENVIRONMENT_HELP
-    add_setting_options(parser, *(name for name, row in SETTINGS.items() if row.help and row.roles >= MEMBER))
+    member_settings = [name for name, setting in SETTINGS.items() if setting.help and setting.roles >= MEMBER]
+    add_setting_options(parser, *member_settings)
     parser.add_argument(
         "--http",
         metavar="[HOST]:PORT",
@@ -57,9 +58,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Run a member until SIGTERM or SIGINT arrives, then return 0. If the member fails, raise its error."""
-    logging.basicConfig(
-        level=logging.INFO if arguments.verbose else logging.WARNING, format="%(asctime)s %(levelname)s %(message)s"
-    )
+    level = logging.INFO if arguments.verbose else logging.WARNING
+    logging.basicConfig(level=level, format="%(asctime)s %(levelname)s %(message)s")
     values = member_arguments(arguments)
     values.setdefault("start_timeout", START_SECONDS)
     if arguments.http_writable and arguments.http is None:
@@ -68,12 +68,13 @@ def run(arguments: argparse.Namespace) -> int:
     settings = cluster._member_settings
     with ExitStack() as stack:
         for number in (signal.SIGTERM, signal.SIGINT):
-            stack.callback(signal.signal, number, signal.signal(number, _request_stop))
+            previous_handler = signal.signal(number, _request_stop)
+            stack.callback(signal.signal, number, previous_handler)
         try:
             # Run the member directly in this process if possible. That rules out a sharded member, which needs a
             # process for each shard, and a member without a directory. The cluster object runs those instead.
-            is_here = values.get("shards", 1) == 1 and settings.directory is not None
-            driver = stack.enter_context(_serving(settings)) if is_here else None
+            runs_here = values.get("shards", 1) == 1 and settings.directory is not None
+            driver = stack.enter_context(_serving(settings)) if runs_here else None
             stack.callback(cluster.close)
             if arguments.http is not None:  # first, so that probes work while the member waits for its peers
                 with fork.importing_extra("http"):
@@ -100,24 +101,33 @@ def _serving(settings: MemberSettings) -> Iterator[ServerDriver]:
     with ExitStack() as stack:
         try:
             directory.make()
+            # A pinned version takes precedence, so any member that an application has started makes way for this one.
             version = directory.version_for(monotonic_ms(), is_pinned=True)
             attachment, _ = directory.attach(version)
             stack.callback(attachment.release)
-            deadline = time.monotonic() + 2 * STOP_SECONDS
-            while (lock := directory.try_lock()) is None:
-                last = directory.read_run()
-                if (last.is_running and last.version and last.version.is_pinned) or time.monotonic() > deadline:
-                    raise StartError(f"{directory.path} is in use: {directory.describe_holder()}")
-                time.sleep(POLL_SECONDS)
+            lock = _wait_for_lock(directory)
         except OSError as error:
             raise directory_error(directory.path, error) from error
         directory.write_run(Run(version, is_running=True))
         server = Server(settings, version, lock, driver_maker(settings))
-        stack.callback(server.release)
+        stack.callback(server.release)  # these callbacks run in reverse order
         stack.callback(_leave, directory, version, attachment)
         stack.callback(server.finish)
         server.driver.begin()
         yield server.driver
+
+
+def _wait_for_lock(directory: MemberDirectory) -> PosixLock:
+    """Wait until the member that runs in `directory` has stopped, and return the directory's lock."""
+    deadline = time.monotonic() + 2 * STOP_SECONDS
+    while (lock := directory.try_lock()) is None:
+        holder = directory.read_run()
+        # Another `coordlib serve` is pinned too, and will not make way.
+        is_pinned = holder.is_running and holder.version and holder.version.is_pinned
+        if is_pinned or time.monotonic() > deadline:
+            raise StartError(f"{directory.path} is in use: {directory.describe_holder()}")
+        time.sleep(POLL_SECONDS)
+    return lock
 
 
 def _leave(directory: MemberDirectory, version: MemberVersion, attachment: PosixLock) -> None:
@@ -127,6 +137,7 @@ def _leave(directory: MemberDirectory, version: MemberVersion, attachment: Posix
 
 
 def _watch_member(driver: ServerDriver, settings: MemberSettings) -> None:
+    """Announce the member that runs in this process once it has started, and then block until it fails."""
     deadline_ms = monotonic_ms() + settings.timing.start_timeout_ms
     while not driver.wait_for_start(POLL_SECONDS):
         if monotonic_ms() >= deadline_ms:
@@ -140,6 +151,7 @@ def _watch_member(driver: ServerDriver, settings: MemberSettings) -> None:
 
 
 def _watch_cluster(cluster: Cluster, settings: MemberSettings) -> None:
+    """Let the cluster object start the member, announce it, and then block until any of its shards fails."""
     cluster.start()
     _announce(cluster.stats(), settings)
     drivers = [cast(ClientDriver, shard.driver) for shard in cluster._node.shards]

@@ -72,7 +72,10 @@ def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
 def local_member_arguments(arguments: argparse.Namespace) -> dict[str, Any] | None:
     """Return the keyword arguments for `Cluster` if the settings include a `local_dir`, or None if they do not."""
     given = _client_options(arguments)
-    return load_member(given, arguments.config) if "data_dir" in load_client(given, arguments.config) else None
+    # A client's settings include a data directory only if `local_dir` has been expanded.
+    if "data_dir" not in load_client(given, arguments.config):
+        return None
+    return load_member(given, arguments.config)
 
 
 def stored_cluster(url: str, cluster: str, secret: object) -> closing[StoredCluster]:
@@ -90,6 +93,7 @@ def _client_options(arguments: argparse.Namespace) -> dict[str, Any]:
 
 
 def _options(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Return the settings that were given as options, converted to their types."""
     return {
         name: convert(name, text, option_of(name))
         for name, text in vars(arguments).items()

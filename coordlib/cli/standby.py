@@ -1,10 +1,13 @@
 """
-The member that `coordlib locks run` starts on a host whose application is not running, as in an entrypoint.
+The member that `coordlib locks run` starts on a host whose application is not running.
 
-The command connects as a client. It starts this host's member only if no application keeps it running, and then:
+An entrypoint script may take a lock before it starts the application, for example to migrate a database. If all hosts
+do that at once, no member is running yet, so nothing could grant the lock. The command therefore connects as a client,
+but also starts this host's member if no application keeps it running. There are two cases:
 
-* after `PROBE_SECONDS`, if the cluster has not answered. This is a cold start, so it waits for the other hosts;
-* immediately, as a spare, if the cluster has answered. A failure of that member does not affect the command.
+* A *cold start*: the cluster has not answered within `PROBE_SECONDS`. The command starts the member, and waits until
+  the other hosts have started enough members for a quorum.
+* A *spare*: the cluster has answered. The command starts the member in the background, and does not depend on it.
 
 The member stops when the command exits, and the application may be slow to start it again. The command therefore does
 not exit while other users of its lock depend on the member for a quorum. See ADRs 58 and 73.
@@ -61,21 +64,23 @@ class StandbyMember:
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self._arguments = arguments
-        self._values: dict[str, Any] = {}
+        self._values: dict[str, Any] = {}  # the member's settings, as keyword arguments for `Cluster`
         self._keeper: Cluster | None = None  # once started, this cluster object keeps the member running
         self._problem = ""  # why the member cannot be started
-        self._needed_since: float | None = None  # when a cold start found its quorum
+        self._needed_since: float | None = None  # when a cold start found its quorum; None for a spare
         self._stack = ExitStack()
         self._is_shared = False  # another command was already keeping the member, and waits for those who need it
-        # With `local_dir`, every client keeps the member running.
-        if not (arguments.endpoints or is_client_mode(arguments.config) or local_member_arguments(arguments)):
-            try:
-                self._values = member_arguments(arguments)
-                values: dict[str, Any] = self._values | {"request_timeout": REQUEST_SECONDS}
-                # Create it now, so that an application that starts later is newer, and its settings take precedence.
-                self._keeper = Cluster(**values)
-            except ConfigError as error:
-                self._problem = error.message  # a client needs none of these settings
+        if arguments.endpoints or is_client_mode(arguments.config):
+            return  # this host is only a client
+        if local_member_arguments(arguments):
+            return  # with `local_dir`, every client keeps the member running anyway
+        try:
+            self._values = member_arguments(arguments)
+            values: dict[str, Any] = self._values | {"request_timeout": REQUEST_SECONDS}
+            # Create it now, so that an application that starts later is newer, and its settings take precedence.
+            self._keeper = Cluster(**values)
+        except ConfigError as error:
+            self._problem = error.message  # not fatal, because a client needs none of these settings
 
     @contextmanager
     def connect(self) -> Iterator[Cluster]:
@@ -107,7 +112,8 @@ class StandbyMember:
             from coordlib.node.process.directory import MemberDirectory
 
         assert self._keeper is not None
-        return MemberDirectory(self._keeper._member_settings.for_shard(0, self._values.get("shards", 1)))
+        shard_count = self._values.get("shards", 1)
+        return MemberDirectory(self._keeper._member_settings.for_shard(0, shard_count))
 
     def _is_vacant(self) -> bool:
         """Return True if this user may run the member, and no application keeps it running."""
@@ -130,35 +136,38 @@ class StandbyMember:
 
     def _connect_or_cold_start(self, stack: ExitStack) -> Cluster:
         """Return a client if the cluster answers, and start the member as a spare. Otherwise, wait for a quorum."""
-        assert self._keeper is not None
         try:
             client = self._new_client(stack)
         except StartError:  # the log is in etcd, and no member is running
             return self._cold_start(stack)
-        deadline = time.monotonic() + PROBE_SECONDS
-        while not client.is_ready():
-            if time.monotonic() >= deadline:
-                try:
-                    cluster = self._cold_start(stack)
-                except CoordError:
-                    if client.is_ready():  # the cluster was only slow
-                        return client
-                    raise
-                client.close(timeout=CLOSE_SECONDS)
-                return cluster
-            time.sleep(0.005)
-        # An empty directory may belong to a one-off container, which must not join the cluster.
-        if (directory := self._directory()).has_identity():
-            with suppress(StartError, OSError):  # the command does not depend on a spare
-                self._is_shared = bool(directory.attached())
-                self._mark_directory()
-                self._keeper.start(wait=False)
-        return client
+        if _becomes_ready(client, PROBE_SECONDS):
+            self._start_spare()
+            return client
+        try:
+            cluster = self._cold_start(stack)
+        except CoordError:
+            if client.is_ready():  # the cluster was only slow
+                return client
+            raise
+        client.close(timeout=CLOSE_SECONDS)
+        return cluster
+
+    def _start_spare(self) -> None:
+        assert self._keeper is not None
+        directory = self._directory()
+        if not directory.has_identity():
+            return  # an empty directory may belong to a one-off container, which must not join the cluster
+        with suppress(StartError, OSError):  # the command does not depend on a spare
+            self._is_shared = bool(directory.attached())
+            self._mark_directory()
+            self._keeper.start(wait=False)
 
     def _cold_start(self, stack: ExitStack) -> Cluster:
+        """Start the member, wait for a quorum, and return a cluster object that uses this member."""
         assert self._keeper is not None
-        wait = self._arguments.wait
-        timeout = START_SECONDS if wait is None else min(max(BOOT_SECONDS, wait), START_SECONDS)
+        timeout = START_SECONDS
+        if self._arguments.wait is not None:  # the option --timeout
+            timeout = min(max(BOOT_SECONDS, self._arguments.wait), START_SECONDS)
         self._values.setdefault("start_timeout", timeout)
         cluster = Cluster(**self._values)
         stack.callback(cluster.close, timeout=CLOSE_SECONDS)
@@ -166,7 +175,10 @@ class StandbyMember:
 
         def report() -> None:
             # Ask the driver, because the cluster object would start again if its start had just failed.
-            if (driver := cluster._node.current_driver) and (problems := driver.stats().get("problems")):
+            driver = cluster._node.current_driver
+            if not driver:
+                return
+            if problems := driver.stats().get("problems"):
                 progress.report("\n  - ".join(["started this host's member, and waiting for a quorum:", *problems]))
 
         self._mark_directory()
@@ -199,16 +211,28 @@ class StandbyMember:
         is_spare = self._needed_since is None
         if is_spare and not voters:
             return
-        # No other member can be about to ask for the lock if this is the only one.
-        is_alone = len(voters) == 1 and "log" not in self._values
-        quiet_seconds = 0 if is_alone or (is_spare and self._others_have_quorum(voters)) else QUIET_SECONDS
-        stay_until = time.monotonic() + quiet_seconds
+        if len(voters) == 1 and "log" not in self._values:
+            quiet_seconds = 0.0  # there is no other member that could be about to ask for the lock
+        elif is_spare and self._others_have_quorum(voters):
+            quiet_seconds = 0.0  # the others can do without this member
+        else:
+            quiet_seconds = QUIET_SECONDS
+        self._wait_while_needed(keeper, name, quiet_seconds)
+
+    def _wait_while_needed(self, keeper: Cluster, name: str, quiet_seconds: float) -> None:
+        """
+        Poll the lock `name` until no other process has needed it for `quiet_seconds`, or this member may leave anyway.
+
+        After a cold start, also wait up to `BOOT_SECONDS` for the members that have not arrived yet.
+        """
+        stay_until = time.monotonic() + quiet_seconds  # while the lock is in use, do not leave before this time
         ttl_seconds = max(keeper._member_settings.timing.session_ttl_ms / 1000, QUIET_SECONDS)
         progress = _Progress()
-        first_tokens = dict[str, int]()
+        first_tokens: dict[str, int] = {}
+        # While the lock is in use, each answer moves the deadline, so that it only passes if the cluster is silent.
         deadline = time.monotonic() + ttl_seconds
         boot_deadline = 0 if self._needed_since is None else self._needed_since + BOOT_SECONDS
-        is_busy = True
+        was_busy = True
         while time.monotonic() < max(deadline, boot_deadline):
             if boot_deadline and all(_voters(keeper)):
                 boot_deadline = 0  # every member has arrived
@@ -220,26 +244,42 @@ class StandbyMember:
                     deadline = time.monotonic() + ttl_seconds
                     owners = ", ".join(other.owner for other in others)
                     progress.report(f"keeping this host's member running for other users of lock {name!r}: {owners}")
-                elif is_busy:
+                elif was_busy:  # the quiet period begins
                     deadline = time.monotonic() + quiet_seconds
-                is_busy = bool(others)
+                was_busy = bool(others)
             time.sleep(CHECK_SECONDS)
 
     def _claim_departure(self, keeper: Cluster) -> bool:
-        """Return True if this member may stop now. Members leave one at a time, or two could count on each other."""
+        """
+        Return True if this member may stop now, although the lock is in use.
+
+        Members leave one at a time, because otherwise two of them could each rely on the other for the quorum.
+        """
         return self._others_have_quorum(_voters(keeper)) and keeper.once_per("coordlib.standby", LEAVE_SECONDS)
 
     def _others_have_quorum(self, voters: list[bool]) -> bool:
-        quorum = 1 if "log" in self._values else len(voters) // 2 + 1
-        return sum(voters) - 1 >= quorum
+        quorum = 1 if "log" in self._values else len(voters) // 2 + 1  # with the log in etcd, any member is enough
+        others_up = voters.count(True) - 1  # without this member
+        return others_up >= quorum
+
+
+def _becomes_ready(client: Cluster, seconds: float) -> bool:
+    """Return True as soon as `client` is ready, or False if it is not ready after `seconds`."""
+    deadline = time.monotonic() + seconds
+    while not client.is_ready():
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(0.005)
+    return True
 
 
 def _voters(cluster: Cluster) -> list[bool]:
     """Return whether each voter is up according to this host's member, or an empty list if that does not answer."""
     with suppress(CoordError):
         members = cluster.stats().get("members", {}).values()
+        voters = [member for member in members if member["role"] != "learner"]
         # A peer that has lost its disk is connected, but is not trusted to vote.
-        return [each["is_up"] and each.get("is_trusted", True) for each in members if each["role"] != "learner"]
+        return [voter["is_up"] and voter.get("is_trusted", True) for voter in voters]
     return []
 
 
@@ -249,10 +289,12 @@ def _in_first_turn(contenders: list[Contender], first_tokens: dict[str, int]) ->
 
     Otherwise, a process that takes the lock in a loop would keep the command waiting for ever.
     """
-    for each in contenders:
-        if each.token:
-            first_tokens.setdefault(each.owner, each.token)
-    return [each for each in contenders if each.owner and first_tokens.get(each.owner, 0) == each.token]
+    for contender in contenders:
+        if contender.token:
+            first_tokens.setdefault(contender.owner, contender.token)
+    # A dead process has no owner name. A waiter has the token 0, which matches only if it has never been seen holding.
+    alive = [contender for contender in contenders if contender.owner]
+    return [contender for contender in alive if contender.token == first_tokens.get(contender.owner, 0)]
 
 
 class _Progress:

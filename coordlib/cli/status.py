@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+from collections.abc import Sequence
 
 from coordlib.cli.client import format_table, local_member
 from coordlib.cli.options import ENVIRONMENT_HELP, add_connection_options
@@ -49,7 +50,7 @@ def run(arguments: argparse.Namespace) -> int:
         with local_member(arguments), MonitoringClient(settings) as observer:
             observer.check_hosts()
             surveys = observer.surveys()
-            names = observer.driver.names
+            names_by_endpoint = observer.driver.names
     except StartError as error:
         if not arguments.json:
             raise
@@ -57,39 +58,64 @@ def run(arguments: argparse.Namespace) -> int:
         show(json.dumps({"cluster": settings.cluster, "members": {}, "problems": reasons}))
         return 2
     if arguments.json:
-        answer = {"cluster": settings.cluster, "members": surveys[0].statuses, "problems": problems_of(surveys)}
-        shards = {"shards": [survey.statuses for survey in surveys]} if len(surveys) > 1 else {}
-        show(json.dumps({**answer, **shards}, sort_keys=True))
+        answer: dict[str, object] = {
+            "cluster": settings.cluster,
+            "members": surveys[0].statuses,
+            "problems": problems_of(surveys),
+        }
+        if len(surveys) > 1:
+            answer["shards"] = [survey.statuses for survey in surveys]
+        show(json.dumps(answer, sort_keys=True))
     else:
         show(*render(*surveys))
+    requested = [names_by_endpoint.get(endpoint) for endpoint in settings.endpoints]
+    return 0 if _is_healthy(surveys, requested) else 1
+
+
+def _is_healthy(surveys: list[Survey], requested: list[str | None]) -> bool:
+    """
+    Return True if the exit code should be 0. See `run`.
+
+    `requested` has the name of the member at each endpoint of the settings, or None if none was reached there.
+    """
     if surveys[0].strangers:
-        return 1
-    are_named_up = all(names.get(named) in survey.statuses for named in settings.endpoints for survey in surveys)
-    are_all_up = not any(survey.silent for survey in surveys)  # the settings may name former members
-    return 0 if all(survey.leader for survey in surveys) and (are_named_up or are_all_up) else 1
+        return False
+    if not all(survey.leader for survey in surveys):
+        return False
+    if not any(survey.silent for survey in surveys):
+        return True  # every member answers, so any other endpoint in the settings belongs to a former member
+    return all(name in survey.statuses for name in requested for survey in surveys)
 
 
 def render(*surveys: Survey) -> list[str]:
     """Format the status as lines of text, with a table of the members followed by any problems."""
-    columns = ("shard", "member", "role", "term", "commit", "applied", "lag", "sessions", "clients", "endpoint")
-    rows = [
-        (index, name, survey.role(name), *_numbers(survey, name), where)
-        for index, survey in enumerate(surveys)
-        for name, where in survey.endpoints.items()
-    ]
-    table = format_table([row if len(surveys) > 1 else row[1:] for row in (columns, *rows)])
-    lines = [f"cluster {surveys[0].cluster!r}: {headline_of(surveys)}", "", *table]
-    if surveys[0].statuses:
-        lines += ["", f"log: {surveys[0].log}"]
-    if rates := [f"{format_rate(rate)} {name}" for name, rate in surveys[0].rates.items()]:
+    first = surveys[0]
+    lines = [f"cluster {first.cluster!r}: {headline_of(surveys)}", "", *_member_table(surveys)]
+    if first.statuses:
+        lines += ["", f"log: {first.log}"]
+    rates = [f"{format_rate(rate)} {name}" for name, rate in first.rates.items()]
+    if rates:
         lines.append(f"transactions: {' and '.join(rates)} per second")
-    for title, texts in (
-        ("problems:", problems_of(surveys)),
-        ("since the members started:", by_shard([survey.incidents() for survey in surveys])),
-    ):
-        if texts:
-            lines += ["", title, *(f"  - {text}" for text in texts)]
+    lines += _section("problems:", problems_of(surveys))
+    lines += _section("since the members started:", by_shard([survey.incidents() for survey in surveys]))
     return lines
+
+
+def _section(title: str, texts: list[str]) -> list[str]:
+    if not texts:
+        return []
+    return ["", title, *(f"  - {text}" for text in texts)]
+
+
+def _member_table(surveys: Sequence[Survey]) -> list[str]:
+    header = ("shard", "member", "role", "term", "commit", "applied", "lag", "sessions", "clients", "endpoint")
+    rows: list[tuple[object, ...]] = [header]
+    for shard, survey in enumerate(surveys):
+        for name, endpoint in survey.endpoints.items():
+            rows.append((shard, name, survey.role(name), *_numbers(survey, name), endpoint))
+    if len(surveys) == 1:
+        rows = [row[1:] for row in rows]  # without the column "shard"
+    return format_table(rows)
 
 
 def _numbers(survey: Survey, name: str) -> list[object]:

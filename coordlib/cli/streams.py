@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Iterator
 from typing import Any
 
 from coordlib import ANY
@@ -11,9 +12,9 @@ from coordlib.api.streams.stream import Event
 from coordlib.cli.client import Client
 from coordlib.cli.options import add_actions, add_list_options
 from coordlib.cli.output import show
-from coordlib.cli.values import named_rows, parse_json, print_rows, read_argument, to_json
+from coordlib.cli.values import parse_json, print_rows, read_argument, to_json
 from coordlib.errors import UsageError
-from coordlib.machine.streams import Streams
+from coordlib.machine.streams import StreamRow, Streams
 from coordlib.sharding import EVENTS_TAG, shard_of, tag_of
 
 __all__ = ["add_arguments", "run"]
@@ -49,18 +50,24 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _list(arguments: argparse.Namespace, client: Client) -> None:
-    rows = named_rows(client, Streams.listing, ("stream", "version", "position"), arguments.prefix)
+    print_rows(arguments, _stream_rows(client, arguments.prefix or ""), empty="no streams")
 
-    def placed(row: dict[str, Any]) -> dict[str, Any]:
-        shard = shard_of(tag_of(row["stream"], EVENTS_TAG), len(client.shards))
-        return {**row, "position": with_part(0, shard, row["position"])}
 
-    print_rows(arguments, map(placed, rows), "no streams")
+def _stream_rows(client: Client, prefix: str) -> Iterator[dict[str, Any]]:
+    """Yield a row for each stream whose name starts with `prefix`."""
+    for fields in client.rows_of_all_shards(Streams.listing):
+        row = StreamRow.from_fields(fields)
+        name = row.name.decode("utf-8", "backslashreplace")
+        if name.startswith(prefix):
+            # The row has the position within one shard. Convert it to the cluster-wide form that events have.
+            shard = shard_of(tag_of(name, EVENTS_TAG), len(client.shards))
+            position = with_part(0, shard, row.position)
+            yield {"stream": name, "version": row.version, "position": position}
 
 
 def _read(arguments: argparse.Namespace, client: Client) -> None:
     events = client.cluster.stream(arguments.stream).read(after=arguments.after, backward=arguments.backward)
-    print_rows(arguments, map(_fields, events), "no events")
+    print_rows(arguments, map(_fields, events), empty="no events")
 
 
 def _append(arguments: argparse.Namespace, client: Client) -> None:
@@ -69,7 +76,9 @@ def _append(arguments: argparse.Namespace, client: Client) -> None:
     if not isinstance(data, dict):
         raise UsageError(f"the data of an event must be a JSON object. {advice}")
     expected = ANY if arguments.expected is None else arguments.expected
-    show(client.cluster.stream(arguments.stream).append((arguments.type, data), expected=expected).version)
+    stream = client.cluster.stream(arguments.stream)
+    appended = stream.append((arguments.type, data), expected=expected)
+    show(appended.version)
 
 
 def _follow(arguments: argparse.Namespace, client: Client) -> None:

@@ -1,6 +1,11 @@
 """
 `coordlib tx`: list transactions, show unfinished ones, and record manual decisions.
 
+A transaction has a *branch* in each database or service that it used. The transaction is identified by its *gtid*, and
+a branch within it by a *bqual*. After a commit, each branch is *pending* until it has been committed too. A *heuristic*
+record says that a branch did not simply follow the decision: an operator finished it, or a database failover has made
+its fate uncertain. See `coordlib.machine.transactions`.
+
 The command asks the leader for the state in the log. A prepared branch in a database that no process is watching does
 not appear in the log. Look up its name in the database, and pass that to `tx show`.
 
@@ -19,7 +24,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from coordlib import system
-from coordlib.cli.client import PAGE, Client, format_table
+from coordlib.cli.client import PAGE, Client, format_records
 from coordlib.cli.ids import time_ms
 from coordlib.cli.options import add_actions, add_restore_options
 from coordlib.cli.output import show
@@ -54,6 +59,7 @@ READ_MAX: Final = 2 * PAGE
 """The number of rows after which `tx list` switches to a shorter time span, unless more rows were requested."""
 
 WINDOW_MS: Final = 1000
+"""The first time span that `tx list` reads."""
 
 _NO_RECORD: Final = "no-record"
 _REASONS: Final = {
@@ -79,6 +85,11 @@ class _Branch(NamedTuple):
     bqual: bytes
     resource: str = ""  # empty if unknown
     node: str = ""
+
+
+class _PendingBranch(NamedTuple):
+    age_ms: int  # of its transaction
+    branch: _Branch
 
 
 class _State(NamedTuple):
@@ -110,16 +121,17 @@ class _TxClient(Client):
     def state(self, gtid: bytes, bqual: bytes | None) -> _State:
         """Return the state of a transaction. `bqual` is a branch that it has prepared, if the operator knows one."""
         report = TxReport.from_fields(self.query(Transactions.state.encode(gtid), to=ALL_OUTCOMES))
+        # Having no record proves an abort only for a transaction that is known to have prepared a branch.
         if bqual is None and is_presumed_abort(report.status, report.revision):
             report = report._replace(status=TxStatus.UNKNOWN, reason=_NO_RECORD)
         return _State(
-            gtid,
-            TxStatus(report.status),
-            report.reason,
-            report.revision,
-            report.is_initiator_alive,
-            tuple(_Branch(gtid, branch.bqual, branch.resource, branch.node) for branch in report.pending),
-            tuple(HeuristicRow(gtid, *note) for note in report.notes),
+            gtid=gtid,
+            status=TxStatus(report.status),
+            reason=report.reason,
+            revision=report.revision,
+            is_initiator_alive=report.is_initiator_alive,
+            pending=tuple(_Branch(gtid, branch.bqual, branch.resource, branch.node) for branch in report.pending),
+            heuristics=tuple(HeuristicRow(gtid, *note) for note in report.notes),
         )
 
     def decisions(self, *, is_only_pending: bool = False, after: bytes | None = None) -> Iterator[TxRow]:
@@ -262,12 +274,14 @@ def _list(arguments: argparse.Namespace, client: _TxClient) -> int:
     elif not table:
         show("no unfinished transactions" if arguments.pending else "no decided transactions")
     else:
-        show(*format_table([list(table[0]), *(list(row.values()) for row in table)]))
+        show(*format_records(table))
         if len(rows) > len(table):
             show("... and older ones (-n)")
-        for reason in sorted({row["reason"] for row in table} & _REASONS.keys()):
-            show(f"{reason}: {_REASONS[reason]}")
-        if any(row["reason"] for row in table):
+        reasons = {row["reason"] for row in table if row["reason"]}
+        for reason in sorted(reasons):
+            if reason in _REASONS:
+                show(f"{reason}: {_REASONS[reason]}")
+        if reasons:
             show("For the cause of an abort, search the application's log for its id. Most aborts are not listed here.")
     return 0
 
@@ -281,30 +295,39 @@ def _newest(client: _TxClient, count: int, *, is_only_pending: bool) -> list[TxR
     many rows, it narrows the span again.
     """
     now_ms = client.now_ms()
-    most = max(READ_MAX, 2 * count)
-    too_short_ms = 0
-    too_long_ms = 0
+    rows_max = max(READ_MAX, 2 * count)
+    too_short_ms = 0  # the longest span so far that had too few rows
+    too_long_ms = 0  # the shortest span so far that had too many, or 0 if none had
     window_ms = WINDOW_MS
     while True:
         since_ms = max(0, now_ms - window_ms)
-        is_shortest = window_ms == too_long_ms
-        found: deque[TxRow] = deque(maxlen=count + 1)
-        rows = client.decisions(is_only_pending=is_only_pending, after=join_gtid(since_ms, 0, 0))
+        # If a span is too long although 1 ms less is too short, it has to be read in full.
+        is_last_resort = window_ms == too_long_ms
+        newest: deque[TxRow] = deque(maxlen=count + 1)
+        rows = client.decisions(is_only_pending=is_only_pending, after=join_gtid(since_ms, session=0, counter=0))
+        is_too_long = False
         for number, row in enumerate(rows, start=1):
-            found.append(row)
-            if number > most and not is_shortest:
-                too_long_ms = window_ms
+            newest.append(row)
+            if number > rows_max and not is_last_resort:
+                is_too_long = True
                 break
+
+        if is_too_long:
+            too_long_ms = window_ms
+        elif len(newest) > count or since_ms == 0 or is_last_resort:
+            return list(reversed(newest))
         else:
-            if len(found) > count or not since_ms or is_shortest:
-                return list(reversed(found))
             too_short_ms = window_ms
-        if not too_long_ms:
-            window_ms *= 8
-        elif too_long_ms - too_short_ms > 1:
-            window_ms = (too_short_ms + too_long_ms) // 2
-        else:
-            window_ms = too_long_ms
+        window_ms = _next_window_ms(too_short_ms, too_long_ms)
+
+
+def _next_window_ms(too_short_ms: int, too_long_ms: int) -> int:
+    """Return the next span for `_newest` to try. It grows until one is too long, and is then found by bisection."""
+    if too_long_ms == 0:
+        return 8 * too_short_ms
+    if too_long_ms - too_short_ms > 1:
+        return (too_short_ms + too_long_ms) // 2
+    return too_long_ms
 
 
 def _show(arguments: argparse.Namespace, client: _TxClient) -> int:
@@ -337,17 +360,17 @@ def _show(arguments: argparse.Namespace, client: _TxClient) -> int:
 
 def _in_doubt(arguments: argparse.Namespace, client: _TxClient) -> int:
     now_ms = client.now_ms()
-    pending = [
-        (max(0, now_ms - mint_ms_of(row.gtid)), _Branch(row.gtid, branch.bqual, branch.resource, branch.node))
-        for row in client.decisions(is_only_pending=True)
-        for branch in row.pending
-    ]
-    pending.sort(key=lambda found: (-found[0], found[1]))
+    pending: list[_PendingBranch] = []
+    for row in client.decisions(is_only_pending=True):
+        age_ms = max(0, now_ms - mint_ms_of(row.gtid))
+        for listed in row.pending:
+            pending.append(_PendingBranch(age_ms, _Branch(row.gtid, listed.bqual, listed.resource, listed.node)))
+    pending.sort(key=lambda entry: (-entry.age_ms, entry.branch))  # oldest first
     notes = list(client.heuristics())
-    oldest_ms = max((age_ms for age_ms, _ in pending), default=0)
+    oldest_ms = max((entry.age_ms for entry in pending), default=0)
     if arguments.json:
         answer = {
-            "pending": [{"age_s": round(age_ms / 1000, 1), **_branch_json(one)} for age_ms, one in pending],
+            "pending": [{"age_s": round(age_ms / 1000, 1), **_branch_json(branch)} for age_ms, branch in pending],
             "heuristics": [_heuristic_json(note) for note in notes],
             "oldest_s": round(oldest_ms / 1000, 1),
         }
@@ -363,7 +386,8 @@ def _in_doubt(arguments: argparse.Namespace, client: _TxClient) -> int:
             "Prepared branches of undecided transactions are known only to their databases: see pg_prepared_xacts or "
             "XA RECOVER, then `coordlib tx show NAME`"
         )
-    return 1 if notes or oldest_ms > IN_DOUBT_MS_MAX else 0
+    needs_attention = bool(notes) or oldest_ms > IN_DOUBT_MS_MAX
+    return 1 if needs_attention else 0
 
 
 # --- manual decisions ---------------------------------------------------------------------------------------
@@ -383,10 +407,9 @@ def _resolve(arguments: argparse.Namespace, client: _TxClient) -> int:
     if arguments.branch is not None:
         bqual = _parse_hex(arguments.branch, "a branch")
     state = client.state(gtid, bqual)
-    name = None if bqual is None else BranchName.unpack(bqual)
-    if bqual is not None and name is None:
+    if bqual is not None and BranchName.unpack(bqual) is None:
         raise UsageError(f"{bqual.hex()} is not the name of a branch: see `coordlib tx show` or `tx in-doubt`")
-    if state.status is TxStatus.NONE:
+    if state.status is TxStatus.NONE:  # undecided
         return _abort(arguments, client, state, bqual)
     return _record(arguments, client, state, bqual)
 
@@ -420,26 +443,18 @@ def _abort(arguments: argparse.Namespace, client: _TxClient, state: _State, bqua
 def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqual: bytes | None) -> int:
     """Record that branches are being finished manually, and print the SQL statements that finish them."""
     name = text_of(state.gtid)
-    branches = [branch for branch in (*state.pending, *state.in_doubt) if bqual in (None, branch.bqual)]
-    if state.in_doubt and len(branches) > 1:
-        raise UsageError(
-            f"transaction {name} has several unfinished branches after a failover, and one may be a duplicate of "
-            "another. Nothing was changed. Resolve each with --branch: see `coordlib tx show`"
-        )
-    if bqual is not None and not branches:
-        branches = [_Branch(state.gtid, bqual)]
+    branches = _branches_to_resolve(state, bqual)
     if not branches:
         show(f"nothing to do: the log has no unfinished branches of transaction {name}", f"outcome: {_outcome(state)}")
         return 0
-    status = TxStatus.ABORTED if bqual is not None and _is_unlisted(bqual, state) else state.status
-    contradicts = {TxStatus.COMMITTED: False, TxStatus.ABORTED: True}.get(status) is arguments.is_commit
     verb = "committed" if arguments.is_commit else "rolled back"
     if not arguments.force:
         what = "\n".join(
             f"    record that branch {branch.bqual.hex()} of {name} was {verb} by hand, and no longer wait for it"
             for branch in branches
         )
-        if contradicts and branches[0] not in state.in_doubt:
+        is_in_doubt = branches[0] in state.in_doubt  # then the decision does not say what should happen to it
+        if _contradicts_decision(state, bqual, is_commit=arguments.is_commit) and not is_in_doubt:
             what += f"\n\nThis CONTRADICTS the decision: the transaction is {_outcome(state)}."
         raise UsageError(_NOT_FORCED.format(what=what))
     outcome = Finish.HEURISTIC_COMMIT if arguments.is_commit else Finish.HEURISTIC_ROLLBACK
@@ -451,14 +466,40 @@ def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqu
             show(
                 f"recorded: branch {branch.bqual.hex()} will be {verb} by any process that has registered its database"
             )
-            continue
-        show(
-            f"recorded: {_describe(branch)} was {verb} by hand. If its database still has it prepared, end it there "
-            "(if the outcome is unknown, recovery does it):",
-            *client.statements(branch, is_commit=arguments.is_commit),
-        )
+        else:
+            show(
+                f"recorded: {_describe(branch)} was {verb} by hand. If its database still has it prepared, end it "
+                "there (if the outcome is unknown, recovery does it):",
+                *client.statements(branch, is_commit=arguments.is_commit),
+            )
     show(f"after the repair, run: coordlib tx forget {name}")
     return 0
+
+
+def _branches_to_resolve(state: _State, bqual: bytes | None) -> list[_Branch]:
+    """Return the branch `bqual`, even if the log does not list it, or all unfinished branches if `bqual` is None."""
+    branches = [*state.pending, *state.in_doubt]
+    if bqual is not None:
+        branches = [branch for branch in branches if branch.bqual == bqual]
+        if not branches:
+            return [_Branch(state.gtid, bqual)]
+    if state.in_doubt and len(branches) > 1:
+        raise UsageError(
+            f"transaction {text_of(state.gtid)} has several unfinished branches after a failover, and one may be a "
+            "duplicate of another. Nothing was changed. Resolve each with --branch: see `coordlib tx show`"
+        )
+    return branches
+
+
+def _contradicts_decision(state: _State, bqual: bytes | None, *, is_commit: bool) -> bool:
+    """Return True if the operator wants the opposite of what recovery would do."""
+    if bqual is not None and _is_unlisted(bqual, state):
+        return is_commit  # recovery rolls such a branch back, although its transaction has committed
+    if state.status is TxStatus.COMMITTED:
+        return not is_commit
+    if state.status is TxStatus.ABORTED:
+        return is_commit
+    return False
 
 
 def _forget(arguments: argparse.Namespace, client: _TxClient) -> int:
@@ -471,22 +512,23 @@ def _forget(arguments: argparse.Namespace, client: _TxClient) -> int:
         advice = ". Unfinished branches cannot be forgotten: see `coordlib tx resolve`" if state.pending else ""
         raise KeyMissing(f"transaction {text_of(gtid)} has no branch that was ended by hand{advice}")
     for note in notes:
-        client.command(Transactions.heuristic.encode(gtid, note.bqual, "", client.who), to=ALL_HIGHEST)
+        # An empty outcome removes the record.
+        client.command(Transactions.heuristic.encode(gtid, note.bqual, outcome="", person=client.who), to=ALL_HIGHEST)
         show(f"forgotten: {_describe_heuristic(note)}")
     return 0
 
 
 def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
+    """After a restore, raise the horizon before which a transaction without a record has an unknown outcome."""
     clock = client.clock()
     not_before_ms = 0 if arguments.not_before is None else time_ms(arguments.not_before)
-    # The timestamp in a transaction's id is ahead of its decision by at most the maximum lifetime.
     now_ms = max(clock.now_ms, wall_ms())  # the original kept running after the backup was taken
+    # The timestamp in a transaction's id is ahead of its decision by at most the maximum lifetime.
     wanted_ms = max(now_ms, not_before_ms) + clock.lifetime_ms
     client.command(Transactions.catch_up.encode(now_ms), to=ALL_HIGHEST)
     replies = [client.command(Transactions.skip.encode(wanted_ms), shard) for shard in client.shards]
-    horizon_ms, is_raised = map(max, zip(*replies, strict=True))
-    horizon = _time(horizon_ms)
-    if not is_raised:
+    horizon = _time(max(horizon_ms for horizon_ms, _is_raised in replies))
+    if not any(is_raised for _horizon_ms, is_raised in replies):
         show(f"nothing to do: the outcome of unknown transactions from before {horizon} is already unknown")
         return 0
     show(
@@ -503,8 +545,9 @@ def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
 def _is_unlisted(bqual: bytes, state: _State) -> bool:
     """Return True if `bqual` is a callee's branch that the commit decision omits, or no longer lists."""
     name = BranchName.unpack(bqual)
+    is_of_callee = name is not None and name.execution != 0
     is_pending = any(branch.bqual == bqual for branch in state.pending)
-    return state.status is TxStatus.COMMITTED and name is not None and name.execution != 0 and not is_pending
+    return state.status is TxStatus.COMMITTED and is_of_callee and not is_pending
 
 
 def _advice(bqual: bytes, state: _State) -> str:
@@ -550,8 +593,8 @@ def _outcome(state: _State) -> str:
         return "unknown: it is too old to be remembered, or from before a restore from a backup"
     if state.status is TxStatus.COMMITTED:
         unfinished = len(state.pending) + len(state.in_doubt)
-        rest = f"unfinished branches: {unfinished}" if unfinished else "all branches are finished"
-        return f"committed at log index {state.revision}; {rest}"
+        progress = f"unfinished branches: {unfinished}" if unfinished else "all branches are finished"
+        return f"committed at log index {state.revision}; {progress}"
     where = f" at log index {state.revision}" if state.revision else ""
     why = f": {_REASONS[state.reason]}" if state.reason in _REASONS else ""
     return f"aborted{where} ({state.reason}){why}"
@@ -589,6 +632,7 @@ def _heuristic_json(note: HeuristicRow) -> dict[str, Any]:
 
 
 def _parse_hex(text: str, thing: str, size: int = 0) -> bytes:
+    """Parse the hexadecimal name of `thing`. A transaction id has a fixed `size` in bytes, and a branch has none."""
     try:
         data = bytes.fromhex(text)
     except ValueError:

@@ -5,18 +5,19 @@ from __future__ import annotations
 import argparse
 import json
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Any
 
-from coordlib.cli.client import Client, format_table
+from coordlib.cli.client import format_table
 from coordlib.cli.output import show, show_error
 from coordlib.errors import UsageError
 
-__all__ = ["named_rows", "parse_json", "print_rows", "read_argument", "to_json"]
+__all__ = ["parse_json", "print_rows", "read_argument", "to_json"]
 
 
 def read_argument(text: str) -> str:
+    """Return `text`, or all of standard input if it is "-"."""
     return sys.stdin.read() if text == "-" else text
 
 
@@ -32,10 +33,18 @@ def to_json(value: Any) -> str:
     text = json.dumps(_plain(value), ensure_ascii=False)
     if text.isprintable():
         return text
-    return "".join(character if character.isprintable() else json.dumps(character)[1:-1] for character in text)
+    return "".join(map(_escape_if_unprintable, text))
+
+
+def _escape_if_unprintable(character: str) -> str:
+    """Escape a character as JSON does. `show` would escape it too, but its result might not be valid JSON."""
+    if character.isprintable():
+        return character
+    return json.dumps(character)[1:-1]  # without the quotes
 
 
 def _plain(value: Any) -> Any:
+    """Convert `value` recursively to the types that JSON supports."""
     if isinstance(value, Mapping):
         return {str(_plain(key)): _plain(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
@@ -45,32 +54,26 @@ def _plain(value: Any) -> Any:
     return value if isinstance(value, str | int | float | None) else str(value)
 
 
-def named_rows(client: Client, listing: Any, columns: Iterable[str], prefix: str | None) -> Iterator[dict[str, Any]]:
-    """Yield a dict for each row of `listing` whose name starts with `prefix`."""
-    for name, *rest in client.named(listing):
-        text = name.decode("utf-8", "backslashreplace")
-        if text.startswith(prefix or ""):
-            yield dict(zip(columns, (text, *rest), strict=False))
-
-
 def print_rows(arguments: argparse.Namespace, rows: Iterable[dict[str, Any]], empty: str) -> None:
     """
     Print as many rows as the `-n` option allows, as a table or as a JSON list.
 
     If a table has no rows, print `empty`.
     """
-    found = list(islice(rows, arguments.count + 1))
-    shown = found[: arguments.count]
+    fetched = list(islice(rows, arguments.count + 1))  # the extra row reveals whether there are more
+    shown = fetched[: arguments.count]
     if arguments.json:
         show(to_json(shown))
     elif shown:
         cells = [[_cell(column, value) for column, value in row.items()] for row in shown]
-        show(*format_table([list(shown[0]), *cells]))
+        header = list(shown[0])
+        show(*format_table([header, *cells]))
     else:
         show(empty)
-    if len(found) > len(shown):
+    if len(fetched) > len(shown):
         show_error("... and more (-n)")
 
 
 def _cell(column: str, value: Any) -> str:
+    """Format a cell as JSON. Strings are not quoted, except for map values, where "1" must differ from 1."""
     return value if isinstance(value, str) and column != "value" else to_json(value)

@@ -16,12 +16,13 @@ from coordlib.api.consumers.progress import read_groups
 from coordlib.config.model import ClientSettings
 from coordlib.monitoring.health import format_rate
 from coordlib.monitoring.observer import MonitoringClient
-from coordlib.monitoring.overview import Overview, OverviewTable, take_overview
+from coordlib.monitoring.overview import MemberOverview, Overview, OverviewTable, take_overview
 
 __all__ = ["draw", "watch"]
 
 REFRESH_SECONDS: Final = 1.0
 FRAME_LINES: Final = 3  # lines per table for its two borders and its header
+ROWS_MIN: Final = 2  # a table is shown only if there is room for this many rows
 _COLOURS: Final = {"healthy": "green", "degraded": "yellow", "unavailable": "red"}
 _ROLE_STYLES: Final = {"leader": "bold cyan", "follower": "", "no answer": "red"}
 
@@ -47,30 +48,48 @@ def watch(settings: ClientSettings) -> int:
 
 def draw(overview: Overview, console: Console) -> Group:
     """Render one frame, with the members, the problems, and as many rows of the other tables as fit on the screen."""
-    colour = _COLOURS[overview.health]
-    totals = [
-        *(f"{name.capitalize()} {format_rate(rate)}/s" for name, rate in overview.rates.items()),
-        *(f"{name} {value}" for name, value in overview.totals.items()),
-    ]
-    parts: list[RenderableType] = [
-        Text.assemble(
-            (f" {overview.health} ", f"reverse {colour}"), (f" {overview.cluster}: ", "bold"), overview.headline
-        ),
-        Text("   ".join([time.strftime("%X"), *totals]), "dim"),
-        *(Text(f"! {text}", colour) for text in overview.problems),
-    ]
-    if members := overview.members:
-        columns = ["Name", "Role", *(f">{fact}" for fact in members[0].facts), "Endpoint"]
-        rows = [[member.name, member.role, *member.facts.values(), member.endpoint] for member in members]
-        styles = [_ROLE_STYLES.get(member.role.partition(",")[0], "yellow") for member in members]
-        parts.append(_panel(OverviewTable("Members", columns, rows), len(rows), styles))
+    parts: list[RenderableType] = [*_heading(overview)]
+    if overview.members:
+        parts.append(_members_panel(overview.members))
     lines_left = console.height - len(console.render_lines(Group(*parts)))
-    tables = [table for table in overview.tables if table.rows][: max(0, lines_left) // (FRAME_LINES + 2)]
-    for place, table in enumerate(tables):
-        row_count = min(len(table.rows), lines_left // (len(tables) - place) - FRAME_LINES)
-        parts.append(_panel(table, row_count))
-        lines_left -= row_count + FRAME_LINES
+    parts += _table_panels(overview.tables, lines_left)
     return Group(*parts)
+
+
+def _heading(overview: Overview) -> list[Text]:
+    """Return the lines at the top of the screen: the health, the totals, and any problems."""
+    colour = _COLOURS[overview.health]
+    badge = (f" {overview.health} ", f"reverse {colour}")
+    title = Text.assemble(badge, (f" {overview.cluster}: ", "bold"), overview.headline)
+    rates = [f"{name.capitalize()} {format_rate(rate)}/s" for name, rate in overview.rates.items()]
+    totals = [f"{name} {value}" for name, value in overview.totals.items()]
+    figures = Text("   ".join([time.strftime("%X"), *rates, *totals]), "dim")
+    problems = [Text(f"! {text}", colour) for text in overview.problems]
+    return [title, figures, *problems]
+
+
+def _members_panel(members: list[MemberOverview]) -> Panel:
+    columns = ["Name", "Role", *(f">{fact}" for fact in members[0].facts), "Endpoint"]
+    rows = []
+    styles = []
+    for member in members:
+        rows.append([member.name, member.role, *member.facts.values(), member.endpoint])
+        role, _, _details = member.role.partition(",")  # as in "leader, 1 of 3"
+        styles.append(_ROLE_STYLES.get(role, "yellow"))
+    return _panel(OverviewTable("Members", columns, rows), len(rows), styles)
+
+
+def _table_panels(tables: list[OverviewTable], lines_left: int) -> list[Panel]:
+    """Share `lines_left` evenly among the first non-empty tables. Lines that one does not need go to the later ones."""
+    tables_max = max(0, lines_left) // (FRAME_LINES + ROWS_MIN)
+    shown = [table for table in tables if table.rows][:tables_max]
+    panels = []
+    for index, table in enumerate(shown):
+        share = lines_left // (len(shown) - index)
+        row_count = min(len(table.rows), share - FRAME_LINES)
+        panels.append(_panel(table, row_count))
+        lines_left -= row_count + FRAME_LINES
+    return panels
 
 
 def _panel(table: OverviewTable, row_count: int, styles: list[str] | None = None) -> Panel:
