@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pickle
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any, get_args, get_origin, get_type_hints
 
 import pytest
 
@@ -18,7 +19,7 @@ from coordlib.machine.ids import IdWindows
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import KINDS, Machine
-from coordlib.machine.maps import Maps
+from coordlib.machine.maps import ChangeRow, Maps
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.snapshots import Block
@@ -48,6 +49,32 @@ def test_the_format_reference_lists_every_number_and_argument() -> None:
     for kind in KINDS:
         for name in (*kind.FIELDS, *kind.TABLES):
             assert re.search(rf"\n\| {kind.__name__} \|.*\b{name}\b", text), name
+
+
+def types_in(hint: Any) -> Iterator[Any]:
+    """Yield an annotation and all those inside it, including the fields of named tuples."""
+    yield hint
+    inner_hints = get_type_hints(hint).values() if hasattr(hint, "_fields") else get_args(hint)
+    for inner in inner_hints:
+        yield from types_in(inner)
+
+
+def test_every_reply_has_a_precise_type_and_long_ones_have_named_fields() -> None:
+    """See the docstring of `coordlib.machine.commands` for the convention."""
+    vague = set()
+    unnamed = set()
+    for declared in [*commands.COMMANDS.values(), *commands.QUERIES.values()]:
+        hints = get_type_hints(declared.function, include_extras=True)
+        reply = hints.pop("return")
+        embeds_query = any(commands.QueryPart in types_in(argument) for argument in hints.values())
+        if reply == commands.Reply and not embeds_query:
+            vague.add(declared.name)
+        for hint in types_in(reply):
+            if get_origin(hint) is tuple and len(get_args(hint)) >= 4:
+                unnamed.add((declared.name, len(get_args(hint))))
+    assert not vague, "annotate these with the types of their fields instead of `Reply`"
+    # Members build a row of `Maps.changes` for every change and watcher, so only its readers use `ChangeRow`.
+    assert unnamed == {("Maps.changes", len(ChangeRow._fields))}, "declare a NamedTuple for four or more fields"
 
 
 def test_positional_keyword_and_default_arguments_encode_to_the_same_bytes() -> None:
