@@ -1,14 +1,24 @@
-"""Feature sets, which let members that run different versions check that they can all apply a command."""
+"""
+Feature sets, which let members that run different versions check that they can all apply a command.
+
+A member stops if its log contains a command that it does not know. So each member announces its `known_features`, and
+the leader compares them with the `needed_features` of a command before it appends that command.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from coordlib.machine.commands import COMMANDS, CONDITIONS, WRITES, decode_command
+from coordlib.machine.commands import COMMANDS, CONDITIONS, WRITES, Part, decode_command
 from coordlib.machine.limits import Limits
 
 __all__ = ["Feature", "known_features", "needed_features"]
+
+# The values of `Feature.sort`. Members send them to each other, so they must not change.
+_COMMAND: Final = 0
+_CONDITION: Final = 1
+_WRITE: Final = 2
 
 
 class Feature(NamedTuple):
@@ -25,14 +35,20 @@ def known_features() -> frozenset[Feature]:
 
 def needed_features(command: bytes, limits: Limits) -> frozenset[Feature]:
     """Return the features that a member must support in order to apply `command`, which must be valid."""
-    declared, args, _ = decode_command(command, limits)
-    if declared.name != "Transactions.decide":
-        return _features([declared.number], (), ())
+    declared, args, _guard = decode_command(command, limits)
+    if declared.name != "Transactions.decide":  # the only command that contains conditions and writes
+        return _features([declared.number], conditions=(), writes=())
     *_, conditions, writes, otherwise = args
-    return _features(
-        [declared.number], [part[0] for part in conditions], [part[0] for part in writes + (otherwise or [])]
-    )
+    all_writes = writes + (otherwise or [])
+    return _features([declared.number], _numbers_of(conditions), _numbers_of(all_writes))
 
 
-def _features(*numbers: Iterable[int]) -> frozenset[Feature]:
-    return frozenset(Feature(sort, number) for sort, of_sort in enumerate(numbers) for number in of_sort)
+def _numbers_of(parts: Iterable[Part]) -> list[int]:
+    return [part[0] for part in parts]
+
+
+def _features(commands: Iterable[int], conditions: Iterable[int], writes: Iterable[int]) -> frozenset[Feature]:
+    features = [Feature(_COMMAND, number) for number in commands]
+    features += [Feature(_CONDITION, number) for number in conditions]
+    features += [Feature(_WRITE, number) for number in writes]
+    return frozenset(features)

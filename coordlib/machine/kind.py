@@ -21,6 +21,7 @@ __all__ = ["BEGINNING", "Contacts", "Context", "EventSource", "EventUnavailable"
 
 
 Contacts = Callable[[], dict[str, tuple[str, bool]]]
+"""A function that returns, for the name of each member, its address and whether it responds."""
 
 
 class MachineProgress(NamedTuple):

@@ -82,6 +82,9 @@ KINDS: Final[tuple[type[Kind], ...]] = (
 """All kinds of state, in the order in which they appear in snapshots and are notified that a session has ended."""
 
 CURSOR_IDLE_MS_MAX: Final = 30_000
+"""How long the cursor of a paginated scan stays open without being used."""
+
+# The bounds of the cache of decoded commands. It is emptied when it is full, and larger commands are not cached.
 _DECODED_MAX: Final = 4096
 _DECODED_SIZE_BYTES_MAX: Final = 512
 
@@ -140,6 +143,7 @@ class Machine:
         self.kind(MemberRegistry).found(initial_members)
 
     def _install(self, context: Context) -> None:
+        """Make a new or restored state the current one, and give it this member's own settings."""
         context.scan_items_max = self._scan_items_max
         context.scans_max = self._scans_max
         context.contacts = self._contacts
@@ -153,9 +157,9 @@ class Machine:
 
     def kind(self, kind: type[K]) -> K:
         """Return the current instance of the given `Kind` subclass."""
-        found = self._context.kinds[kind]
-        assert isinstance(found, kind)
-        return found
+        instance = self._context.kinds[kind]
+        assert isinstance(instance, kind)
+        return instance
 
     @property
     def limits(self) -> Limits:
@@ -212,7 +216,7 @@ class Machine:
                 self._decoded.clear()
             if len(command) <= _DECODED_SIZE_BYTES_MAX:
                 self._decoded[command] = decoded
-        declared, args, _ = decoded
+        declared, args, _guard = decoded
         if declared.is_internal:
             raise UsageError("this command is the cluster's own; it cannot be sent")
         if declared.needs_session != bool(session):
@@ -245,8 +249,10 @@ class Machine:
             InvariantViolation: A bug was detected. The state can no longer be trusted, and the node must stop.
         """
         entry_ms, session, sequence, acknowledged, command = unpack_entry(data)
-        if index <= self.applied_index:
+        if index <= self.applied_index:  # tested here, which saves a call for every entry
             invariant(False, "entry %d applied after %d", index, self.applied_index)
+
+        # Decode the command. A refusal is kept for later, because the session must record it like any other reply.
         decoded = self._decoded.get(command)
         refusal: CoordError | None = None
         try:
@@ -255,9 +261,11 @@ class Machine:
             raise
         except CoordError as error:
             refusal = error
-        # Nothing has been changed above this line.
+
+        # Advance to this entry. Nothing has been changed above this line.
         context = self._context
-        self.applied_index = context.index = index
+        self.applied_index = index
+        context.index = index
         if entry_ms > context.now_ms:
             context.now_ms = entry_ms
         context.session = session
@@ -265,6 +273,8 @@ class Machine:
         context.pending_bytes = 0
         context.admit_events = None
         context.consequences = []
+
+        # Ask the session whether to execute the command. A repeated request gets the reply that was stored for it.
         if session:
             try:
                 reply = self.sessions.begin(session, sequence, acknowledged)
@@ -276,6 +286,8 @@ class Machine:
                 if reply is not None:
                     self._duplicates += 1
                     return Applied(session, sequence, reply, ())
+
+        # Execute the command, and store its reply in the session. A leading 0 marks the reply as a success.
         try:
             if refusal is not None:
                 raise refusal
@@ -300,7 +312,8 @@ class Machine:
     def skip(self, index: int) -> None:
         """Advance past a log entry that is not a command, such as a leader's no-op or a configuration change."""
         invariant(index > self.applied_index, "entry %d applied after %d", index, self.applied_index)
-        self.applied_index = self._context.index = index
+        self.applied_index = index
+        self._context.index = index
 
     # --- reading ------------------------------------------------------------------------------------------
 
@@ -350,6 +363,7 @@ class Machine:
         return declared.is_pending is not None and declared.is_pending(context.kinds[declared.kind], *args)
 
     def _answer(self, declared: Query[...], args: list[Any]) -> bytes:
+        """Run a decoded query, and return its encoded reply, or b"" if this member cannot answer it yet."""
         try:
             return encode((0, *declared.function(self._context.kinds[declared.kind], *args)))
         except EventUnavailable:
@@ -371,7 +385,7 @@ class Machine:
         """
         declared, args = decode_query(query, self.limits)
         if declared.topics is None:
-            return {None: None}
+            return {None: None}  # any log entry can wake the query
         return declared.topics(self._context.kinds[declared.kind], *args)
 
     @property
@@ -394,7 +408,7 @@ class Machine:
     @property
     def counters(self) -> dict[str, int]:
         """Statistics about the state machine, keyed by stable metric names. Some values differ between members."""
-        found = {
+        counters = {
             "applied_index": self.applied_index,
             "state_bytes": self._context.size_bytes,
             "duplicates": self._duplicates,
@@ -403,8 +417,8 @@ class Machine:
             "garbage_leaves": len(self._reclaimer),
         }
         for kind in self._context.kinds.values():
-            found.update(kind.counters())
-        return found
+            counters.update(kind.counters())
+        return counters
 
     def quotas(self) -> Quotas:
         """Return the current usage and the maximum of each cluster-wide limit."""
@@ -471,9 +485,9 @@ class Machine:
             if not restore.context.kinds:
                 raise RemoteProtocolError("the snapshot has no header")
             self.close_cursors()
-            before = self._context
+            replaced = self._context
             self._install(restore.context)
-            for kind in before.kinds.values():
+            for kind in replaced.kinds.values():
                 for table in kind.tables().values():
                     if isinstance(table, Table):
                         table.clear()  # so that the reclaimer frees it incrementally
@@ -518,45 +532,57 @@ class _Restore:
 
     def __init__(self, reclaimer: Reclaimer) -> None:
         self._reclaimer = reclaimer
-        self._kind: Kind | None = None
-        self.context = Context(Limits(), reclaimer)
+        self._kind: Kind | None = None  # the kind to which the next tables belong
+        self.context = Context(Limits(), reclaimer)  # a placeholder without kinds, until the header is loaded
 
     def events(self) -> tuple[int, int]:
         """Return the positions of the oldest event and of the next event in the state that has been loaded so far."""
         streams = self.context.kinds.get(Streams)
-        return (streams.first, streams.next) if isinstance(streams, Streams) else (1, 1)
+        if not isinstance(streams, Streams):
+            return 1, 1  # nothing has been loaded yet, so the range is empty
+        return streams.first, streams.next
 
     def load(self, block: Block, fields: list[Any]) -> None:
         """Load one decoded snapshot block into the new state."""
-        context = self.context
-        if (block is Block.HEADER) != (not context.kinds):
+        expects_header = not self.context.kinds
+        if (block is Block.HEADER) != expects_header:
             raise RemoteProtocolError("a snapshot begins with its header, and has only one")
         if block is Block.HEADER:
-            index, now_ms, date_offset_ms, limits = fields
-            context = self.context = _new_state(Limits(*limits), self._reclaimer)
-            context.index = index
-            context.now_ms = now_ms
-            context.date_offset_ms = date_offset_ms
+            self._load_header_block(fields)
         elif block is Block.KIND:
-            name, values = fields
-            self._kind = {kind.__name__: found for kind, found in context.kinds.items()}.get(name)
-            if self._kind is None:
-                raise _unknown(name)
-            for field in values:
-                if field not in self._kind.FIELDS:
-                    raise _unknown(f"{name}.{field}")
-                setattr(self._kind, field, values[field])
+            self._load_kind_block(fields)
         else:
-            table, records = fields
-            kind = self._kind
-            if kind is None:
-                raise RemoteProtocolError("a table of no kind in a snapshot")
-            if type(records) is bytes:
-                ledger = kind.tables()[table]
-                assert isinstance(ledger, Ledger)
-                ledger.load(records)
-            else:
-                for key, record in zip(records[::2], records[1::2], strict=True):
-                    if type(key) is not bytes:
-                        raise RemoteProtocolError(f"a key of type {type(key).__name__} in a snapshot")
-                    kind.load(table, key, record)
+            self._load_table_block(fields)
+
+    def _load_header_block(self, fields: list[Any]) -> None:
+        index, now_ms, date_offset_ms, limits = fields
+        self.context = _new_state(Limits(*limits), self._reclaimer)
+        self.context.index = index
+        self.context.now_ms = now_ms
+        self.context.date_offset_ms = date_offset_ms
+
+    def _load_kind_block(self, fields: list[Any]) -> None:
+        name, values = fields
+        kinds_by_name = {kind.__name__: instance for kind, instance in self.context.kinds.items()}
+        self._kind = kinds_by_name.get(name)
+        if self._kind is None:
+            raise _unknown(name)
+        for field in values:
+            if field not in self._kind.FIELDS:
+                raise _unknown(f"{name}.{field}")
+            setattr(self._kind, field, values[field])
+
+    def _load_table_block(self, fields: list[Any]) -> None:
+        table, records = fields
+        kind = self._kind
+        if kind is None:
+            raise RemoteProtocolError("a table of no kind in a snapshot")
+        if type(records) is bytes:  # a ledger packs its records into one string
+            ledger = kind.tables()[table]
+            assert isinstance(ledger, Ledger)
+            ledger.load(records)
+            return
+        for key, record in zip(records[::2], records[1::2], strict=True):  # keys and records alternate
+            if type(key) is not bytes:
+                raise RemoteProtocolError(f"a key of type {type(key).__name__} in a snapshot")
+            kind.load(table, key, record)

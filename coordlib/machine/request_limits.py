@@ -27,8 +27,9 @@ QUERY_ITEMS_MAX: Final = 32_768
 COMMAND_ITEMS_MAX: Final = 131_072
 """The same for a command, apart from its events. The largest transaction has about 95,000."""
 
+# What an encoded stream event looks like, for estimating the number of events in a command without decoding it.
 _EVENT_PREFIX: Final = b"\x84\x50"  # an array of four fields, which begins with an id of 16 bytes
-_EVENT_ITEMS: Final = 5
+_EVENT_ITEMS: Final = 5  # the array and its fields
 _EVENT_SIZE_BYTES_MIN: Final = 22
 
 
@@ -52,8 +53,9 @@ def check_query_shape(data: bytes) -> None:
 
 def check_logged_shape(data: bytes) -> None:
     """Check only the keys of a command from the log. Measuring it is much faster than `check_keys`."""
-    shape = measure(data, len(data), len(data))
-    if shape.has_map or shape.items > len(data):  # in the second case, it has not been measured to the end
+    shape = measure(data, items_max=len(data), length_max=len(data))
+    has_stopped_early = shape.items > len(data)  # the part that was not measured may contain a map
+    if shape.has_map or has_stopped_early:
         check_keys(data)
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator, Sequence
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 from typing import Any, TypeAlias
 
 from coordlib.cbor import decode, encode_canonical
@@ -35,6 +35,8 @@ KindView: TypeAlias = tuple[bytes, Sequence[tuple[Any, TableView | LedgerView | 
 
 
 class Block(IntEnum):
+    """The type of a block. The comments list the fields that follow it."""
+
     HEADER = 0  # applied index, elapsed time and offset of the date in ms, limits
     KIND = 1  # name, fields; the tables that follow belong to this kind
     TABLE = 2  # name, [key, record, ...] or the records of a ledger
@@ -114,6 +116,13 @@ class SnapshotSource:
             self._close()
 
 
+class _SinkState(Enum):
+    AWAITING_PREAMBLE = auto()
+    AWAITING_BLOCKS = auto()
+    COMPLETE = auto()  # the END block has arrived
+    CLOSED = auto()  # an error has occurred, or `finish` has been called
+
+
 class SnapshotSink:
     """
     A receiver that accepts a snapshot in pieces, and replaces the state only once the snapshot is complete and valid.
@@ -127,7 +136,7 @@ class SnapshotSink:
             must have the events in that range before it calls `finish`.
     """
 
-    __slots__ = ("_buffer", "_count", "_finish", "_has_ended", "_has_preamble", "_is_dead", "_load", "events")
+    __slots__ = ("_buffer", "_count", "_finish", "_load", "_state", "events")
 
     def __init__(
         self,
@@ -139,10 +148,8 @@ class SnapshotSink:
         self._load = load
         self._finish = finish
         self._buffer = bytearray()
-        self._count = 0
-        self._has_preamble = False
-        self._has_ended = False
-        self._is_dead = False
+        self._count = 0  # of the blocks that have been loaded
+        self._state = _SinkState.AWAITING_PREAMBLE
 
     def feed(self, data: bytes) -> None:
         """
@@ -152,16 +159,16 @@ class SnapshotSink:
             RemoteProtocolError: The data is not a snapshot, or is damaged.
             UnknownSnapshot: The snapshot was written by a newer version.
         """
-        if self._is_dead:
+        if self._state is _SinkState.CLOSED:
             raise LocalProtocolError("the restore has failed or is finished: begin another")
         try:
             self._buffer += data
             self._take_blocks()
         except CoordError:
-            self._is_dead = True
+            self._state = _SinkState.CLOSED
             raise
         except (ValueError, TypeError, KeyError, IndexError, AttributeError, struct.error) as exc:
-            self._is_dead = True
+            self._state = _SinkState.CLOSED
             raise RemoteProtocolError(f"malformed snapshot: {exc!r}") from exc
 
     def finish(self) -> None:
@@ -171,29 +178,23 @@ class SnapshotSink:
         Raises:
             RemoteProtocolError: The snapshot is incomplete. The state is unchanged.
         """
-        if self._is_dead:
+        if self._state is _SinkState.CLOSED:
             raise LocalProtocolError("the restore has failed or is finished: begin another")
-        self._is_dead = True
-        if not self._has_ended:
+        is_complete = self._state is _SinkState.COMPLETE
+        self._state = _SinkState.CLOSED
+        if not is_complete:
             raise RemoteProtocolError("the snapshot ends too early")
         self._finish()
 
     def _take_blocks(self) -> None:
+        """Load the complete blocks in the buffer, and remove them from it."""
         buffer = self._buffer
         offset = 0
-        if not self._has_preamble:
+        if self._state is _SinkState.AWAITING_PREAMBLE:
             if len(buffer) < _PREAMBLE.size:
                 return
-            magic, version = _PREAMBLE.unpack_from(buffer)
-            if magic != MAGIC:
-                raise RemoteProtocolError("not a snapshot")
-            if version != SNAPSHOT_VERSION:
-                raise UnknownSnapshot(
-                    f"the snapshot is of format {version}, this version reads {SNAPSHOT_VERSION}: "
-                    "upgrade coordlib on this node",
-                    version=version,
-                )
-            self._has_preamble = True
+            _check_preamble(buffer)
+            self._state = _SinkState.AWAITING_BLOCKS
             offset = _PREAMBLE.size
         while len(buffer) - offset >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(buffer, offset)
@@ -206,16 +207,28 @@ class SnapshotSink:
             offset = begin + length
             self._take(Block(body[0]), body[1:])
         del buffer[:offset]
-        if self._has_ended and buffer:
+        if self._state is _SinkState.COMPLETE and buffer:
             raise RemoteProtocolError("bytes after the end of a snapshot")
 
     def _take(self, block: Block, fields: list[Any]) -> None:
-        if self._has_ended:
+        if self._state is _SinkState.COMPLETE:
             raise RemoteProtocolError("blocks after the end of a snapshot")
         if block is Block.END:
             if fields != [self._count]:
                 raise RemoteProtocolError(f"snapshot of {fields} blocks has {self._count}")
-            self._has_ended = True
+            self._state = _SinkState.COMPLETE
         else:
             self._count += 1
             self._load(block, fields)
+
+
+def _check_preamble(buffer: bytearray) -> None:
+    magic, version = _PREAMBLE.unpack_from(buffer)
+    if magic != MAGIC:
+        raise RemoteProtocolError("not a snapshot")
+    if version != SNAPSHOT_VERSION:
+        raise UnknownSnapshot(
+            f"the snapshot is of format {version}, this version reads {SNAPSHOT_VERSION}: "
+            "upgrade coordlib on this node",
+            version=version,
+        )

@@ -114,10 +114,10 @@ MUTANTS = (
         Seeds(0),
         [
             Edit(
-                "coordlib.machine.machine:_Restore.load",
+                "coordlib.machine.machine:_Restore._load_kind_block",
+                "            setattr(self._kind, field, values[field])\n",
+                "            if field != 'grants' or not _mutant_hit():\n"
                 "                setattr(self._kind, field, values[field])\n",
-                "                if field != 'grants' or not _mutant_hit():\n"
-                "                    setattr(self._kind, field, values[field])\n",
             )
         ],
     ),

@@ -45,7 +45,17 @@ MODULES = [
 # The strings in these modules, definitions and calls are never part of a command's reply.
 EXEMPT_MODULES = {"coordlib.machine.features", "coordlib.machine.request_limits", "coordlib.machine.snapshots"}
 EXEMPT_DEFINITIONS = {"__all__", "__slots__", "FIELDS", "OPTIONAL_FIELDS", "TABLES", "DISK_REMEDY", "_RENAMED_COMMANDS"}
-EXEMPT_FUNCTIONS = {"begin_restore", "counters", "decode_reply", "load", "quotas", "usage", "warnings_of"}
+EXEMPT_FUNCTIONS = {
+    "_load_kind_block",
+    "_load_table_block",
+    "begin_restore",
+    "counters",
+    "decode_reply",
+    "load",
+    "quotas",
+    "usage",
+    "warnings_of",
+}
 EXEMPT_CALLS = {"invariant", "struct.Struct", "ParamSpec", "TypeVar", "TypeError"}
 
 
