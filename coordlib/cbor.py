@@ -49,6 +49,10 @@ UNCHECKED_SIZE_BYTES_MAX = 4096
 
 UINT, NEGATIVE, BYTES, TEXT, ARRAY, MAP, TAG = range(7)  # major types
 
+# Each item begins with a *head* (RFC 8949 §3). The upper three bits of its first byte are the major type, and the
+# lower five give the *argument*, which is a value, a length or a tag number. Up to 23, those bits are the argument
+# itself. 24 to 27 mean that it follows in the next 1, 2, 4 or 8 bytes.
+
 MALFORMED = (cbor2.CBORDecodeError, ValueError, TypeError, OverflowError, RecursionError)
 """The exceptions that cbor2 raises for invalid data. Catch only these, because a signal handler may raise any other."""
 
@@ -154,9 +158,9 @@ def check_keys(data: bytes) -> None:
     if size <= UNCHECKED_SIZE_BYTES_MAX:
         return
     offset = 0
-    items_left = 1
-    is_map = False
-    outer: list[tuple[int, bool]] = []
+    items_left = 1  # in the innermost open container; a map counts both its keys and its values
+    is_map = False  # whether that container is a map
+    outer: list[tuple[int, bool]] = []  # the same two values for each of the enclosing containers
     while offset < size:
         while not items_left:
             if not outer:
@@ -166,20 +170,27 @@ def check_keys(data: bytes) -> None:
         argument = data[offset] & 31
         offset += 1
         items_left -= 1
-        if is_map and items_left & 1 and major != TEXT and major != BYTES:
+        is_key = is_map and items_left % 2 == 1
+        if is_key and major != TEXT and major != BYTES:
             raise CBORError("malformed CBOR: the key of a map is not a string")
         if argument > 27:
             return  # an indefinite length, at which the decoder stops
         if argument >= 24:
-            start, offset = offset, offset + (1 << argument - 24)
-            if BYTES <= major <= MAP:
+            start = offset
+            offset += 1 << (argument - 24)
+            if BYTES <= major <= MAP:  # only lengths are needed
                 argument = int.from_bytes(data[start:offset])
         if major in (BYTES, TEXT):
             offset += argument
         elif ARRAY <= major <= TAG:
             outer.append((items_left, is_map))
             is_map = major == MAP
-            items_left = 1 if major == TAG else 2 * argument if is_map else argument
+            if major == TAG:
+                items_left = 1
+            elif is_map:
+                items_left = 2 * argument
+            else:
+                items_left = argument
 
 
 # --- inspecting data without decoding it ------------------------------------------------------------------
@@ -191,9 +202,11 @@ def _read_head(data: bytes, offset: int) -> tuple[int, int, int]:
     argument = data[offset] & 31
     end = offset + 1
     if 24 <= argument <= 27:
-        end += 1 << argument - 24
+        end += 1 << (argument - 24)
         argument = int.from_bytes(data[offset + 1 : end])
-    return major, argument, end + argument if BYTES <= major <= TEXT else end
+    if BYTES <= major <= TEXT:
+        end += argument  # skip the content of the string
+    return major, argument, end
 
 
 def heads(data: bytes) -> Iterator[tuple[int, int]]:
@@ -207,12 +220,18 @@ def heads(data: bytes) -> Iterator[tuple[int, int]]:
 def _shortcut(first_byte: int) -> tuple[int, int]:
     """Return the distance to the next head and the number of children, or zeros if `measure` has to read the head."""
     major, argument, end = _read_head(bytes([first_byte]), 0)
-    if major == MAP or (BYTES <= major <= ARRAY and first_byte & 31 >= 24):
+    length_follows = BYTES <= major <= ARRAY and (first_byte & 31) >= 24
+    if major == MAP or length_follows:
         return 0, 0
-    return end, {ARRAY: argument, TAG: 1}.get(major, 0)
+    if major == ARRAY:
+        return end, argument
+    if major == TAG:
+        return end, 1
+    return end, 0
 
 
 _SHORTCUTS = [_shortcut(first_byte) for first_byte in range(256)]
+"""The result of `_shortcut` for each byte, which lets `measure` skip most items without a function call."""
 
 
 class Shape(NamedTuple):
@@ -229,8 +248,9 @@ def measure(data: bytes, items_max: int, length_max: int) -> Shape:
 
     This stops early if a limit is exceeded, and then describes only the part that it has read.
     """
-    items = 1
-    offset = longest = 0
+    items = 1  # the top-level item, and the children of all the items visited so far
+    offset = 0
+    longest = 0
     has_map = False
     size = len(data)
     for visited in range(items_max):
@@ -243,8 +263,11 @@ def measure(data: bytes, items_max: int, length_max: int) -> Shape:
             continue
         major, length, offset = _read_head(data, offset)
         if major >= ARRAY:
-            has_map |= major == MAP
-            items += 2 * length if major == MAP else length
+            if major == MAP:
+                has_map = True
+                items += 2 * length
+            else:
+                items += length
             longest = max(longest, length)
             if length > length_max or items > items_max:
                 break

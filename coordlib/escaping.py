@@ -17,13 +17,24 @@ def printable(text: str) -> str:
     """Return the text as one line, with line breaks and other invisible characters escaped as in a Python literal."""
     if text.isprintable():
         return text
-    return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)
+    return "".join(map(_escape_character, text))
+
+
+def _escape_character(character: str) -> str:
+    if character.isprintable():
+        return character
+    return repr(character)[1:-1]  # without the quotes
 
 
 def printable_lines(text: str) -> str:
     """Escape multi-line text, indenting all lines after the first so that they cannot be mistaken for a new message."""
     first, *others = map(printable, text.split("\n"))
-    return "\n".join([first, *(line if not line or line.startswith("  ") else f"  {line}" for line in others)])
+    lines = [first]
+    for line in others:
+        if line and not line.startswith("  "):
+            line = f"  {line}"
+        lines.append(line)
+    return "\n".join(lines)
 
 
 def escape_record(record: logging.LogRecord) -> bool:

@@ -1,4 +1,9 @@
-"""The keys under which recipes and consumers store their state in maps. See `api.recipes.prefixes.KeyPrefix`."""
+"""
+The keys under which recipes and consumers store their state in maps. See `api.recipes.prefixes.KeyPrefix`.
+
+Many objects share one map, so each key has the form "<length of the name>:<name>/<item>", as in "7:workers/host-1".
+The length shows where the name ends, even if the name contains a slash.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +22,17 @@ def prefix_of(name: str) -> str:
 
 def name_in(key: str) -> str:
     """Return the name of the object that a decoded key belongs to."""
-    length, _, rest = key.partition(":")
-    return rest[: int(length)]
+    length, _, name_and_item = key.partition(":")
+    return name_and_item[: int(length)]
 
 
 def split_key(key: bytes) -> tuple[str, str] | None:
     """Return the object's name and the item that an encoded key stands for, or None if it has another format."""
-    found = _KEY.match(key.decode("utf-8", "backslashreplace"))
-    if found is None:
+    match = _KEY.match(key.decode("utf-8", "backslashreplace"))
+    if match is None:
         return None
-    length = int(found[1])
-    return found[2][:length], found[2][length + 1 :]
+    digits, name_and_item = match.groups()
+    length = int(digits)
+    name = name_and_item[:length]
+    item = name_and_item[length + 1 :]  # after the slash
+    return name, item

@@ -13,6 +13,7 @@ Quotas: TypeAlias = dict[str, tuple[int, int]]
 """Maps the name of each limit to its current usage and its maximum."""
 
 WARNING_SHARE: Final = 0.8
+"""The fraction of a limit above which `warnings_of` reports it."""
 
 DISK_REMEDY: Final = "drop old events with `keep_events`, or free space on the volume of data_dir"
 
@@ -71,11 +72,12 @@ def too_large(what: str, limit: str, maximum: int, wanted: int) -> UsageError:
 
 def warnings_of(quotas: Mapping[str, Sequence[int]]) -> dict[str, str]:
     """Return a warning message for each limit that is nearly reached, keyed by the name of the limit."""
-    return {
-        limit: with_current_commands(
-            f"{100 * used // maximum} % of {limit} ({maximum:,}) are used. At the limit, calls raise QuotaExceeded: "
-            f"{REMEDIES.get(limit, 'make room')}"
-        )
-        for limit, (used, maximum) in quotas.items()
-        if used > WARNING_SHARE * maximum > 0
-    }
+    warnings = {}
+    for limit, (used, maximum) in quotas.items():
+        if maximum > 0 and used > WARNING_SHARE * maximum:
+            remedy = REMEDIES.get(limit, "make room")
+            warnings[limit] = with_current_commands(
+                f"{100 * used // maximum} % of {limit} ({maximum:,}) are used. At the limit, calls raise "
+                f"QuotaExceeded: {remedy}"
+            )
+    return warnings

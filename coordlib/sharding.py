@@ -48,15 +48,19 @@ def tag_of(name: str, default: str = "") -> str:
 
     Source: Redis Cluster specification, "Hash tags".
     """
-    tag, is_closed, _ = name.partition("{")[2].partition("}")
-    return tag if tag and is_closed else default or name
+    _, _, after_brace = name.partition("{")
+    tag, closing_brace, _ = after_brace.partition("}")
+    if tag and closing_brace:
+        return tag
+    return default or name
 
 
 def shard_of(tag: str, count: int) -> int:
     """Return the index of the shard, out of `count`, that stores the names with this hash tag."""
     if tag == EVENTS_TAG:
         return 0
-    return int.from_bytes(sha256(tag.encode(errors="replace")).digest()[:8]) % count
+    digest = sha256(tag.encode(errors="replace")).digest()
+    return int.from_bytes(digest[:8]) % count
 
 
 def group_of(index: int, count: int) -> int:
@@ -70,7 +74,8 @@ def group_of(index: int, count: int) -> int:
 
 def place_of(group: int) -> tuple[int, int]:
     """Decode a Raft group number into the shard index and the number of shards. This is the inverse of `group_of`."""
-    return group % 256, group // 256 or 1
+    count, index = divmod(group, 256)
+    return index, count or 1  # a cluster without shards has group 0
 
 
 def describe(group: int) -> str:
@@ -103,4 +108,9 @@ def directory_of(data_dir: str, index: int, count: int) -> str:
 
 def counts_in(names: Iterable[str]) -> set[int]:
     """Return the shard counts that appear in `names`, the entries of a member's data directory."""
-    return {int(match[1]) for name in names if (match := re.fullmatch(r"shard-\d+-of-(\d+)(\.[0-9a-f]{32})?", name))}
+    counts = set()
+    for name in names:
+        match = re.fullmatch(r"shard-\d+-of-(?P<count>\d+)(\.[0-9a-f]{32})?", name)
+        if match:
+            counts.add(int(match["count"]))
+    return counts

@@ -18,6 +18,7 @@ TIMED_OUT: Final = "The transaction timed out"
 """The first words of a note about a timeout."""
 
 _CHAIN_MAX: Final = 8
+"""The maximum number of exceptions to examine in a chain of causes, which may be circular."""
 
 
 def describe_times(spent_ms: float, timeout_ms: float) -> str:
@@ -56,7 +57,8 @@ def add_timeout_note(error: BaseException, explain: Callable[[BaseException], st
         if cause.__cause__ is not None:
             cause = cause.__cause__
         elif cause.__context__ is not None:
-            error = cause = cause.__context__
+            cause = cause.__context__
+            error = cause  # the later errors were merely raised while this one was being handled
         else:
             return
 
@@ -71,5 +73,6 @@ def timeout_note_of(error: BaseException) -> str:
     """Return the first sentence of a timeout's note as a suffix for a message that quotes `error`, or else ""."""
     for note in getattr(error, "__notes__", ()):
         if isinstance(note, str) and note.startswith(TIMED_OUT):
-            return f". {note.partition('. ')[0]}"
+            first_sentence, _, _ = note.partition(". ")
+            return f". {first_sentence}"
     return ""
