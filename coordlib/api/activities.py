@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Set
 from contextvars import ContextVar
 from enum import Enum, IntEnum, auto
 from typing import Final, Self
@@ -42,8 +42,10 @@ HUNG_MS: Final = 10_000
 
 POLL_SECONDS: Final = 0.01
 LISTED_MAX: Final = 10
+"""The maximum number of activities that a log message names."""
 
-# Weak, because an activity can end in another context than the one that entered it.
+# The activities that the current thread or task is part of. The references are weak, because an activity can end in
+# another context than the one that entered it.
 _entered: Final = ContextVar[tuple["ref[Activity]", ...]]("coordlib_activities", default=())
 
 
@@ -66,8 +68,8 @@ class _Phase(IntEnum):
 
     OPEN = auto()
     HANDLERS_STOPPED = auto()  # the server has been terminated, but the application may still use the cluster
-    CLOSING = auto()
-    DRAINED = auto()
+    CLOSING = auto()  # `close()` refuses new work, and is waiting for the work in progress
+    DRAINED = auto()  # `close()` has stopped waiting
 
 
 def closing_error(what: str) -> ClusterClosed:
@@ -116,7 +118,11 @@ class Activity:
     def enter(self) -> None:
         """Make the current thread or task the owner. Whatever inherits its context is part of this activity too."""
         self._owner = ref(current_owner())
-        outer = [each for each in _entered.get() if (other := each()) is not None and other.is_recorded]
+        outer = []  # the activities that this context has entered earlier, without those that have ended
+        for reference in _entered.get():
+            activity = reference()
+            if activity is not None and activity.is_recorded:
+                outer.append(reference)
         _entered.set((*outer, ref(self)))
 
     def end(self) -> None:
@@ -156,6 +162,7 @@ class Activity:
 
     @property
     def encloses_caller(self) -> bool:
+        """True if the current thread or task owns this activity, or has inherited it through its context."""
         return ref(self) in _entered.get() or self.owner is current_owner()
 
     @property
@@ -216,7 +223,7 @@ class Activities:
         if not self.accepts(activity.kind):
             return False  # otherwise, a caller that keeps trying would keep `close()` waiting
         self.add(activity)
-        if self.accepts(activity.kind):
+        if self.accepts(activity.kind):  # `close()` may have begun in the meantime: see the module's invariant
             return True
         self.discard(activity)
         return False
@@ -241,12 +248,12 @@ class Activities:
         """
         Return the running activities that the caller is part of.
 
-        One that has called `close()` does not count, and none does once `close()` has stopped waiting.
+        An activity that has called `close()` does not count. The list is empty once `close()` has stopped waiting.
         """
         if self._phase is _Phase.DRAINED:
             return []
         candidates = self._all.copy().keys() - self._closers.copy()
-        return [each for each in candidates if each.is_running and each.encloses_caller]
+        return [activity for activity in candidates if activity.is_running and activity.encloses_caller]
 
     # -- stopping
 
@@ -281,7 +288,7 @@ class Activities:
 
     def wait_for_outcomes(self, timeout_seconds: float) -> None:
         """Wait for the transactions that have been joined over HTTP so far, and for hooks. Nothing is refused."""
-        joined = {each for each in self._all.copy() if each.kind is ActivityKind.JOINED}
+        joined = {activity for activity in self._all.copy() if activity.kind is ActivityKind.JOINED}
         self._wait(lambda activity: activity in joined or activity.kind is ActivityKind.HOOK, timeout_seconds)
 
     def wait_until_drained_gen(self) -> OpGen[None]:
@@ -295,6 +302,7 @@ class Activities:
             activity.ask_to_stop()
 
     def _wait(self, is_wanted: Callable[[Activity], bool], timeout_seconds: float) -> None:
+        """Poll until no activity that matches `is_wanted` is worth waiting for, or until the timeout expires."""
         began = time.monotonic()
         has_logged = False
         while self._phase is not _Phase.DRAINED:  # another call of `close()` may overtake this one
@@ -315,14 +323,27 @@ class Activities:
     def _able_to_finish(self) -> list[Activity]:
         """Return the running activities that are not overdue, and need nothing that the caller is holding up."""
         activities = self._all.copy()
-        running = [each for each in activities if each.is_running]
-        # The owner of an activity that has ended since the copy may be gone, which says nothing about the others.
-        stuck = {each for each in running if (each in self._closers or not each.runs_in_parallel) and each in self}
-        while waiters := {each for each in activities.keys() - stuck if each.depends_on(stuck)}:
-            owners = {each.owner for each in waiters} - {None}
-            stuck |= waiters | {each for each in running if each.owner in owners}
+        running = [activity for activity in activities if activity.is_running]
+        stuck = self._held_up_by_caller(activities.keys(), running)
         now_ms = self._clock()
-        return [each for each in running if each not in stuck and not each.is_overdue(now_ms)]
+        return [activity for activity in running if activity not in stuck and not activity.is_overdue(now_ms)]
+
+    def _held_up_by_caller(self, activities: Set[Activity], running: list[Activity]) -> set[Activity]:
+        """Return the activities that cannot finish while the caller is blocked, directly or because of one another."""
+        stuck = set()
+        for activity in running:
+            is_blocked = activity in self._closers or not activity.runs_in_parallel
+            # The owner of an activity that has ended since the copy may be gone, which says nothing about the others.
+            if is_blocked and activity in self:
+                stuck.add(activity)
+        # Whatever depends on a stuck activity is stuck too, and so is all the other work of its thread or task.
+        while True:
+            dependents = {activity for activity in activities - stuck if activity.depends_on(stuck)}
+            if not dependents:
+                return stuck
+            blocked_owners = {activity.owner for activity in dependents} - {None}
+            stuck |= dependents
+            stuck |= {activity for activity in running if activity.owner in blocked_owners}
 
     def _warn_of_lost_hooks(self) -> None:
         for activity in self._all.copy():
@@ -331,5 +352,8 @@ class Activities:
 
 
 def _describe(activities: list[Activity]) -> str:
-    descriptions = list(dict.fromkeys(each.describe() for each in activities))
-    return ", ".join(descriptions[:LISTED_MAX]) + (" and more" if descriptions[LISTED_MAX:] else "")
+    descriptions = list(dict.fromkeys(activity.describe() for activity in activities))
+    text = ", ".join(descriptions[:LISTED_MAX])
+    if len(descriptions) > LISTED_MAX:
+        text += " and more"
+    return text

@@ -79,7 +79,8 @@ def check_result(function: Callable[..., Any], result: T) -> T:
     elif _is_unentered(result):
         what = "a context manager"
     elif inspect.isawaitable(result) and _hides_coroutine(function):
-        getattr(result, "cancel", bool)()  # a task
+        if hasattr(result, "cancel"):  # a task or a future
+            result.cancel()
         what = "an awaitable"
     else:
         return result
@@ -95,7 +96,10 @@ def _wraps_task(function: object) -> bool:
     for _ in range(_WRAPPERS_MAX):
         if any(is_task(function) for is_task in task_detectors):
             return True
-        function = function.func if type(function) is functools.partial else getattr(function, "__wrapped__", None)
+        if type(function) is functools.partial:
+            function = function.func
+        else:
+            function = getattr(function, "__wrapped__", None)
         if function is None:
             break
     return False

@@ -1,4 +1,8 @@
-"""The threads and asyncio tasks that run the application's code."""
+"""
+The threads and asyncio tasks that run the application's code.
+
+An *owner* is either of the two. These functions let locks and activities treat them alike.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +23,15 @@ def current_owner() -> Owner:
 
 
 def describe_owner(owner: Owner) -> str:
-    return f"thread {owner.name!r}" if isinstance(owner, threading.Thread) else f"task {owner.get_name()!r}"
+    if isinstance(owner, threading.Thread):
+        return f"thread {owner.name!r}"
+    return f"task {owner.get_name()!r}"
 
 
 def has_finished(owner: Owner) -> bool:
-    return not owner.is_alive() if isinstance(owner, threading.Thread) else owner.done()
+    if isinstance(owner, threading.Thread):
+        return not owner.is_alive()
+    return owner.done()
 
 
 def runs_in_parallel(owner: Owner) -> bool:

@@ -1,7 +1,8 @@
 """
 The stored names of the event types and aggregates that a cluster object has used.
 
-A default name omits the module, so two classes can get the same one by accident.
+Events are stored under the name of their type, in streams that are named after the category of their aggregate. By
+default, these names omit the module of the class, so two classes can get the same one by accident.
 
 Invariant: a cluster object never uses two classes under one name without an error or a warning, unless their
 declarations show that this is intended. See docs/internals/adr/0074-names-of-events.md.
@@ -37,7 +38,8 @@ class NameUse(NamedTuple):
     kind: type
     is_explicit: bool  # the application chose the name
     category: str = ""  # of the aggregate, if an event method introduces the name
-    is_confined: bool = False  # to the streams of an aggregate, or of a reader that names its stream or category
+    # True if the name is only used in the streams of an aggregate, or by a reader that names its stream or category.
+    is_confined: bool = False
     renamed_to: str = ""  # the current name, if this is a former one
 
     @property
@@ -47,8 +49,9 @@ class NameUse(NamedTuple):
     @property
     def prefix(self) -> str:
         """The prefix to suggest for a unique name: the enclosing class if there is one, and otherwise the module."""
-        outer = self.kind.__qualname__.rpartition("<locals>.")[2].rpartition(".")[0]
-        return outer or self.kind.__module__
+        _, _, without_function = self.kind.__qualname__.rpartition("<locals>.")
+        enclosing_class, _, _ = without_function.rpartition(".")
+        return enclosing_class or self.kind.__module__
 
 
 class StoredNames:
@@ -56,8 +59,8 @@ class StoredNames:
 
     def __init__(self) -> None:
         self._accepted: set[NameUse] = set()
-        self._by_name: dict[tuple[str, str], list[NameUse]] = {}
-        self._reported: set[tuple[str, frozenset[str]]] = set()  # each a name and two classes
+        self._by_name: dict[tuple[str, str], list[NameUse]] = {}  # keyed by `what` and `name`
+        self._reported: set[tuple[str, frozenset[str]]] = set()  # a name, and two classes that share it
         self._lock = fork.PerProcess(threading.RLock)
 
     def add(self, uses: Iterable[NameUse]) -> None:
@@ -108,8 +111,10 @@ def _check_sharing(first: NameUse, second: NameUse) -> str:
     if first.renamed_to and second.renamed_to and first.renamed_to != second.renamed_to:
         return f"{clash} if they were stored under that former name. Check `event.stream` in their handlers"
     is_related = _inherits(first.kind, second.kind) or _inherits(second.kind, first.kind)
-    signs_of_intent = sum([first.is_explicit, second.is_explicit, is_related])
-    if first.category and second.category and first.category != second.category and not is_related:
+    # Two signs show that the name is shared on purpose. One sign gives a warning, and none may be an error.
+    signs_of_intent = [first.is_explicit, second.is_explicit, is_related].count(True)
+    are_in_different_aggregates = first.category and second.category and first.category != second.category
+    if are_in_different_aggregates and not is_related:
         signs_of_intent = min(signs_of_intent, 1)  # a name such as "Closed" looks local to its aggregate
         how_to_share = "let both methods take the same event class"
     else:
@@ -121,13 +126,14 @@ def _check_sharing(first: NameUse, second: NameUse) -> str:
         f"{clash}. Give one of them another name, as in {example}, but note that it will no longer find the events "
         f"that it has already stored. To share the name on purpose, {how_to_share}"
     )
-    if not signs_of_intent and not (first.is_confined and second.is_confined):
+    are_both_confined = first.is_confined and second.is_confined
+    if signs_of_intent == 0 and not are_both_confined:
         raise UsageError(message)
     return message
 
 
 def _inherits(kind: type, base: type) -> bool:
-    return any(is_same_class(each, base) for each in kind.__mro__)
+    return any(is_same_class(ancestor, base) for ancestor in kind.__mro__)
 
 
 def is_same_class(first: type, second: type) -> bool:

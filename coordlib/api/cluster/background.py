@@ -1,4 +1,15 @@
-"""Resuming background work, such as a watch with a callback, after a fork, a restart or a change of event loop."""
+"""
+Resuming background work after the thread or task that ran it has gone.
+
+*Background work* is what a cluster object keeps doing for the application, such as calling the callback of a watch
+(see `api.base.Background`). It has to be started again in two cases:
+
+* A new driver is launched, for example in a forked child or after a restart. The runtime then pauses all the work, and
+  resumes it once that driver has begun.
+* An event loop shuts down and cancels the work's task, as at the end of `asyncio.run`.
+
+Work that runs in a task needs an event loop, so it stays paused until the cluster object is next used in one.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +23,7 @@ __all__ = ["BackgroundWork"]
 
 class BackgroundWork:
     """
-    A tracker for the background work, such as watch callbacks, that must be resumed after a fork or a restart.
+    A record of which background work is paused in this process, and is waiting to be resumed.
 
     Args:
         work: All background work of the cluster object. Each item adds and removes itself.
@@ -24,22 +35,28 @@ class BackgroundWork:
     def __init__(self, work: Collection[Background]) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         self._work = work
-        self._paused: dict[Background, bool] = {}  # an ordered set
+        # An ordered set. Every value is True, so that `pop` shows whether the work was still in it.
+        self._paused: dict[Background, bool] = {}
 
     def pause_all(self) -> None:
         """Mark all background work as paused, because the driver that it ran on has stopped."""
-        self._paused = dict.fromkeys(list(self._work), True)
+        self._paused = dict.fromkeys(list(self._work), True)  # other threads may change the original
 
     def resume(self, *, in_loop: bool) -> None:
         """Resume the paused work. Work that runs in a task stays paused unless the caller is in an event loop."""
         for work in list(self._paused):
-            if (in_loop or not work.needs_loop) and self._paused.pop(work, False):  # only one thread pops it
+            if not in_loop and work.needs_loop:
+                continue
+            # Several threads may get here at once, but only the one that removes the work resumes it.
+            if self._paused.pop(work, False):
                 work._resume()
 
     def enter_loop(self) -> None:
         """Remember the running event loop, if there is one, and resume the work that was waiting for a loop."""
         if self.loop is None or self.loop.is_closed():
             self.loop = running_loop()
-            self._paused.update({work: True for work in list(self._work) if work._was_cancelled})
+            # The previous loop, if there was one, took the tasks of its work with it.
+            cancelled = [work for work in list(self._work) if work._was_cancelled]
+            self._paused.update(dict.fromkeys(cancelled, True))
         if self._paused:
             self.resume(in_loop=running_loop() is not None)

@@ -32,5 +32,6 @@ class Components(dict[Callable[..., Component], Any]):
                 # A signal handler may have created one in the meantime.
                 self.setdefault(kind, kind(self._node))
                 if not self._is_open():
+                    # Nothing can be sent any more, so the operations of its clean-up are discarded.
                     self[kind].close(lambda operation: operation.close(), 0.0)
             return self[kind]

@@ -55,10 +55,10 @@ def service_decorator(
 ) -> Callable[[T], T]:
     """Return the decorator that declares a service. See `Cluster.participant`."""
     name = check_service_name(name)
-    where = node.journal_directory
-    if where is not None and directory is not None:
+    journal_directory = node.journal_directory  # None if journals are kept in memory
+    if journal_directory is not None and directory is not None:
         check_data_path(directory, f"the directory of the service {name!r}")
-        where = os.fspath(directory)
+        journal_directory = os.fspath(directory)
 
     def declare(target: T) -> T:
         handler = target() if isinstance(target, type) else target
@@ -66,7 +66,7 @@ def service_decorator(
         triggers.MAY_BE_CALLEE.fire()
 
         def register() -> None:
-            node.component(Host).add(name, handler, where, is_async=is_async)
+            node.component(Host).add(name, handler, journal_directory, is_async=is_async)
 
         node.registrar.declare(Registration(f"service {name!r}", register, is_service=True))
         if isinstance(target, type):

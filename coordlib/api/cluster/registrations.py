@@ -112,10 +112,10 @@ class Registrar:
     def withdraw(self, is_replaced: Callable[[object], bool]) -> list[object]:
         """Forget the declarations whose subjects match `is_replaced`, and return those subjects."""
         with self._attempt_lock, self._lock:
-            replaced = [each for each in self._declared if is_replaced(each.subject)]
-            self._declared = [each for each in self._declared if each not in replaced]
-            self._pending = [each for each in self._pending if each not in replaced]
-        return [each.subject for each in replaced]
+            replaced = [declared for declared in self._declared if is_replaced(declared.subject)]
+            self._declared = [declared for declared in self._declared if declared not in replaced]
+            self._pending = [pending for pending in self._pending if pending not in replaced]
+        return [declared.subject for declared in replaced]
 
     def host_services(self, *, wait: bool) -> None:
         """
@@ -135,7 +135,7 @@ class Registrar:
                     raise error
 
     def resources(self) -> list[Resource[Any]]:
-        return [each.subject for each in self._declared if isinstance(each.subject, Resource)]
+        return [declared.subject for declared in self._declared if isinstance(declared.subject, Resource)]
 
     def register_now(self, name: str) -> None:
         """Run any pending registration of a resource called `name`, and raise its error if it fails."""
@@ -168,10 +168,12 @@ class Registrar:
                 self._pending.remove(registration)
 
     def _defer(self, registrations: list[Registration]) -> None:
+        """Make the registrations pending, so that a background thread attempts them once there is a session."""
         with self._lock:
             self._pending += registrations
             is_retrying = len(self._pending) > len(registrations)  # a thread runs while any are pending
-            if registrations and not is_retrying and (driver := self._driver) is not None:
+            driver = self._driver
+            if registrations and not is_retrying and driver is not None:
                 self._start_retrying(driver)
 
     def _start_retrying(self, driver: NodeDriver) -> None:

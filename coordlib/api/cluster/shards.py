@@ -54,6 +54,7 @@ class Shards(Generic[N_co]):
         self._others: dict[int, N_co] = {}
 
     def get(self, index: int) -> N_co:
+        """Return the node of a shard. If it has to be created while the first node is closed, it is closed too."""
         node = self._others.get(index) if index else self._first
         if node is None:
             assert self._make_node is not None
@@ -68,7 +69,8 @@ class Shards(Generic[N_co]):
 
     def other_drivers(self) -> list[NodeDriver]:
         """Return this process's existing drivers for all shards except shard 0, without starting new ones."""
-        return [driver for node in list(self._others.values()) if (driver := node.current_driver) is not None]
+        drivers = [node.current_driver for node in list(self._others.values())]
+        return [driver for driver in drivers if driver is not None]
 
     def launch_others(self) -> list[NodeDriver]:
         return [node.launch() for node in self.all()[1:]]
@@ -95,7 +97,8 @@ class Shards(Generic[N_co]):
 
     def abort_others(self) -> None:
         for node in list(self._others.values()):
-            if (driver := node.current_driver) is not None:
+            driver = node.current_driver
+            if driver is not None:
                 node.abort_start(driver)
 
     def close_others(self) -> None:
