@@ -96,7 +96,7 @@ class SimulatedFile:
         fs = self._fs
         if self._generation != fs.generation:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF), self._path)
-        fs._effect(operation, self._path)
+        fs._start_operation(operation, self._path)
         return self._inode
 
     def pread(self, size: int, offset: int) -> bytes:
@@ -192,7 +192,7 @@ class SimulatedFileSystem:
         size_bytes: The volume size from which `free_bytes` is calculated. Like a quota, `capacity` is not reflected
             there.
         counts: The number of calls to each operation.
-        effects: The number of modifying operations that have been started.
+        modifications: The number of modifying operations that have been started.
         crash_at: The number of the modifying operation before which `CrashNow` is raised, or None to never raise it.
         on_sync: Called after each sync of a file or a directory, so that a simulation can let time pass.
         open_files: The number of open files.
@@ -202,7 +202,7 @@ class SimulatedFileSystem:
         self.capacity = capacity
         self.size_bytes = 1 << 40
         self.counts: Counter[str] = Counter()
-        self.effects = 0
+        self.modifications = 0
         self.crash_at: int | None = None
         self.on_sync: Callable[[], None] = lambda: None
         self.open_files = 0
@@ -221,12 +221,12 @@ class SimulatedFileSystem:
 
     # -- the FileSystem interface --------------------------------------------------------------------
 
-    def _effect(self, operation: str, path: str) -> None:
+    def _start_operation(self, operation: str, path: str) -> None:
         self.counts[operation] += 1
         if operation != "pread":
-            if self.effects == self.crash_at:
-                raise CrashNow(f"before effect {self.effects}: {operation} {path}")
-            self.effects += 1
+            if self.modifications == self.crash_at:
+                raise CrashNow(f"before effect {self.modifications}: {operation} {path}")
+            self.modifications += 1
         if self._faults:
             fault = self._faults.get(operation)
             if fault is not None and fault.path in path:
@@ -239,7 +239,7 @@ class SimulatedFileSystem:
 
     def make_directory(self, path: str) -> None:
         if path not in self._directories:
-            self._effect("make_directory", path)
+            self._start_operation("make_directory", path)
             self._directories.add(path)
 
     def open(self, path: str, *, create: bool = False) -> SimulatedFile:
@@ -248,7 +248,7 @@ class SimulatedFileSystem:
             if inode is None:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
             return SimulatedFile(self, path, inode)
-        self._effect("create", path)
+        self._start_operation("create", path)
         if inode is not None:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
         inode = self._names[path] = _Inode()
@@ -259,20 +259,20 @@ class SimulatedFileSystem:
         return sorted(path.rpartition("/")[2] for path in self._names if path.rpartition("/")[0] == directory)
 
     def rename(self, old: str, new: str) -> None:
-        self._effect("rename", old)
+        self._start_operation("rename", old)
         inode = self._names.pop(old)
         self._names[new] = inode
         self._pending_names.append(_NameChange(old, new, inode))
 
     def unlink(self, path: str) -> None:
-        self._effect("unlink", path)
+        self._start_operation("unlink", path)
         inode = self._names.pop(path, None)
         if inode is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         self._pending_names.append(_NameChange(path, "", inode))
 
     def sync_directory(self, path: str) -> None:
-        self._effect("sync_directory", path)
+        self._start_operation("sync_directory", path)
         rest: list[_NameChange] = []
         for change in self._pending_names:
             if (change.added or change.removed).rpartition("/")[0] == path:
@@ -296,7 +296,7 @@ class SimulatedFileSystem:
     def lock(self, path: str) -> _SimulatedLock:
         if path in self._locks:
             raise DirectoryLocked("this process has it open already")
-        self._effect("lock", path)
+        self._start_operation("lock", path)
         self._locks.add(path)
         return _SimulatedLock(self, path)
 

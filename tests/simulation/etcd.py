@@ -269,7 +269,7 @@ class EtcdProcess(MemberProcess):
     def _carry_out(self, kernel: Any, now: int) -> None:
         super()._carry_out(kernel, now)
         for number, request in kernel.log.take_requests():
-            self.count_effect()
+            self.count_send()
             self._etcd.send(self, number, request)
 
     def replied(self, number: int, reply: EtcdReply) -> None:

@@ -68,9 +68,9 @@ class NetworkHost(Protocol):
     is_up: bool
     is_paused: bool
     lag_ms: int
-    effects_left: int | None
+    sends_left: int | None
 
-    def count_effect(self) -> None: ...
+    def count_send(self) -> None: ...
     def take_turn(self) -> None: ...
     def wake(self) -> None: ...
 
@@ -213,8 +213,8 @@ class SimulatedTransport:
     # -- frames
 
     def send(self, connection: int, frame: bytes) -> bool:
-        if self.process.effects_left is not None:
-            self.process.count_effect()
+        if self.process.sends_left is not None:
+            self.process.count_send()
         link = self.links.get(connection)
         if link is None:
             return False
@@ -224,8 +224,8 @@ class SimulatedTransport:
         return self._transmit(wire, 0, wire.listener, _frame_received(FrameReceived, (0, wire.route, frame)))
 
     def reply(self, route: bytes, frame: bytes) -> bool:
-        if self.process.effects_left is not None:
-            self.process.count_effect()
+        if self.process.sends_left is not None:
+            self.process.count_send()
         wire = self.routes.get(route)
         if wire is None:
             return False

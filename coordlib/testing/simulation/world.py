@@ -2,7 +2,7 @@
 The simulated world, which runs whole clusters in one thread on a virtual network, disk and clock.
 
 Everything above the sockets is production code: kernels, links, the message codec, storage, API operations, and the
-order of effects in a driver (`BaseDriver._turn`, `MemberDriver._carry_out`). A single seed determines everything that
+order of I/O in a driver (`BaseDriver._turn`, `MemberDriver._carry_out`). A single seed determines everything that
 the caller does not control. `faults` injects faults, and an observer may check invariants.
 
 Each process has its own clock, with its own starting value and rate. By default, ciphers are replaced by checksums

@@ -82,10 +82,10 @@ class ScriptedDisk(SimulatedFileSystem):
         if operation == self._stop_after:
             self.is_stopping = True
 
-    def _effect(self, operation: str, path: str) -> None:
+    def _start_operation(self, operation: str, path: str) -> None:
         if operation != "pread":
             self.before_operation(operation)
-        super()._effect(operation, path)
+        super()._start_operation(operation, path)
 
 
 class _Invariants(Invariants):
@@ -123,7 +123,7 @@ class _ScriptedProcess(SimulatedProcess):
     def wake(self) -> None:
         """Do nothing: the scenario decides when the process runs."""
 
-    def count_effect(self) -> None:
+    def count_send(self) -> None:
         """Do nothing. Members override this hook so that a script can crash them when they send a message."""
 
     def turn(self) -> None:
@@ -200,7 +200,7 @@ class ScriptedMember(_ScriptedProcess, MemberProcess):
     def _abandon(self) -> None:
         self.client.end()
 
-    def count_effect(self) -> None:
+    def count_send(self) -> None:
         self.fs.before_operation("send")
 
     def _turn_once(self) -> None:

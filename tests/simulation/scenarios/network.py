@@ -233,7 +233,7 @@ class ScriptedTransport(SimulatedTransport):
     def send(self, connection: int, frame: bytes) -> bool:
         wire = self.wires.get(connection)
         if wire is None or not wire.is_local:
-            self.process.count_effect()
+            self.process.count_send()
         if wire is None or wire.listener is None:
             return False
         self._post(wire.listener, FrameReceived(0, wire.route, frame))
@@ -242,7 +242,7 @@ class ScriptedTransport(SimulatedTransport):
     def reply(self, route: bytes, frame: bytes) -> bool:
         wire = self.accepted.get(route)
         if wire is None or not wire.is_local:
-            self.process.count_effect()
+            self.process.count_send()
         if wire is None:
             return False
         self._post(wire.dialer, FrameReceived(wire.id, b"", frame))

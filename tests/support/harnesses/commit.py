@@ -298,7 +298,7 @@ class CommitWorld:
                     else:
                         if with_faults:
                             self.interleave()
-                        result = self.effect(step, with_faults)
+                        result = self.perform(step, with_faults)
                 except Crashed as crash:
                     operation.close()
                     if not isinstance(crash, Interrupted):
@@ -319,13 +319,13 @@ class CommitWorld:
 
     def outcome_of(self, operation: Step, with_faults: bool) -> StepResult:
         try:
-            return Success(self.effect(operation, with_faults))
+            return Success(self.perform(operation, with_faults))
         except AssertionError:
             raise  # the commit code would mistake a failed check for a database error, and recover from it
         except Exception as error:
             return Failure(error)
 
-    def effect(self, operation: Step, with_faults: bool) -> Any:
+    def perform(self, operation: Step, with_faults: bool) -> Any:
         if isinstance(operation, Do):
             return operation.run()
         if isinstance(operation, Pause):
@@ -389,7 +389,7 @@ class CommitWorld:
                 self._agent_at = next(self._agent_op)
             assert self._agent_at is not None
             try:
-                result = self.effect(self._agent_at, False)
+                result = self.perform(self._agent_at, False)
             except AssertionError:
                 raise
             except Exception as error:

@@ -184,7 +184,7 @@ class StorageDriver:
         """Reopen the storage after a crash, injecting further crashes at random while it recovers."""
         rng = self.rng
         while True:
-            self.fs.crash_at = self.fs.effects + rng.randrange(12) if rng.random() < 0.3 else None
+            self.fs.crash_at = self.fs.modifications + rng.randrange(12) if rng.random() < 0.3 else None
             try:
                 self.open()
                 if rng.random() < 0.5:

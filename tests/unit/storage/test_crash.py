@@ -224,7 +224,7 @@ def run_with_crashes(seed: int, rounds: int, **options: int) -> None:
     for _ in range(rounds):
         draw = rng.random()
         if draw < 0.7:
-            fs.crash_at = fs.effects + rng.randrange(40)
+            fs.crash_at = fs.modifications + rng.randrange(40)
         elif draw < 0.95:
             operation = rng.choice(["pwrite", "datasync", "sync_directory", "rename"])
             fs.fail(operation, error=rng.choice([errno.EIO, errno.ENOSPC]), skip=rng.randrange(8))
@@ -268,7 +268,7 @@ def _last_write(size: int, entries: int) -> tuple[StorageDriver, int, bytes]:
     driver.open()
     driver.write([Persist(0, HardState(1, "a"), make_entries(1, 2, 1, 50))])
     driver.write([Persist(0, None, make_entries(3, 3, 1, 50))])
-    fs.crash_at = fs.effects + 1
+    fs.crash_at = fs.modifications + 1
     with pytest.raises(CrashNow):
         driver.write([Persist(0, HardState(2, ""), make_entries(3, 2 + entries, 2, size))])
     ((offset, data),) = [change for _, change in fs.pending() if change.data and any(change.data)]

@@ -264,7 +264,7 @@ def test_after_an_interrupted_write_the_storage_must_be_reopened() -> None:
     storage = make_storage(fs)
     storage.open()
     storage.write([Persist(0, None, make_entries(1, 1))])
-    fs.crash_at = fs.effects + 1
+    fs.crash_at = fs.modifications + 1
     with pytest.raises(CrashNow):
         storage.write([Persist(0, None, make_entries(2, 2))])
     fs.crash_at = None

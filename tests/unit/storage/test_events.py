@@ -142,7 +142,7 @@ def test_random_runs_with_crashes_and_failures_lose_no_event_of_a_snapshot(seed:
     rng = member.rng
     for _ in range(20):
         if rng.random() < 0.7:
-            fs.crash_at = fs.effects + rng.randrange(60)
+            fs.crash_at = fs.modifications + rng.randrange(60)
         else:
             operation = rng.choice(["pwrite", "datasync", "sync_directory", "create", "unlink"])
             fs.fail(operation, error=rng.choice([errno.EIO, errno.ENOSPC]), skip=rng.randrange(8))
@@ -262,15 +262,15 @@ def test_the_repair_of_a_damaged_file_is_durable(path_index: int, damage: str) -
 
 def test_a_repair_can_restart_after_a_crash_at_any_point() -> None:
     damaged = damaged_disk(0, "cut")
-    for effects in range(1000):
-        member = Member(damaged.clone(), effects)
-        member.fs.crash_at = member.fs.effects + effects
+    for operations in range(1000):
+        member = Member(damaged.clone(), operations)
+        member.fs.crash_at = member.fs.modifications + operations
         with suppress(CrashNow):
             start_and_repair(member)
             break
         member.fs.crash(member.rng)
         start_and_repair(member)
-    assert 10 < effects < 999
+    assert 10 < operations < 999
 
 
 def member_in_mid_repair() -> Member:

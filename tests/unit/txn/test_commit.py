@@ -146,16 +146,16 @@ def test_a_heuristic_outcome_does_not_hide_the_interrupt_that_caused_the_rollbac
 
 
 def test_losing_the_cluster_after_the_decision_does_not_fail_the_commit(world: CommitWorld) -> None:
-    effect = world.effect
+    perform = world.perform
 
     def fail_before_retrying(step: Step, with_faults: bool) -> object:
         if isinstance(step, Pause):
             raise NoQuorum("no leader")
-        return effect(step, with_faults)
+        return perform(step, with_faults)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(world.branches[0], "commit", Mock(side_effect=ConnectionError))
-        patch.setattr(world, "effect", fail_before_retrying)
+        patch.setattr(world, "perform", fail_before_retrying)
         assert isinstance(commit(world), CommitResult)
     assert [branch.state for branch in world.branches] == ["prepared", "committed"]
     world.settle()

@@ -124,9 +124,9 @@ class ServiceWorld(CommitWorld):
         self.tx.participants.append(participant)
         return participant
 
-    def effect(self, operation: Step, with_faults: bool) -> Any:
+    def perform(self, operation: Step, with_faults: bool) -> Any:
         if not isinstance(operation, Request) or operation.kind != RequestKind.CALL:
-            return super().effect(operation, with_faults)
+            return super().perform(operation, with_faults)
         host = self.host_of(operation.target)
         if not with_faults:
             return host.answer(operation.body)

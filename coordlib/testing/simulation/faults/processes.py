@@ -46,10 +46,10 @@ class ProcessFaults:
         return False  # counted when the crash occurs
 
     def crash_at_start(self, fault: Fault, chance: RandomStream) -> bool:
-        effects = chance.randint(0, 8)
+        operations = chance.randint(0, 8)
 
         def prepare(disk: SimulatedFileSystem) -> None:
-            disk.crash_at = disk.effects + effects
+            disk.crash_at = disk.modifications + operations
 
         return self._restarter.kill_and_prepare(fault, chance, prepare) is not None
 

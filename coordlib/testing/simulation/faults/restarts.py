@@ -173,7 +173,7 @@ class Restarter:
         self.own_disks.clear()
         for process in list(world.processes.values()):
             process.end_slowness()
-            process.effects_left = None
+            process.sends_left = None
             process.resume()
         for name in list(self.damaged_disks):
             self._repair_damage(name)

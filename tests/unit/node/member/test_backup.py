@@ -111,7 +111,7 @@ def test_a_repair_can_be_interrupted_anywhere(world: World) -> None:
     append(leader, 40)
     original, fs = leader.kernel.cluster_uuid, leader.fs
     leader.kill()
-    for effects in count():
+    for operations in count():
         storage = SegmentStorage(
             fs, "/data", node_id=leader.name, cluster_name=CLUSTER, new_disk_id=bytes(16), segment_size_bytes=8192
         )
@@ -123,13 +123,13 @@ def test_a_repair_can_be_interrupted_anywhere(world: World) -> None:
         else:
             assert len(found.identity.disks) == len(machine.members()) == 3
         assert needs_repair(found, [leader.name]) == (len(found.identity.disks) == 3)
-        fs.crash_at = fs.effects + effects
+        fs.crash_at = fs.modifications + operations
         try:
             repair(storage, found, machine, WALL_MS + 100_000)
             break
         except CrashNow:
-            fs.crash(Random(effects))
-    assert effects > 10
+            fs.crash(Random(operations))
+    assert operations > 10
 
 
 def test_a_restore_uses_the_operators_time_if_the_clock_is_behind() -> None:

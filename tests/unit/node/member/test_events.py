@@ -93,14 +93,14 @@ def test_a_member_fetches_the_retained_events_despite_crashing_at_every_step_of_
     # While the member is down, the cluster discards its older events, including every event that the member has.
     command(leader_of(world), Streams.retain.encode(50, 0))
     append(leader_of(world), 150, 21)
-    for effects in range(300):
+    for operations in range(300):
         back = world.start_member(away.name)
-        back.fs.crash_at = back.fs.effects + effects
+        back.fs.crash_at = back.fs.modifications + operations
         assert world.run(TIMEOUT_MS, lambda back=back: not back.is_up or all_caught_up(world))  # type: ignore[misc]
         if back.is_up:
             break
     assert back.is_up
-    assert effects > 10
+    assert operations > 10
     back.fs.crash_at = None
     assert positions(back) == list(range(121, 171))
     append(back, 10, 171)
