@@ -35,7 +35,7 @@ from coordlib.wire.messages import Piece, RequestKind
 __all__ = ["CleanSlate"]
 
 ROUNDS_MAX: Final = 10
-"""How often the data is removed if handlers keep writing new data. A thread that writes all the time never stops."""
+"""The maximum number of times that the data is removed, because handlers or other threads may never stop writing."""
 
 WAIT_SECONDS_MAX: Final = 30.0
 POLL_SECONDS: Final = 0.01
@@ -73,7 +73,11 @@ class CleanSlate:
         self._delete_streams()
         self._wait_for_handlers()
         for _ in range(ROUNDS_MAX):
-            if not self._delete_streams() + self._clear_maps() + self._reset_counters() + self._clear_eventual_maps():
+            removed = self._delete_streams()
+            removed += self._clear_maps()
+            removed += self._reset_counters()
+            removed += self._clear_eventual_maps()
+            if not removed:
                 break
             self._wait_for_handlers()
         self._reset_positions()
@@ -92,7 +96,8 @@ class CleanSlate:
         maps = []
         for shard, fields in self._client.rows(Maps.listing.encode):
             row = MapRow.from_fields(fields)
-            if row.key_count and (row.name in _DATA_MAPS or not row.name.startswith(b"coordlib.")):
+            is_application_data = row.name in _DATA_MAPS or not row.name.startswith(b"coordlib.")
+            if row.key_count and is_application_data:
                 maps.append((shard, row.name))
         for shard, name in maps:
             self._client.ask(RequestKind.COMMAND, Maps.clear.encode(name), shard)
@@ -105,19 +110,22 @@ class CleanSlate:
         return len(counters)
 
     def _clear_eventual_maps(self) -> int:
+        """Remove every live key through the plugin's own replica, and copy the removals to this process's replicas."""
         nodes = self._running_nodes()
         for node in nodes:
             node.run(_flush_gen(node))
-        own = self._client.connect()._node
-        replica = own.driver.replica
+        plugin_node = self._client.connect()._node
+        replica = plugin_node.driver.replica
+        # The first byte of a map's id identifies its strategy.
         live = [row for row in self._eventual_rows() if STRATEGIES[row.map[0]].is_live(row.state)]
         replica.merge(live, _NOWHERE)
         deletions = []
         for map_id, key, _ in live:
             contents = replica.maps[map_id]
             replica.write(contents, key, contents.strategy.remove)
-            deletions.append(KeyChange(map_id, key, contents.entries[key][0]))
-        own.run(_flush_gen(own))
+            removed_state, _ = contents.entries[key]
+            deletions.append(KeyChange(map_id, key, removed_state))
+        plugin_node.run(_flush_gen(plugin_node))
         for node in nodes:  # gossip would deliver the same states, but a moment later
             copy = node.driver.replica
             copy.merge([row for row in deletions if row.map in copy.maps], _NOWHERE)
@@ -139,13 +147,17 @@ class CleanSlate:
 
     def _reset_positions(self) -> None:
         """Delete the positions of all consumers, except those that are running here and have just caught up."""
-        running = {worker.runner.name for node in self._running_nodes() for worker in _workers_of(node)}
-        for shard, map_name, key, _ in self._client.entries(_POSITION_MAPS):
-            if _POSITION_MAPS[map_name](decode_key(key)) not in running:
-                self._client.ask(RequestKind.COMMAND, Maps.delete.encode(map_name, key), shard)
+        running: set[str] = set()
+        for node in self._running_nodes():
+            running.update(worker.runner.name for worker in _workers_of(node))
+        for entry in self._client.entries(_POSITION_MAPS):
+            consumer_of = _POSITION_MAPS[entry.map]
+            if consumer_of(decode_key(entry.key)) not in running:
+                self._client.ask(RequestKind.COMMAND, Maps.delete.encode(entry.map, entry.key), entry.shard)
 
     def _keep_all_events(self) -> None:
-        span = EventSpan(*self._client.ask(RequestKind.QUERY, Streams.span.encode(), 0))
+        """Remove any limit that an earlier test has set on the retention of events."""
+        span = EventSpan(*self._client.ask(RequestKind.QUERY, Streams.span.encode(), shard=0))
         if span.keep_events or span.keep_ms:
             self._client.connect().admin.keep_events()
 
@@ -156,9 +168,15 @@ class CleanSlate:
         uuid = self._client.connect()._node.cluster_uuid
         return [node for node in existing_nodes() if node.is_open and node.is_launched() and _uses(node, uuid)]
 
+    def _busy_handlers(self) -> list[str]:
+        busy: list[str] = []
+        for node in self._running_nodes():
+            busy.extend(_unfinished_work(node))
+        return busy
+
     def _wait_for_handlers(self) -> None:
         deadline = time.monotonic() + WAIT_SECONDS_MAX
-        while busy := [each for node in self._running_nodes() for each in _unfinished_work(node)]:
+        while busy := self._busy_handlers():
             if time.monotonic() > deadline:
                 pytest.fail(
                     f"coordlib_clean_slate has waited {WAIT_SECONDS_MAX:g} s for {', '.join(busy)} to catch up. Close "
@@ -179,7 +197,7 @@ def _flush_gen(node: ClusterNode) -> OpGen[None]:
 
 
 def _workers_of(node: ClusterNode) -> list[WorkerActivity]:
-    return [each for each in node.activities if isinstance(each, WorkerActivity)]
+    return [activity for activity in node.activities if isinstance(activity, WorkerActivity)]
 
 
 def _unfinished_work(node: ClusterNode) -> Iterator[str]:
@@ -193,7 +211,8 @@ def _unfinished_work(node: ClusterNode) -> Iterator[str]:
         if worker.runs_in_parallel and worker.runner.error is None and worker.runner._has_backlog():
             yield worker.name
     # These come last, because a handler is recorded as running before its work leaves the backlog.
-    for each in node.activities:
-        is_handler = each.kind in (ActivityKind.HANDLER, ActivityKind.HOOK)
-        if is_handler and each.is_running and each.runs_in_parallel and not each.is_overdue(node.clock()):
-            yield each.name
+    for activity in node.activities:
+        if activity.kind not in (ActivityKind.HANDLER, ActivityKind.HOOK):
+            continue
+        if activity.is_running and activity.runs_in_parallel and not activity.is_overdue(node.clock()):
+            yield activity.name

@@ -31,6 +31,7 @@ import re
 import shutil
 import signal
 import socket
+import stat
 import subprocess
 import sys
 import tempfile
@@ -57,10 +58,15 @@ _POSTGRESQL_FOLDERS = (
     "/Applications/Postgres.app/Contents/Versions/*/bin",
 )
 """Where Debian, Homebrew and Postgres.app install PostgreSQL without adding it to the PATH."""
-_IPC_RMID = 0
+# The indexes of the lines in PostgreSQL's postmaster.pid.
+_PID_LINE = 0
+_SHARED_MEMORY_LINE = 6
+_STATUS_LINE = 7
+_IPC_RMID = 0  # the command with which `shmctl` removes a shared memory segment
 _LIBC = ctypes.CDLL(None)
 # This launcher asks Linux to kill it when its parent exits, and then executes the server. A preexec_fn is unsuitable,
 # because Python would run fork hooks, in which an interrupt is lost and may leave `logging` permanently locked.
+# Its arguments are: PARENT_PID [UID GID] -- PROGRAM [ARGUMENT...]
 _LAUNCH = f"""
 import ctypes, os, signal, sys
 end = sys.argv.index("--")
@@ -211,7 +217,7 @@ class DatabaseServer(_Temporary):
         family: list[int] = []
         if process.poll() is None:  # otherwise its id may have been reused
             os.kill(process.pid, signal.SIGSTOP)  # prevent it from starting more children
-            family = [*_children(process.pid), process.pid]
+            family = [*_descendants(process.pid), process.pid]
             for pid in family:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
@@ -299,8 +305,10 @@ class PostgreSQLServer(DatabaseServer):
         self._run([str(self._binaries / "initdb"), f"--pgdata={data}", *trust])
 
     def _command(self) -> list[str]:
-        fixed = {"listen_addresses": "", "unix_socket_directories": self.directory, **self._settings}
-        options = [text for name, value in fixed.items() for text in ("-c", f"{name}={value}")]
+        settings = {"listen_addresses": "", "unix_socket_directories": self.directory, **self._settings}
+        options: list[str] = []
+        for name, value in settings.items():
+            options += ["-c", f"{name}={value}"]
         return [str(self._binaries / "postgres"), "-D", str(self.directory / "data"), *options]
 
     @property
@@ -310,9 +318,10 @@ class PostgreSQLServer(DatabaseServer):
 
     def _clean_up(self) -> None:
         with contextlib.suppress(OSError, IndexError):
-            # Line 7 of postmaster.pid holds the key and id of the shared memory. The file remains only after a kill.
+            # The file remains only after a kill. Its line about the shared memory holds a key and then an id.
             lines = (self.directory / "data" / "postmaster.pid").read_text().splitlines()
-            _LIBC.shmctl(int(lines[6].split()[1]), _IPC_RMID, None)
+            segment_id = int(lines[_SHARED_MEMORY_LINE].split()[1])
+            _LIBC.shmctl(segment_id, _IPC_RMID, None)
 
     def _is_ready(self) -> bool:
         # Read the status as pg_ctl does.
@@ -321,7 +330,9 @@ class PostgreSQLServer(DatabaseServer):
             lines = (self.directory / "data" / "postmaster.pid").read_text().splitlines()
         except FileNotFoundError:
             return False
-        return len(lines) >= 8 and lines[0] == str(self.pid) and lines[7].strip() == "ready"
+        if len(lines) <= _STATUS_LINE:
+            return False
+        return lines[_PID_LINE] == str(self.pid) and lines[_STATUS_LINE].strip() == "ready"
 
     def dsn(self, database: str = "postgres", user: str = "coordlib") -> str:
         """
@@ -342,7 +353,7 @@ class _MySQLFamilyServer(DatabaseServer):
         self._options = options
         super().__init__()
 
-    def _places(self) -> list[str]:
+    def _directory_options(self) -> list[str]:
         # On startup, a server removes all temporary tables in its tmpdir, including those of other servers.
         return [f"--datadir={self.directory / 'data'}", f"--tmpdir={self.directory}"]
 
@@ -350,7 +361,7 @@ class _MySQLFamilyServer(DatabaseServer):
         return [
             self._program,
             "--no-defaults",
-            *self._places(),
+            *self._directory_options(),
             f"--socket={self.socket}",
             f"--pid-file={self.directory / 'pid'}",
             "--skip-networking",
@@ -425,7 +436,7 @@ class MariaDBServer(_MySQLFamilyServer):
 
     def _create(self) -> None:
         fixed = ["--auth-root-authentication-method=normal", "--skip-test-db", "--skip-name-resolve"]
-        self._run([self._installer, "--no-defaults", *self._places(), *self._FAST, *fixed])
+        self._run([self._installer, "--no-defaults", *self._directory_options(), *self._FAST, *fixed])
 
 
 class MySQLServer(_MySQLFamilyServer):
@@ -466,10 +477,11 @@ class MySQLServer(_MySQLFamilyServer):
 
     def _create(self) -> None:
         fixed = ["--initialize-insecure", "--innodb-flush-method=nosync", "--innodb-flush-log-at-trx-commit=0"]
-        self._run([self._program, "--no-defaults", *self._places(), *self._FAST, *fixed])
+        self._run([self._program, "--no-defaults", *self._directory_options(), *self._FAST, *fixed])
 
 
 def _unprivileged(names: tuple[str, ...]) -> pwd.struct_passwd | None:
+    """Return the first of `names` that is a user, or else `nobody`. Return None if we are not running as root."""
     if os.geteuid() != 0:
         return None
     for name in (*names, "nobody"):
@@ -484,7 +496,7 @@ def _parent_directory(user: pwd.struct_passwd | None) -> str:
         place = Path(name).resolve()
         if len(str(place)) > _PARENT_CHARACTERS_MAX or not place.is_dir():
             continue
-        if user is None or all(folder.stat().st_mode & 0o001 for folder in (place, *place.parents)):
+        if user is None or all(folder.stat().st_mode & stat.S_IXOTH for folder in (place, *place.parents)):
             return str(place)
     raise StartError(
         f"no directory for a database server: $TMPDIR must have at most {_PARENT_CHARACTERS_MAX} characters, as the "
@@ -495,13 +507,13 @@ def _parent_directory(user: pwd.struct_passwd | None) -> str:
 def _installed(name: str) -> Iterator[str]:
     """Yield the path of every program called `name`, in order of preference."""
     for folder in (*os.get_exec_path(), *_FOLDERS):
-        if found := shutil.which(name, path=folder):
-            yield os.path.abspath(found)
+        if path := shutil.which(name, path=folder):
+            yield os.path.abspath(path)
 
 
 def _binary(name: str, *, package: str) -> str:
-    if found := next(_installed(name), None):
-        return found
+    if path := next(_installed(name), None):
+        return path
     if sys.platform == "darwin":
         raise ServerMissing(f"{name} is not installed: brew install {package.removesuffix('-server')}")
     raise ServerMissing(f"{name} is not installed: apt-get install {package}")
@@ -523,13 +535,16 @@ def _postgresql_binaries() -> Path:
         output = subprocess.run([initdb, "--version"], capture_output=True, text=True, check=False).stdout
         return [int(number) for number in re.findall(r"\d+", output)[:2]]
 
-    found = [Path(path) for folder in _POSTGRESQL_FOLDERS for path in glob.glob(f"{folder}/initdb")]
-    if not found or shutil.which("initdb"):
-        found.append(Path(_binary("initdb", package="postgresql")).resolve())
-    return (max(found, key=version) if len(found) > 1 else found[0]).parent
+    candidates: list[Path] = []
+    for folder in _POSTGRESQL_FOLDERS:
+        candidates += map(Path, glob.glob(f"{folder}/initdb"))
+    if not candidates or shutil.which("initdb"):
+        candidates.append(Path(_binary("initdb", package="postgresql")).resolve())
+    newest = max(candidates, key=version) if len(candidates) > 1 else candidates[0]
+    return newest.parent
 
 
-def _children(pid: int) -> Iterator[int]:
+def _descendants(pid: int) -> Iterator[int]:
     """Yield all descendants of a process. The process must be stopped, so that it cannot start new children."""
     parents = _live_processes()
     family = [pid]
@@ -545,7 +560,9 @@ def _live_processes() -> dict[int, int]:
         for folder in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
                 # The format is "pid (name) state ppid ...". The name may contain parentheses, so split at the last one.
-                rows.append([folder.name, *(folder / "stat").read_text().rpartition(")")[2].split()[:2]])
+                after_name = (folder / "stat").read_text().rpartition(")")[2]
+                state_and_parent = after_name.split()[:2]
+                rows.append([folder.name, *state_and_parent])
     else:
         command = ["/bin/ps", "-A", "-o", "pid=", "-o", "state=", "-o", "ppid="]
         rows = [line.split() for line in subprocess.check_output(command, text=True).splitlines()]

@@ -58,16 +58,24 @@ class _Inode:
 
 
 class _NameChange(NamedTuple):
+    """An unsynced create, unlink or rename."""
+
     removed: str  # empty if no name was removed
     added: str  # empty if no name was added
     inode: _Inode
 
 
 class _Fault(NamedTuple):
+    """An injected error. See `SimulatedFileSystem.fail` for the fields."""
+
     error: int
     path: str
     skip: int
     is_sticky: bool
+
+
+def _directory_of(path: str) -> str:
+    return path.rpartition("/")[0]
 
 
 def _apply(content: bytearray, change: PendingChange) -> None:
@@ -147,9 +155,9 @@ class SimulatedFile:
     def allocate(self, size: int) -> None:
         fs = self._fs
         inode = self._enter("allocate")
-        more = size - len(inode.buffered)
-        if more > 0:
-            if fs.capacity is not None and fs.used() + more > fs.capacity:
+        growth = size - len(inode.buffered)
+        if growth > 0:
+            if fs.capacity is not None and fs.used() + growth > fs.capacity:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self._path)
             change = PendingChange(size, None)
             _apply(inode.buffered, change)
@@ -206,7 +214,7 @@ class SimulatedFileSystem:
         self.crash_at: int | None = None
         self.on_sync: Callable[[], None] = lambda: None
         self.open_files = 0
-        self.generation = 0
+        self.generation = 0  # increases with each crash or kill, which invalidates open files and locks
         self._names: dict[str, _Inode] = {}
         self._durable_names: dict[str, _Inode] = {}
         self._pending_names: list[_NameChange] = []
@@ -222,20 +230,23 @@ class SimulatedFileSystem:
     # -- the FileSystem interface --------------------------------------------------------------------
 
     def _start_operation(self, operation: str, path: str) -> None:
+        """Count an operation that is about to start, and raise the crash or error that is planned for it, if any."""
         self.counts[operation] += 1
         if operation != "pread":
             if self.modifications == self.crash_at:
                 raise CrashNow(f"before effect {self.modifications}: {operation} {path}")
             self.modifications += 1
-        if self._faults:
-            fault = self._faults.get(operation)
-            if fault is not None and fault.path in path:
-                if fault.skip:
-                    self._faults[operation] = fault._replace(skip=fault.skip - 1)
-                    return
-                if not fault.is_sticky:
-                    del self._faults[operation]
-                raise OSError(fault.error, os.strerror(fault.error), path)
+        if not self._faults:
+            return
+        fault = self._faults.get(operation)
+        if fault is None or fault.path not in path:
+            return
+        if fault.skip:
+            self._faults[operation] = fault._replace(skip=fault.skip - 1)
+            return
+        if not fault.is_sticky:
+            del self._faults[operation]
+        raise OSError(fault.error, os.strerror(fault.error), path)
 
     def make_directory(self, path: str) -> None:
         if path not in self._directories:
@@ -251,12 +262,13 @@ class SimulatedFileSystem:
         self._start_operation("create", path)
         if inode is not None:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
-        inode = self._names[path] = _Inode()
+        inode = _Inode()
+        self._names[path] = inode
         self._pending_names.append(_NameChange("", path, inode))
         return SimulatedFile(self, path, inode)
 
     def names(self, directory: str) -> list[str]:
-        return sorted(path.rpartition("/")[2] for path in self._names if path.rpartition("/")[0] == directory)
+        return sorted(path.rpartition("/")[2] for path in self._names if _directory_of(path) == directory)
 
     def rename(self, old: str, new: str) -> None:
         self._start_operation("rename", old)
@@ -273,16 +285,16 @@ class SimulatedFileSystem:
 
     def sync_directory(self, path: str) -> None:
         self._start_operation("sync_directory", path)
-        rest: list[_NameChange] = []
+        still_pending: list[_NameChange] = []
         for change in self._pending_names:
-            if (change.added or change.removed).rpartition("/")[0] == path:
-                self._change_names(change)
+            if _directory_of(change.added or change.removed) == path:
+                self._make_name_durable(change)
             else:
-                rest.append(change)
-        self._pending_names = rest
+                still_pending.append(change)
+        self._pending_names = still_pending
         self.on_sync()
 
-    def _change_names(self, change: _NameChange) -> None:
+    def _make_name_durable(self, change: _NameChange) -> None:
         names = self._durable_names
         # The name may belong to another file by now, after a lost create or a kept rename.
         if change.removed and names.get(change.removed) is change.inode:
@@ -348,11 +360,14 @@ class SimulatedFileSystem:
                 return [change]
             return _tear(change, rng)
 
-        self.crash_with(
-            keep_change,
-            lambda: rng.random() < 0.5,
-            (lambda changes: _shuffle(changes, rng)) if rng.random() < 0.3 else None,
-        )
+        def keep_name() -> bool:
+            return rng.random() < 0.5
+
+        def shuffle(changes: list[PendingChange]) -> None:
+            _shuffle(changes, rng)
+
+        is_reordered = rng.random() < 0.3
+        self.crash_with(keep_change, keep_name, order=shuffle if is_reordered else None)
 
     def crash_with(
         self,
@@ -374,7 +389,7 @@ class SimulatedFileSystem:
         inodes = dict.fromkeys([*self._durable_names.values(), *(change.inode for change in pending_names)])
         for change in pending_names:
             if keep_name():
-                self._change_names(change)
+                self._make_name_durable(change)
         for inode in inodes:
             if inode.pending:
                 kept = [part for change in inode.pending for part in keep_change(change)]
@@ -421,7 +436,8 @@ class SimulatedFileSystem:
             inode.durable[:] = durable
             inode.pending.clear()
             self._pending_names = [change for change in self._pending_names if change.inode is not inode]
-            self._names[path] = self._durable_names[path] = inode
+            self._names[path] = inode
+            self._durable_names[path] = inode
         self._before_damage.clear()
 
     def accept_damage(self) -> None:
@@ -453,7 +469,8 @@ class SimulatedFileSystem:
         def copy(inode: _Inode) -> _Inode:
             twin = copies.get(id(inode))
             if twin is None:
-                twin = copies[id(inode)] = _Inode()
+                twin = _Inode()
+                copies[id(inode)] = twin
                 twin.buffered = bytearray(inode.buffered)
                 twin.durable = bytearray(inode.durable)
                 twin.pending = list(inode.pending)
@@ -476,8 +493,9 @@ class SimulatedFileSystem:
             inode = _Inode()
             inode.buffered = bytearray(data)
             inode.durable = bytearray(data)
-            fs._names[path] = fs._durable_names[path] = inode
-            fs._directories.add(path.rpartition("/")[0])
+            fs._names[path] = inode
+            fs._durable_names[path] = inode
+            fs._directories.add(_directory_of(path))
         return fs
 
 
@@ -497,7 +515,8 @@ def _tear(change: PendingChange, rng: RandomSource) -> list[PendingChange]:
     parts: list[PendingChange] = []
     start = 0
     while start < len(data):
-        end = min(len(data), ((offset + start) // sector + 1) * sector - offset)
+        next_sector_offset = ((offset + start) // sector + 1) * sector
+        end = min(len(data), next_sector_offset - offset)
         if rng.random() < 0.5:
             parts.append(PendingChange(offset + start, data[start:end]))
         start = end

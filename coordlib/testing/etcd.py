@@ -108,12 +108,14 @@ class EtcdCluster(_Temporary):
 
     def __init__(self, *options: str, count: int = 3, directory: str | None = None) -> None:
         secure = "s" if any(option.startswith("--cert-file") for option in options) else ""
-        ports = free_ports(3 * count)
+        peer_ports = free_ports(count)
+        client_ports = free_ports(count)
+        metrics_ports = free_ports(count)
         self.servers: list[EtcdServer] = []
         for number in range(count):
-            address = f"127.0.0.1:{ports[count + number]}"
-            command = etcd_command(number, "data", ports[:count], f"http{secure}://{address}")
-            self.servers.append(EtcdServer([*command, *options], address, ports[2 * count + number], directory))
+            address = f"127.0.0.1:{client_ports[number]}"
+            command = etcd_command(number, "data", peer_ports, f"http{secure}://{address}")
+            self.servers.append(EtcdServer([*command, *options], address, metrics_ports[number], directory))
         self.url = f"etcd{secure}://{','.join(server.address for server in self.servers)}"
 
     def start(self) -> None:
@@ -134,6 +136,7 @@ class EtcdCluster(_Temporary):
 
 
 def _wait_for(metric: str, servers: list[EtcdServer]) -> EtcdServer:
+    """Wait until one of `servers` reports a value of 1 for `metric`, and return that server."""
     deadline = time.monotonic() + ELECTION_SECONDS_MAX
     while time.monotonic() < deadline and any(server.is_running for server in servers):
         for server in servers:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from fnmatch import fnmatchcase
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 import pytest
@@ -96,7 +97,7 @@ class PluginClient:
             while is_more:
                 page, is_more = self.ask(RequestKind.QUERY, listing(after), shard)
                 for row in page:
-                    after = row[0]
+                    after = row[0]  # every listing's rows begin with the name by which it is paginated
                     yield shard, row
 
     def entries(self, maps: Collection[bytes]) -> Iterator[_Entry]:
@@ -163,8 +164,9 @@ class LeftoverReleaser:
         return report
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        reports = [each for group in terminalreporter.stats.values() for each in group]
-        if reports := [each for each in reports if hasattr(each, "coordlib_released")]:
+        all_reports = chain.from_iterable(terminalreporter.stats.values())
+        reports = [report for report in all_reports if hasattr(report, "coordlib_released")]
+        if reports:
             terminalreporter.section("coordlib released what these tests left held (see coordlib_keep)")
             for report in reports:
                 terminalreporter.line(f"{report.nodeid}: {', '.join(report.coordlib_released)}")
@@ -186,7 +188,7 @@ class LeftoverReleaser:
         claims.update(self._client.entries(_CLAIM_MAPS))
         # coordlib's own locks, such as those of projections, belong to workers that are still running.
         patterns = [f"{_INTERNAL}*", *self._patterns]
-        return {claim for claim in claims if not any(fnmatchcase(_name_of(claim), each) for each in patterns)}
+        return {claim for claim in claims if not _matches_any(_name_of(claim), patterns)}
 
     def _release(self, claims: set[_Claim]) -> None:
         self._released.update(map(_name_of, claims))
@@ -204,9 +206,14 @@ class LeftoverReleaser:
                     lock.break_(force=True)
 
 
+def _matches_any(name: str, patterns: Sequence[str]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
 def _name_of(claim: _Claim) -> str:
     """Return the name that the application uses for a claim."""
     if isinstance(claim, _Entry):
         key = str(decode_key(claim.key))
         return name_in(key) if claim.map == _GROUPS else key
-    return (claim.acquisition.name if isinstance(claim, Hold) else claim.name).removeprefix(_ELECTION)
+    lock_name = claim.acquisition.name if isinstance(claim, Hold) else claim.name
+    return lock_name.removeprefix(_ELECTION)

@@ -146,7 +146,8 @@ def coordlib_sim(request: pytest.FixtureRequest, _coordlib_seed: int) -> Iterato
         yield simulation
     finally:
         failure = item.stash.get(_FAILURE, None)
-        simulation.__exit__(type(failure) if failure is not None else None, failure, None)
+        failure_type = None if failure is None else type(failure)
+        simulation.__exit__(failure_type, failure, None)
 
 
 @pytest.fixture

@@ -8,6 +8,7 @@ on `PYTHONHASHSEED` or on the order in which streams are requested.
 
 from __future__ import annotations
 
+import math
 import random
 from array import array
 from collections.abc import Sequence
@@ -50,14 +51,18 @@ class RandomStream:
         return options[int(self.random() * len(options))]
 
     def sample(self, options: Sequence[T], count: int) -> list[T]:
-        rest = list(options)
-        return [rest.pop(self.randrange(len(rest))) for _ in range(count)]
+        remaining = list(options)
+        return [remaining.pop(self.randrange(len(remaining))) for _ in range(count)]
 
     def getrandbits(self, count: int) -> int:
-        return int.from_bytes(self.randbytes(-(-count // 8)), "big") >> (-count % 8)
+        size = math.ceil(count / 8)
+        surplus_bits = 8 * size - count
+        return int.from_bytes(self.randbytes(size), "big") >> surplus_bits
 
     def randbytes(self, count: int) -> bytes:
-        return b"".join(self.randrange(1 << 48).to_bytes(6, "big") for _ in range(-(-count // 6)))[:count]
+        # A float has 53 random bits, so each draw provides six whole bytes.
+        pieces = [self.randrange(1 << 48).to_bytes(6, "big") for _ in range(math.ceil(count / 6))]
+        return b"".join(pieces)[:count]
 
 
 class Choices:
@@ -71,7 +76,8 @@ class Choices:
         """Return the random stream with this name, creating it on first use."""
         stream = self._streams.get(name)
         if stream is None:
-            self._streams[name] = stream = RandomStream(self.seed, name)
+            stream = RandomStream(self.seed, name)
+            self._streams[name] = stream
         return stream
 
     def digest(self) -> bytes:

@@ -114,7 +114,7 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
         self._default_executor: concurrent.futures.Executor | None = _ThreadPerCall()
         self._serials = itertools.count()
         self._unfinished: dict[asyncio.Task[Any], None] = {}
-        self._failed: list[tuple[int, asyncio.Task[Any]]] = []
+        self._failed: list[tuple[int, asyncio.Task[Any]]] = []  # (world time, task) for each task that raised
         self.set_task_factory(self._make_task)
         host = scheduler.host()
         assert host is not None, "create a simulated loop inside a simulated process"
@@ -147,7 +147,7 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
 
     def _finished(self, task: asyncio.Task[Any]) -> None:
         self._unfinished.pop(task, None)
-        if task._log_traceback:
+        if task._log_traceback:  # asyncio sets this while a task has an exception that has not been retrieved
             self._failed.append((self._scheduler.world.now, task))
 
     def forgotten_error(self) -> BaseException | None:
@@ -193,7 +193,8 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
         self._default_executor = None
         super().close()
 
-    # -- calls that would leave the simulation
+
+# -- calls that would leave the simulation
 
 
 def _refusal(name: str) -> Callable[..., Any]:

@@ -18,7 +18,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from itertools import product
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 from zlib import crc32
 
 from coordlib.config.model import Timing, Tuning
@@ -47,7 +47,13 @@ KEEPALIVE_MS: Final = 700
 
 AT_ONCE_MAX = 20_000
 """The maximum number of events at a single instant. Exceeding it is treated as an infinite loop."""
+
 NAMED_LAST = 10
+"""The number of events that the error about such a loop names, counting back from the last."""
+
+TO_LISTENER: Final = 0
+TO_DIALER: Final = 1
+"""The two directions of a wire, which are the indexes into its per-direction attributes."""
 
 Pair = tuple[str, str]
 """The names of a sending and a receiving process, in that order."""
@@ -90,7 +96,7 @@ class Link:
 
 
 class Wire:
-    """One established connection of a link. Direction 0 runs from the dialer to the listener, and 1 is the reverse."""
+    """One established connection of a link, with separate state for the directions `TO_LISTENER` and `TO_DIALER`."""
 
     __slots__ = (
         "arrivals",
@@ -111,10 +117,10 @@ class Wire:
         self.route = route
         self.queue_max = queue_max
         self.is_up = True
-        one = link.dialer.process.name
-        other = listener.process.name
+        dialer_name = link.dialer.process.name
+        listener_name = listener.process.name
         self.is_remote = link.dialer.process.host != listener.process.host  # otherwise frames take no time
-        self.pairs = ((one, other), (other, one))
+        self.pairs = ((dialer_name, listener_name), (listener_name, dialer_name))
         self.arrivals = [0, 0]  # arrival time of the last frame in each direction
         self.in_transit = [0, 0]  # frames sent and not yet received
         self.held: tuple[list[FrameReceived], list[FrameReceived]] = ([], [])  # arrived, but blocked
@@ -139,7 +145,8 @@ class SimulatedTransport:
 
     def connect(self, endpoint: str, lane: str = Lane.CONTROL) -> int:
         self._link_count += 1
-        link = self.links[self._link_count] = Link(self, self._link_count, endpoint, lane)
+        link = Link(self, self._link_count, endpoint, lane)
+        self.links[link.id] = link
         self.world.after(self.world.delay(), self._dial, link)
         return link.id
 
@@ -155,7 +162,8 @@ class SimulatedTransport:
         route = b"route-%d" % world.next_serial()
         network = world.network
         queue_max = network.bulk_queue_frames_max if link.lane == Lane.BULK else network.queue_frames_max
-        link.wire = listener.routes[route] = Wire(link, listener, route, queue_max)
+        link.wire = Wire(link, listener, route, queue_max)
+        listener.routes[route] = link.wire
         self._receive(ConnectionUp(link.id))
 
     def reset(self, link: Link) -> None:
@@ -195,7 +203,8 @@ class SimulatedTransport:
         Peers notice promptly, or only after a timeout if `is_silent`.
         """
         world = self.world
-        for endpoint in [e for e, transport in world.listeners.items() if transport is self]:
+        endpoints = [endpoint for endpoint, transport in world.listeners.items() if transport is self]
+        for endpoint in endpoints:
             del world.listeners[endpoint]
         for wire in list(self.routes.values()):
             delay = world.network_chance.randint(20, KEEPALIVE_MS) if is_silent else world.delay()
@@ -221,7 +230,7 @@ class SimulatedTransport:
         wire = link.wire
         if wire is None:
             return False
-        return self._transmit(wire, 0, wire.listener, _frame_received(FrameReceived, (0, wire.route, frame)))
+        return self._transmit(wire, TO_LISTENER, wire.listener, _frame_received(FrameReceived, (0, wire.route, frame)))
 
     def reply(self, route: bytes, frame: bytes) -> bool:
         if self.process.sends_left is not None:
@@ -230,9 +239,10 @@ class SimulatedTransport:
         if wire is None:
             return False
         link = wire.link
-        return self._transmit(wire, 1, link.dialer, _frame_received(FrameReceived, (link.id, b"", frame)))
+        return self._transmit(wire, TO_DIALER, link.dialer, _frame_received(FrameReceived, (link.id, b"", frame)))
 
     def _transmit(self, wire: Wire, direction: int, to: SimulatedTransport, event: FrameReceived) -> bool:
+        """Schedule the arrival of a frame after a random delay. Return False if the wire's queue is full."""
         world = self.world
         in_transit = wire.in_transit
         arrivals = wire.arrivals
@@ -243,8 +253,10 @@ class SimulatedTransport:
         world.trace = crc32(event.frame, world.trace)
         draw = world.network_chance.random()
         # A single random number selects the delay and, if it is very small, also triggers a rare event.
-        at = world.now + self.process.lag_ms + (world.delays[int(draw * QUANTILES)] if wire.is_remote else 0)
-        if at < arrivals[direction]:
+        at = world.now + self.process.lag_ms
+        if wire.is_remote:
+            at += world.delays[int(draw * QUANTILES)]
+        if at < arrivals[direction]:  # a frame never overtakes an earlier one
             at = arrivals[direction]
         else:
             arrivals[direction] = at
@@ -262,16 +274,13 @@ class SimulatedTransport:
             return
         if not wire.is_up:
             # The connection has closed, so the frame is either lost or delivered late.
-            if world.network_chance.random() < world.network.late_chance and (
-                wire.pairs[direction] not in world.blocked
-            ):
+            is_late = world.network_chance.random() < world.network.late_chance
+            if is_late and wire.pairs[direction] not in world.blocked:
                 self._receive(event)
             return
-        if (
-            (world.blocked and wire.pairs[direction] in world.blocked)
-            or wire.held[direction]  # keep the order
-            or (process.is_paused and self.is_full)
-        ):
+        is_blocked = wire.pairs[direction] in world.blocked
+        earlier_frames = wire.held[direction]  # they must arrive first
+        if is_blocked or earlier_frames or (process.is_paused and self.is_full):
             wire.held[direction].append(event)
             world.held[wire] = None
             return
@@ -315,7 +324,7 @@ class SimulatedTransport:
         network = world.network
         counts = world.counts
         draw = chance.random() * world.rare_chance
-        extra: bytes | None = None
+        extra: bytes | None = None  # a frame that arrives in addition to `event`
         if draw < network.duplicate_chance:
             counts["frames_duplicated"] += 1
             extra = event.frame
@@ -325,15 +334,15 @@ class SimulatedTransport:
             extra = chance.choice(world.records[wire.pairs[direction]])
         else:
             counts["frames_corrupted"] += 1
-            kind = chance.randrange(4)
+            damage = chance.choice(("changed byte", "truncation", "noise", "foreign frame"))
             frame = event.frame
-            if kind == 0:
+            if damage == "changed byte":
                 damaged = bytearray(frame)
                 damaged[chance.randrange(len(frame))] ^= chance.randint(1, 255)
                 return event._replace(frame=bytes(damaged))
-            if kind == 1:
+            if damage == "truncation":
                 return event._replace(frame=frame[: chance.randrange(len(frame))])
-            extra = chance.randbytes(chance.randint(1, 200)) if kind == 2 else _foreign_frame()
+            extra = chance.randbytes(chance.randint(1, 200)) if damage == "noise" else _foreign_frame()
         wire.in_transit[direction] += 1
         world.at(at + chance.randint(0, 50), to._arrive, wire, direction, event._replace(frame=extra))
         return event
@@ -342,6 +351,14 @@ class SimulatedTransport:
 
     def counters(self) -> dict[str, int]:
         return {}
+
+
+class ExpectedStop(NamedTuple):
+    """A member that stopped with an error that a fault was expected to cause."""
+
+    at_ms: int
+    name: str
+    error: CoordError
 
 
 class Network:
@@ -386,13 +403,14 @@ class Network:
         # Each process picks one timing and one tuning at random when it starts.
         self.timings = tuple(timings) or (timing or Timing(),)
         self.tunings = tuple(tunings) or (tuning or Tuning(),)
-        self.timing, self.tuning = self.timings[0], self.tunings[0]
+        self.timing = self.timings[0]
+        self.tuning = self.tunings[0]
         self.limits = limits or Limits()
         self.clock = clock or ClockProfile()
         # With bounded clocks, leases and sessions must keep their promises.
         self.are_clocks_bounded = self.clock.is_bounded(min(each.drift_percent for each in self.timings))
         self.set_surroundings(network or NetworkProfile(), disk or DiskProfile())
-        self.is_sealed = is_sealed
+        self.is_sealed = is_sealed  # whether frames are really encrypted; see `unencrypted.py`
         self.reads_by_lease = reads_by_lease
         self.segment_size_bytes = segment_size_bytes
         self.members = {f"n{i}": f"memory://n{i}" for i in range(1, members + 1)}
@@ -407,9 +425,10 @@ class Network:
         self.counts: Counter[str] = Counter()
         self.trace = 0
         self.fatal: list[tuple[str, CoordError]] = []
-        self.stopped: list[tuple[int, str, CoordError]] = []
+        self.stopped: list[ExpectedStop] = []
         self.tolerated: tuple[type[CoordError], ...] = ()  # expected of every member, at any time
         self._expected: dict[str, tuple[type[CoordError], ...]] = {}
+        # The scheduled events, as (time, serial number, action, arguments). Plain tuples are used for speed.
         self._heap: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._serial = 0
         self.ready: deque[NetworkHost] = deque()  # processes with a turn at this moment
@@ -428,6 +447,7 @@ class Network:
             disk.write_ms_min, disk.write_ms_mean, disk.write_ms_max, disk.slow_chance, disk.slow_ms_max
         )
         self.rare_chance = network.duplicate_chance + network.replay_chance + network.corrupt_chance
+        # The frames that may be replayed, or None if this network does not replay any.
         self.records: dict[Pair, list[bytes]] | None = {} if network.replay_chance else None
 
     # -- time
@@ -437,6 +457,7 @@ class Network:
         return self._serial
 
     def at(self, time_ms: int, action: Callable[..., None], *arguments: Any) -> None:
+        """Schedule `action(*arguments)` for `time_ms`, or for the current instant if that time has passed."""
         self._serial += 1
         now = self.now
         heapq.heappush(self._heap, (time_ms if time_ms > now else now, self._serial, action, arguments))
@@ -455,32 +476,32 @@ class Network:
         heap = self._heap
         ready = self.ready
         pop = heapq.heappop
-        left = AT_ONCE_MAX
-        last: list[str] = []
+        events_left = AT_ONCE_MAX  # at this instant
+        last_events: list[str] = []
         while True:
             if until is not None and until():
                 return True
-            left -= 1
-            if heap and heap[0][0] <= self.now:
-                _, _, action, arguments = pop(heap)
-                if left < NAMED_LAST:
-                    last.append(getattr(action, "__qualname__", repr(action)))
+            events_left -= 1
+            next_at = heap[0][0] if heap else None
+            if next_at is not None and next_at <= self.now:
+                _time_ms, _serial, action, arguments = pop(heap)
+                if events_left < NAMED_LAST:
+                    last_events.append(getattr(action, "__qualname__", repr(action)))
                 action(*arguments)
             elif ready:
                 process = ready.popleft()
-                if left < NAMED_LAST:
-                    last.append(f"a turn of {process.name}")
+                if events_left < NAMED_LAST:
+                    last_events.append(f"a turn of {process.name}")
                 process.take_turn()
-            elif heap and heap[0][0] <= end:
-                self.now = heap[0][0]
-                left = AT_ONCE_MAX
-                last.clear()
+            elif next_at is not None and next_at <= end:
+                self.now = next_at
+                events_left = AT_ONCE_MAX
+                last_events.clear()
             else:
                 break
-            if left <= 0:
-                raise Violation(
-                    "no progress", f"more than {AT_ONCE_MAX} events at one moment, the last ones: {', '.join(last)}"
-                )
+            if events_left <= 0:
+                names = ", ".join(last_events)
+                raise Violation("no progress", f"more than {AT_ONCE_MAX} events at one moment, the last ones: {names}")
         self.now = max(self.now, end)
         return until is None or until()
 
@@ -504,11 +525,15 @@ class Network:
 
         Calling this without any types clears the member's expected errors.
         """
-        self._expected[name] = (*self._expected.get(name, ()), *kinds) if kinds else ()
+        if kinds:
+            self._expected[name] = self._expected.get(name, ()) + kinds
+        else:
+            self._expected[name] = ()
 
     def note_error(self, name: str, error: CoordError) -> None:
+        """Record that a process has stopped with `error`: in `stopped` if it was expected, and otherwise in `fatal`."""
         if isinstance(error, self._expected.get(name, ()) + self.tolerated):
-            self.stopped.append((self.now, name, error))
+            self.stopped.append(ExpectedStop(self.now, name, error))
         else:
             self.fatal.append((name, error))
 
@@ -521,7 +546,8 @@ class Network:
     def _names_on(self, name: str) -> tuple[str, ...]:
         return (name, application_name(name)) if name in self.members else (name,)
 
-    def _of_processes(self, pairs: Iterable[Pair]) -> list[Pair]:
+    def _process_pairs(self, pairs: Iterable[Pair]) -> list[Pair]:
+        """Expand pairs of hosts into all pairs of the processes on those hosts."""
         return [pair for one, other in pairs for pair in product(self._names_on(one), self._names_on(other))]
 
     def is_apart(self, one: str, other: str) -> bool:
@@ -536,31 +562,33 @@ class Network:
         """
         Block messages for each (source, destination) pair.
 
-        Calls are counted, so a pair that was blocked twice needs two calls to `mend_all`.
+        Calls are counted, so a pair that was blocked twice needs two calls to `mend_all`. If `spares_applications`
+        is true, a member's name refers only to the member, and not to the application on its host.
         """
-        self.cuts.update(pairs if spares_applications else self._of_processes(pairs))
+        self.cuts.update(pairs if spares_applications else self._process_pairs(pairs))
         self.blocked.update(self.cuts)
         self.after(KEEPALIVE_MS, self._reset_cut_links)
 
     def mend_all(self, pairs: Iterable[Pair], *, spares_applications: bool = False) -> None:
         """Undo one call to `cut_all` for each (source, destination) pair."""
-        self._undo(self.cuts, pairs if spares_applications else self._of_processes(pairs))
+        self._undo(self.cuts, pairs if spares_applications else self._process_pairs(pairs))
 
     def hold_all(self, pairs: Iterable[Pair]) -> None:
         """Delay all messages for each (source, destination) pair. Nothing is lost, and the connections stay open."""
-        self.holds.update(self._of_processes(pairs))
+        self.holds.update(self._process_pairs(pairs))
         self.blocked.update(self.holds)
 
     def release_all(self, pairs: Iterable[Pair]) -> None:
         """Undo one call to `hold_all` for each (source, destination) pair, and deliver the unblocked messages."""
-        self._undo(self.holds, self._of_processes(pairs))
+        self._undo(self.holds, self._process_pairs(pairs))
 
     def isolate(self, name: str) -> None:
         self.cut_all(self.pairs_around(name))
 
     def pairs_around(self, name: str) -> list[Pair]:
         """Return the (source, destination) pairs between the host `name` and every other host, in both directions."""
-        others = [other for other, process in self.processes.items() if name != other == process.host]
+        hosts = [host for host, process in self.processes.items() if host == process.host]
+        others = [host for host in hosts if host != name]
         return [(name, other) for other in others] + [(other, name) for other in others]
 
     def heal(self) -> None:
@@ -582,22 +610,22 @@ class Network:
     def let_through(self) -> None:
         """Deliver all delayed frames that are no longer blocked, in the order in which they were sent."""
         for wire in list(self.held):
-            is_left = False
-            for direction, receiver in enumerate((wire.listener, wire.link.dialer)):
+            is_still_held = False
+            for direction, receiver in ((TO_LISTENER, wire.listener), (TO_DIALER, wire.link.dialer)):
                 if not wire.held[direction] or not receiver.process.is_up:
                     continue
                 if wire.pairs[direction] in self.blocked or receiver.is_full:
-                    is_left = True
+                    is_still_held = True
                 else:
                     receiver.let_through(wire, direction)
-            if not is_left:
+            if not is_still_held:
                 del self.held[wire]
 
     def _reset_cut_links(self) -> None:
         for link in self.links():
             wire = link.wire
             assert wire is not None
-            if wire.pairs[0] in self.cuts or wire.pairs[1] in self.cuts:
+            if wire.pairs[TO_LISTENER] in self.cuts or wire.pairs[TO_DIALER] in self.cuts:
                 link.dialer.reset(link)
 
     def links(self) -> list[Link]:
@@ -618,13 +646,14 @@ class Network:
 
     def reset_links_of(self, name: str) -> int:
         """Reset all connections of the process `name`, and return how many there were."""
-        links = [link for link in self.links() if link.wire is not None and name in link.wire.pairs[0]]
+        links = [link for link in self.links() if link.wire is not None and name in link.wire.pairs[TO_LISTENER]]
         for link in links:
             link.dialer.reset(link)
         return len(links)
 
 
-def _record(records: dict[tuple[str, str], list[bytes]], pair: tuple[str, str], frame: bytes) -> None:
+def _record(records: dict[Pair, list[bytes]], pair: Pair, frame: bytes) -> None:
+    """Keep a frame for replay. Once `RECORDED_MAX` frames are kept, it replaces an arbitrary one."""
     frames = records.get(pair)
     if frames is None:
         records[pair] = [frame]

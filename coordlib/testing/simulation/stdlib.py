@@ -20,7 +20,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Final, NoReturn, cast
+from typing import Any, Final, NamedTuple, NoReturn, cast
 
 from coordlib.errors import UsageError
 from coordlib.node.loop import BaseDriver
@@ -39,7 +39,7 @@ from coordlib.testing.simulation.threads import (
 __all__ = ["Standard"]
 
 
-_active: ThreadScheduler | None = None
+_active: ThreadScheduler | None = None  # the scheduler of the running simulation
 
 
 def _host() -> ThreadHost | None:
@@ -64,7 +64,7 @@ _clock_gettime_ns: Callable[[int], int] = cast(Any, getattr(time, "clock_gettime
 _fork: Callable[[], int] = cast(Any, getattr(os, "fork", None))
 _sleep = time.sleep
 WALL_CLOCKS: Final = {getattr(time, "CLOCK_REALTIME", None)}
-OWN_CLOCKS: Final = {
+MONOTONIC_CLOCKS: Final = {
     getattr(time, name) for name in ("CLOCK_MONOTONIC", "CLOCK_MONOTONIC_RAW", "CLOCK_BOOTTIME") if hasattr(time, name)
 }
 
@@ -101,7 +101,7 @@ def simulated_perf_counter_ns() -> int:
 
 def simulated_clock_gettime_ns(clock: int) -> int:
     host = _host()
-    if host is not None and clock in OWN_CLOCKS:
+    if host is not None and clock in MONOTONIC_CLOCKS:
         return host.clock() * 1_000_000
     if host is not None and clock in WALL_CLOCKS:
         return host.wall_clock() * 1_000_000
@@ -163,7 +163,7 @@ class _SimpleQueue:
         return cls.original[item]
 
 
-_SIMULATED: Final = "_coordlib_simulated"
+_SIMULATED: Final = "_coordlib_simulated"  # the attribute of a `Thread` that holds its `SimulatedThread`
 _is_alive = threading.Thread.is_alive
 
 
@@ -174,7 +174,8 @@ def _thread_start(self: threading.Thread) -> None:
         return
     host = scheduler.host()
     if host is None:
-        was_raw, scheduler.is_raw = scheduler.is_raw, True
+        was_raw = scheduler.is_raw
+        scheduler.is_raw = True
         try:
             self._started = threading.Event()  # type: ignore[attr-defined]  # the start of a real thread needs a real event
         finally:
@@ -194,7 +195,9 @@ def _thread_join(self: threading.Thread, timeout: float | None = None) -> None:
         return
     if scheduler.thread() is simulated:
         raise RuntimeError("cannot join current thread")
-    scheduler.join(simulated, None if timeout is None else max(0.0, timeout))
+    if timeout is not None:
+        timeout = max(0.0, timeout)
+    scheduler.join(simulated, timeout)
 
 
 def _thread_is_alive(self: threading.Thread) -> bool:
@@ -270,13 +273,15 @@ def _simulated_per_process_get(self: fork.PerProcess[Any]) -> Any:
 
     Otherwise the processes would share objects such as thread pools, and killing one process would break the others.
     """
-    if (host := _host()) is None:
+    host = _host()
+    if host is None:
         return _per_process_get(self)
     if (host, self) not in _per_process_values:
         _per_process_values[host, self] = self._make()
     return _per_process_values[host, self]
 
 
+# Each original and its replacement. These are replaced in every module that refers to them.
 FUNCTIONS: Final[list[tuple[Any, Any]]] = [
     (_time, simulated_time),
     (_time_ns, simulated_time_ns),
@@ -295,6 +300,7 @@ FUNCTIONS: Final[list[tuple[Any, Any]]] = [
     (_new_event_loop, simulated_event_loop),
     (_fork, _refused_fork),
 ]
+# Each class, the name of its method, and the replacement.
 METHODS: Final[list[tuple[Any, str, Callable[..., Any]]]] = [
     (threading.Thread, "start", _thread_start),
     (threading.Thread, "join", _thread_join),
@@ -319,6 +325,15 @@ UNTOUCHED: Final = frozenset(
 )
 
 
+class _ReplacedGlobal(NamedTuple):
+    """A global variable of a module that has been replaced, with what is needed to restore it."""
+
+    namespace: dict[str, Any]
+    name: str
+    original: Any
+    replacement: Any
+
+
 class Standard:
     """
     The set of standard library patches, which is active between `enter` and `leave`.
@@ -327,9 +342,9 @@ class Standard:
     """
 
     def __init__(self) -> None:
-        self._undo: list[tuple[dict[str, Any], str, Any, Any]] = []
+        self._globals: list[_ReplacedGlobal] = []
         self._methods: list[tuple[Any, str, Any]] = []
-        self._random: Any = None
+        self._random_state: Any = None
 
     def enter(self, scheduler: ThreadScheduler) -> None:
         """
@@ -341,33 +356,33 @@ class Standard:
         global _active
         if _active is not None:
             raise UsageError("another simulation is running; leave it first, because simulations cannot be nested")
-        replacements = {id(old): (old, new) for old, new in FUNCTIONS if old is not None}
+        replacements = {id(old): new for old, new in FUNCTIONS if old is not None}
         for module_name, module in list(sys.modules.items()):
-            names = getattr(module, "__dict__", None)
-            if names is None or module_name in UNTOUCHED:
+            namespace = getattr(module, "__dict__", None)
+            if namespace is None or module_name in UNTOUCHED:
                 continue
-            for name, value in list(names.items()):
-                found = replacements.get(id(value))
-                if found is not None:
-                    names[name] = found[1]
-                    self._undo.append((names, name, *found))
+            for name, value in list(namespace.items()):
+                if id(value) in replacements:
+                    replacement = replacements[id(value)]
+                    namespace[name] = replacement
+                    self._globals.append(_ReplacedGlobal(namespace, name, value, replacement))
         for owner, name, replacement in METHODS:
             self._methods.append((owner, name, owner.__dict__[name]))
             setattr(owner, name, replacement)
         # The functions in `random` share one generator. Seed it, so that applications get repeatable numbers.
-        self._random = random.getstate()
+        self._random_state = random.getstate()
         random.seed(scheduler.world.seed)
         _active = scheduler
 
     def leave(self) -> None:
         global _active
         _active = None
-        random.setstate(self._random)
+        random.setstate(self._random_state)
         for owner, name, original in reversed(self._methods):
             setattr(owner, name, original)
-        for names, name, original, replacement in reversed(self._undo):
-            if names.get(name) is replacement:
-                names[name] = original
+        for namespace, name, original, replacement in reversed(self._globals):
+            if namespace.get(name) is replacement:
+                namespace[name] = original
         _per_process_values.clear()
         self._methods.clear()
-        self._undo.clear()
+        self._globals.clear()

@@ -19,12 +19,18 @@ QUANTILES: Final = 1024
 
 
 def quantiles(low: int, mean: float, high: int, slow_chance: float, slow: int) -> list[int]:
-    """Return a table of delays in milliseconds, in ascending order. All entries are equally likely."""
+    """
+    Return a table of delays in milliseconds, in ascending order. All entries are equally likely.
+
+    The usual delays are exponentially distributed from `low`, with the given `mean`, and are capped at `high`. The
+    share `slow_chance` of the entries is instead spread evenly between `high` and `slow`.
+    """
     slow_count = round(slow_chance * QUANTILES)
     usual_count = QUANTILES - slow_count
     table = []
     for place in range(usual_count):
-        delay = low - (mean - low) * math.log(1 - (place + 0.5) / usual_count) if mean > low else low
+        probability = (place + 0.5) / usual_count
+        delay = low - (mean - low) * math.log(1 - probability) if mean > low else low
         table.append(min(round(delay), high))
     for place in range(slow_count):
         table.append(high + round((slow - high) * (place + 1) / slow_count))

@@ -72,11 +72,14 @@ class ThreadHost(Protocol):
 
 
 class SimulatedThread:
-    """A thread of a simulated process."""
+    """
+    A thread of a simulated process.
+
+    Control passes back and forth through two real locks. The scheduler releases `resume_lock` to let the thread run,
+    and then blocks on `yield_lock`, which the thread releases when it waits or finishes.
+    """
 
     __slots__ = (
-        "back",
-        "go",
         "host",
         "ident",
         "is_finished",
@@ -85,10 +88,12 @@ class SimulatedThread:
         "name",
         "queue",
         "real",
+        "resume_lock",
         "run",
         "serial",
         "unwindings",
         "was_woken",
+        "yield_lock",
     )
 
     def __init__(self, host: ThreadHost, name: str, run: Callable[[], Any], real: threading.Thread) -> None:
@@ -97,11 +102,11 @@ class SimulatedThread:
         self.run = run
         self.real = real
         self.ident = 0
-        self.go = allocate_lock()
-        self.go.acquire()
+        self.resume_lock = allocate_lock()
+        self.resume_lock.acquire()
         # Each thread has its own lock, so that a stalled thread that continues later cannot release another thread's.
-        self.back = allocate_lock()
-        self.back.acquire()
+        self.yield_lock = allocate_lock()
+        self.yield_lock.acquire()
         self.serial = 0  # counts its waits, so that the timer of an earlier wait has no effect
         self.is_waiting = False
         self.was_woken = False
@@ -109,7 +114,7 @@ class SimulatedThread:
         self.joiners: dict[SimulatedThread, None] = {}
         # The queue in which the thread is waiting, so that it can be removed after a timeout.
         self.queue: dict[SimulatedThread, None] | None = None
-        self.unwindings = 0
+        self.unwindings = 0  # the number of times that `SimulationOver` has been raised in it
 
 
 class ThreadScheduler:
@@ -123,7 +128,7 @@ class ThreadScheduler:
         self.is_over = False
         self.is_running = False  # whether time passes in the world
         self.is_raw = False  # whether new locks and threads are real, regardless of the caller
-        self.home = get_ident()
+        self.home = get_ident()  # the simulation's main thread, which runs the world and the test
         # The process whose callbacks are currently running on the simulation's main thread.
         self.callback_host: ThreadHost | None = None
         self.threads: dict[SimulatedThread, None] = {}
@@ -132,7 +137,7 @@ class ThreadScheduler:
         self.random = world.choices.stream("application")
         self.failure: BaseException | None = None  # an exception of a thread, for the world's thread to raise
         self._trace = blake2b(digest_size=16)
-        self._counts: dict[str, int] = {}
+        self._counts: dict[str, int] = {}  # the number of threads created so far, by host name
 
     # -- the calling process -------------------------------------------------------------------------------------
 
@@ -145,6 +150,7 @@ class ThreadScheduler:
         return self.callback_host if ident == self.home else None
 
     def thread(self) -> SimulatedThread | None:
+        """Return the calling thread, or None if it is not a simulated thread."""
         current = self.current
         return current if current is not None and current.ident == get_ident() else None
 
@@ -173,9 +179,11 @@ class ThreadScheduler:
         `real` is the `threading.Thread` to run it on, which must not have been started. By default, a new one is
         created.
         """
-        count = self._counts[host.name] = self._counts.get(host.name, 0) + 1
+        count = self._counts.get(host.name, 0) + 1
+        self._counts[host.name] = count
         name = f"{host.name}/{count}"
-        was_raw, self.is_raw = self.is_raw, True
+        was_raw = self.is_raw
+        self.is_raw = True
         try:
             if real is None:
                 real = threading.Thread(name=name)
@@ -193,7 +201,7 @@ class ThreadScheduler:
         return thread
 
     def _body(self, thread: SimulatedThread) -> None:
-        thread.go.acquire()
+        thread.resume_lock.acquire()
         try:
             if not self.is_over:
                 thread.run()
@@ -205,7 +213,7 @@ class ThreadScheduler:
         thread.is_finished = True
         for joiner in list(thread.joiners):
             self.wake(joiner)
-        thread.back.release()
+        thread.yield_lock.release()
 
     def join(self, thread: SimulatedThread, timeout_seconds: float | None) -> None:
         if not thread.is_finished:
@@ -222,7 +230,7 @@ class ThreadScheduler:
         thread = self.thread()
         assert thread is not None, "only a simulated thread can wait"
         if self.is_over:
-            self._throw(thread)
+            self._unwind(thread)
         thread.serial += 1
         thread.is_waiting = True
         thread.was_woken = False
@@ -232,20 +240,21 @@ class ThreadScheduler:
         if timeout_seconds is not None:
             # Wait at least a millisecond, the unit of virtual time,
             # so that a loop of zero-length waits cannot freeze time.
-            self._arm(thread, thread.host.clock() + max(1, math.ceil(round(timeout_seconds * 1000, 6))))
-        thread.back.release()
-        thread.go.acquire()
+            timeout_ms = max(1, math.ceil(round(timeout_seconds * 1000, 6)))
+            self._set_timeout(thread, thread.host.clock() + timeout_ms)
+        thread.yield_lock.release()
+        thread.resume_lock.acquire()
         if self.is_over:
-            self._throw(thread)
+            self._unwind(thread)
         return thread.was_woken
 
-    def _throw(self, thread: SimulatedThread) -> None:
+    def _unwind(self, thread: SimulatedThread) -> None:
         thread.unwindings += 1
         while thread.unwindings > UNWINDINGS_MAX:
-            thread.go.acquire()  # it catches every exception and tries again: abandon it
+            thread.resume_lock.acquire()  # it catches every exception and tries again: abandon it
         raise SimulationOver
 
-    def _arm(self, thread: SimulatedThread, deadline_ms: int) -> None:
+    def _set_timeout(self, thread: SimulatedThread, deadline_ms: int) -> None:
         serial = thread.serial
 
         def on_timer() -> None:
@@ -254,12 +263,12 @@ class ThreadScheduler:
             if thread.host.clock() < deadline_ms:  # the process's clock has been slowed down since
                 self.world.at(max(self.world.now + 1, thread.host.world_time(deadline_ms)), on_timer)
                 return
-            self._leave(thread)
+            self._stop_waiting(thread)
             self._make_runnable(thread)
 
         self.world.at(max(self.world.now + 1, thread.host.world_time(deadline_ms)), on_timer)
 
-    def _leave(self, thread: SimulatedThread) -> None:
+    def _stop_waiting(self, thread: SimulatedThread) -> None:
         thread.is_waiting = False
         if thread.queue is not None:
             thread.queue.pop(thread, None)
@@ -269,7 +278,7 @@ class ThreadScheduler:
         """Wake a waiting thread. Return False if the thread is not waiting or its process has stopped."""
         if not thread.is_waiting or not thread.host.is_running:
             return False
-        self._leave(thread)
+        self._stop_waiting(thread)
         thread.was_woken = True
         self._make_runnable(thread)
         return True
@@ -307,9 +316,10 @@ class ThreadScheduler:
             raise failure
 
     def _hand_over(self, thread: SimulatedThread, timeout_seconds: float) -> None:
+        """Let `thread` run until it waits or finishes. Raise `Stalled` if that takes too long in real time."""
         self.current = thread
-        thread.go.release()
-        if not thread.back.acquire(timeout=timeout_seconds):
+        thread.resume_lock.release()
+        if not thread.yield_lock.acquire(timeout=timeout_seconds):
             frame = sys._current_frames().get(thread.ident)
             where = "".join(traceback.format_stack(frame)[-4:]) if frame is not None else ""
             raise Stalled(
@@ -328,21 +338,21 @@ class ThreadScheduler:
         """
         self.is_over = True
         stalled = self.current
-        left = []
+        stuck = []
         for thread in list(self.threads):
             if thread is stalled:
-                left.append(thread.name)
+                stuck.append(thread.name)
                 continue
             try:
                 self._hand_over(thread, self.unwind_seconds)
             except Stalled:
-                left.append(thread.name)
+                stuck.append(thread.name)
         self.current = None
         for thread in self.threads:
             if thread.is_finished:
                 join_thread(thread.real, UNWIND_SECONDS)
         self.threads.clear()
-        return left
+        return stuck
 
 
 class SimulatedLock:
@@ -370,7 +380,8 @@ class SimulatedLock:
             return False
         scheduler = self._scheduler
         if scheduler.thread() is not None:
-            return scheduler.wait(None if timeout < 0 else timeout, self._waiters)
+            timeout_seconds = None if timeout < 0 else timeout
+            return scheduler.wait(timeout_seconds, self._waiters)
         if get_ident() == scheduler.home and not scheduler.is_over:
             raise RuntimeError(
                 "a test cannot wait here, because simulated time would stand still: let time pass with "

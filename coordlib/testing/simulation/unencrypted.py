@@ -42,7 +42,8 @@ _CHECKSUM: Final[Any] = _Checksum()
 class _PlainInitiator(Initiator):
     def _receive_welcome(self, frame: bytes) -> Channel:
         channel = super()._receive_welcome(frame)
-        channel.sealer.cipher = channel.opener.cipher = _CHECKSUM
+        channel.sealer.cipher = _CHECKSUM
+        channel.opener.cipher = _CHECKSUM
         return channel
 
 
@@ -50,7 +51,8 @@ class _PlainResponder(Responder):
     def receive(self, route: bytes, frame: bytes) -> HelloAccepted | Opened | RejectFrame:
         result = super().receive(route, frame)
         if isinstance(result, HelloAccepted):
-            result.half_open.sealer.cipher = result.half_open.opener.cipher = _CHECKSUM
+            result.half_open.sealer.cipher = _CHECKSUM
+            result.half_open.opener.cipher = _CHECKSUM
         return result
 
 

@@ -18,6 +18,7 @@ from coordlib.testing.simulation.world import World
 
 __all__ = ["DiskFaults"]
 
+# `bit_rot` and `old_copy` poll for a moment at which the member has no data that the others lack.
 COPY_ATTEMPTS: Final = 80
 ATTEMPT_MS: Final = 25
 
@@ -32,22 +33,25 @@ class DiskFaults:
 
     def _expect_failure(self, fault: Fault, member: MemberProcess, *more: type[StartError]) -> None:
         self._restarter.pending_faults[member.name] = fault.kind
-        self._restarter.back_ms[member.name] = fault.duration_ms
+        self._restarter.downtime_ms[member.name] = fault.duration_ms
         self._world.expect(member.name, StorageFailed, *more)
 
-    def _fails(self, fault: Fault, chance: RandomStream, operation: str, target: MemberProcess | None = None) -> bool:
+    def _fail_operation(
+        self, fault: Fault, chance: RandomStream, operation: str, target: MemberProcess | None = None
+    ) -> bool:
         member = target or self._restarter.some_member(chance)
         if member is not None and member.name not in self._restarter.damaged_disks:
             self._expect_failure(fault, member)
-            code = errno.ENOSPC if operation == "pwrite" and fault.strength < 0.3 else errno.EIO
+            is_out_of_space = operation == "pwrite" and fault.strength < 0.3
+            code = errno.ENOSPC if is_out_of_space else errno.EIO
             member.fs.fail(operation, error=code, skip=chance.randint(0, 20))
         return False  # counted when it stops the member
 
     def fsync_fails(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
-        return self._fails(fault, chance, "datasync", target)
+        return self._fail_operation(fault, chance, "datasync", target)
 
     def write_fails(self, fault: Fault, chance: RandomStream) -> bool:
-        return self._fails(fault, chance, "pwrite")
+        return self._fail_operation(fault, chance, "pwrite")
 
     def read_fails(self, fault: Fault, chance: RandomStream) -> bool:
         skip = chance.randint(0, 4)
@@ -58,7 +62,7 @@ class DiskFaults:
         member = self._restarter.kill_and_prepare(fault, chance, prepare)
         if member is not None:
             self._expect_failure(fault, member)
-        return False
+        return False  # counted when the restart fails
 
     def disk_full(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
         member = target or self._restarter.some_member(chance)
@@ -68,7 +72,7 @@ class DiskFaults:
         disk.capacity = disk.used() + chance.choice((0, 0, 0, 500, 5000))
         self._expect_failure(fault, member, StartError)
         self._timeline.later(fault.duration_ms, self._free_space, disk)
-        return False
+        return False  # counted when it stops the member
 
     @staticmethod
     def _free_space(disk: SimulatedFileSystem) -> None:
@@ -90,16 +94,17 @@ class DiskFaults:
         return bool(members)
 
     def _damage(self, fault: Fault, chance: RandomStream, disk: SimulatedFileSystem, paths: Sequence[str]) -> None:
+        """Damage one of the files in `paths`, at a random place and in a random way."""
         path = chance.choice(paths)
         content = bytearray(disk.content(path))
         used = len(content.rstrip(b"\0")) or len(content)
         place = chance.randrange(used)
-        how = chance.randrange(4)
-        if how == 0:
+        damage = chance.choice(("flipped bit", "unwritten sector", "misdirected write", "truncation"))
+        if damage == "flipped bit":
             content[place] ^= 1 << chance.randrange(8)
-        elif how == 1:  # a sector that was never written
+        elif damage == "unwritten sector":
             content[place : place + 512] = bytes(len(content[place : place + 512]))
-        elif how == 2:  # a write to the wrong place
+        elif damage == "misdirected write":
             source = chance.randrange(used)
             length = min(512, used - place, used - source)
             content[place : place + length] = content[source : source + length]
@@ -114,7 +119,7 @@ class DiskFaults:
         return False  # counted when the damage is done
 
     def _attempt_rot(self, fault: Fault, chance: RandomStream, member: MemberProcess, attempts: int) -> None:
-        if not member.is_up or member.name in self._restarter.damaged_disks or not self._may_damage(member.name):
+        if not member.is_up or not self._may_damage(member.name):
             return
         if member.is_paused or not self._has_no_unique_data(member):
             if attempts:
@@ -123,7 +128,7 @@ class DiskFaults:
         self._timeline.applied[fault.kind] += 1
         name = member.name
         disk = member.fs
-        self._restarter.back_ms[name] = fault.duration_ms
+        self._restarter.downtime_ms[name] = fault.duration_ms
         self._restarter.damaged_disks[name] = fault.kind
         member.kill()
         # Not all events are read on startup, so damage to them is left to `latent_rot`.
@@ -132,7 +137,7 @@ class DiskFaults:
 
     def latent_rot(self, fault: Fault, chance: RandomStream) -> bool:
         member = self._restarter.some_member(chance)
-        if member is None or member.name in self._restarter.damaged_disks or not self._may_damage(member.name):
+        if member is None or not self._may_damage(member.name):
             return False
         disk = member.fs
         segments = [path for path in disk.paths() if path.endswith(".log")]
@@ -143,7 +148,7 @@ class DiskFaults:
         if not paths:
             return False
         self._restarter.damaged_disks[member.name] = fault.kind
-        self._restarter.back_ms[member.name] = fault.duration_ms
+        self._restarter.downtime_ms[member.name] = fault.duration_ms
         self._world.expect(member.name, StorageCorrupt)
         self._damage(fault, chance, disk, paths)
         if fault.strength < 0.5:  # before the damaged file is replaced or removed
@@ -157,7 +162,7 @@ class DiskFaults:
     def wipe(self, fault: Fault, chance: RandomStream) -> bool:
         world = self._world
         member = self._restarter.some_member(chance)
-        if member is None or member.name in self._restarter.damaged_disks or not self._may_damage(member.name):
+        if member is None or not self._may_damage(member.name):
             return False
         name = member.name
         if not all(p.name == name or p.kernel.membership.disks.get(name) for p in world.up_members):
@@ -171,6 +176,7 @@ class DiskFaults:
         return True
 
     def _take_disk(self, member: MemberProcess, other: SimulatedFileSystem) -> None:
+        """Stop a member and replace its disk with `other`, keeping its own disk for `_return_disks`."""
         name = member.name
         self._restarter.end_without_restart(name)
         self._restarter.own_disks[name] = member.fs
@@ -187,13 +193,8 @@ class DiskFaults:
 
     def swap(self, fault: Fault, chance: RandomStream) -> bool:
         world = self._world
-        members = [
-            p
-            for p in world.up_members
-            if p.name not in self._restarter.own_disks
-            and p.name not in self._restarter.damaged_disks
-            and not p.is_paused
-        ]
+        unsuitable = {*self._restarter.own_disks, *self._restarter.damaged_disks}
+        members = [member for member in world.up_members if member.name not in unsuitable and not member.is_paused]
         if len(members) < 2:
             return False
         one, other = chance.sample(members, 2)
@@ -212,7 +213,7 @@ class DiskFaults:
             copy = member.fs.clone()
             copy.capacity = None
             self._timeline.later(fault.duration_ms, self._attempt_copy, fault, member, copy, COPY_ATTEMPTS)
-        return False
+        return False  # counted when the disk is replaced
 
     def _attempt_copy(self, fault: Fault, member: MemberProcess, copy: SimulatedFileSystem, attempts: int) -> None:
         name = member.name
@@ -223,7 +224,7 @@ class DiskFaults:
                 self._timeline.later(ATTEMPT_MS, self._attempt_copy, fault, member, copy, attempts - 1)
             return
         self._timeline.applied[fault.kind] += 1
-        self._restarter.back_ms[name] = 0
+        self._restarter.downtime_ms[name] = 0
         member.kill()
         self._world.disks[name] = copy
         self._restarter.changed_disks.add(name)
@@ -233,7 +234,11 @@ class DiskFaults:
         return (len(self._world.members) - 1) // 2
 
     def _may_damage(self, name: str) -> bool:
-        return len({*self._restarter.damaged_disks, *self._restarter.own_disks, name}) <= self._damaged_max
+        """Return True if this member's disk is undamaged, and damaging it would leave a majority of disks intact."""
+        if name in self._restarter.damaged_disks:
+            return False
+        affected = {*self._restarter.damaged_disks, *self._restarter.own_disks, name}
+        return len(affected) <= self._damaged_max
 
     def _has_no_unique_data(self, member: MemberProcess) -> bool:
         """
@@ -250,9 +255,9 @@ class DiskFaults:
         if len(others) + 1 < len(self._world.members):
             return False
         for other in others:
-            theirs = other.raft
-            if theirs is None or theirs.term < raft.term or theirs.role == Role.CANDIDATE:
+            other_raft = other.raft
+            if other_raft is None or other_raft.term < raft.term or other_raft.role == Role.CANDIDATE:
                 return False
-            if theirs.log.term_at(raft.last_index) != raft.log.last_term:
+            if other_raft.log.term_at(raft.last_index) != raft.log.last_term:
                 return False
         return True

@@ -67,14 +67,22 @@ class FaultInjector:
             self._timeline.at(fault.at_ms, self._begin, fault)
 
     def apply(self, fault: Fault, target: MemberProcess | None = None) -> bool:
-        """Apply a fault now, and return True if it took effect. `target` may be given only for `MINORITY_KINDS`."""
+        """
+        Apply a fault now, and return True if it took effect. `target` may be given only for `MINORITY_KINDS`.
+
+        The work is done by the method that is named after the fault's kind. It receives the fault, a random stream
+        seeded with its `pick`, and the target if there is one. A fault that takes effect only later returns False, and
+        is counted in `applied` at that time.
+        """
         chance = RandomStream(fault.pick, fault.kind)
-        kind = fault.kind
-        begin = self._method_for(kind)
-        if kind.endswith("_leader"):
-            leader = self.world.leader
-            return begin(fault, chance, leader) if leader is not None and not leader.is_paused else False
-        return begin(fault, chance) if target is None else begin(fault, chance, target)
+        begin = self._method_for(fault.kind)
+        if fault.kind.endswith("_leader"):
+            target = self.world.leader
+            if target is None or target.is_paused:
+                return False
+        if target is None:
+            return begin(fault, chance)
+        return begin(fault, chance, target)
 
     def _method_for(self, kind: str) -> Callable[..., bool]:
         """Return the method named after `kind`. A kind such as "kill_leader" may share the method of "kill"."""

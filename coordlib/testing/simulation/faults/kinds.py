@@ -65,29 +65,44 @@ FaultKind = Literal[
 
 FAULT_KINDS: Final[dict[FaultKind, _Kind]] = {
     # the network
-    "isolate_leader": _Kind("the leader's host is cut off from all others", 700, 8000, 2),
-    "isolate_member": _Kind("a member's host is cut off from all others", 200, 15_000, 2),
-    "mute_leader": _Kind("the leader receives messages from the other members, but cannot send any", 700, 8000, 2),
-    "deafen_leader": _Kind("the leader sends messages to the other members, but receives none", 700, 8000, 2),
+    "isolate_leader": _Kind("the leader's host is cut off from all others", 700, 8000, members_min=2),
+    "isolate_member": _Kind("a member's host is cut off from all others", 200, 15_000, members_min=2),
+    "mute_leader": _Kind(
+        "the leader receives messages from the other members, but cannot send any", 700, 8000, members_min=2
+    ),
+    "deafen_leader": _Kind(
+        "the leader sends messages to the other members, but receives none", 700, 8000, members_min=2
+    ),
     "mute_leaders": _Kind(
-        "each new leader cannot send messages to the other members, until the next one is elected", 3000, 12_000, 3
+        "each new leader cannot send messages to the other members, until the next one is elected",
+        3000,
+        12_000,
+        members_min=3,
     ),
-    "cut_pair": _Kind("the hosts of two members are cut off from each other", 200, 15_000, 2),
-    "cut_link": _Kind("two members are cut off from each other, but their applications are not", 200, 15_000, 2),
+    "cut_pair": _Kind("the hosts of two members are cut off from each other", 200, 15_000, members_min=2),
+    "cut_link": _Kind(
+        "two members are cut off from each other, but their applications are not", 200, 15_000, members_min=2
+    ),
     "silent_link": _Kind(
-        "nothing arrives between the hosts of two members, and the connections stay open", 200, 15_000, 2
+        "nothing arrives between the hosts of two members, and the connections stay open", 200, 15_000, members_min=2
     ),
-    "cut_one_way": _Kind("a member receives no messages from another one", 200, 15_000, 2),
-    "halves": _Kind("the hosts are split into two groups", 500, 8000, 2),
-    "ring": _Kind("every member reaches a majority, but each a different one", 500, 8000, 3),
-    "bridge": _Kind("one member reaches both of two groups, which do not reach each other", 500, 8000, 3),
-    "random_graph": _Kind("many connections between members are cut, each in one direction", 500, 8000, 2),
+    "cut_one_way": _Kind("a member receives no messages from another one", 200, 15_000, members_min=2),
+    "halves": _Kind("the hosts are split into two groups", 500, 8000, members_min=2),
+    "ring": _Kind("every member reaches a majority, but each a different one", 500, 8000, members_min=3),
+    "bridge": _Kind("one member reaches both of two groups, which do not reach each other", 500, 8000, members_min=3),
+    "random_graph": _Kind("many connections between members are cut, each in one direction", 500, 8000, members_min=2),
     "cut_client": _Kind(
-        "an application is cut off from some members, perhaps from that of its host", 200, 15_000, 1, 1
+        "an application is cut off from some members, perhaps from that of its host", 200, 15_000, clients_min=1
     ),
-    "flapping": _Kind("a connection between two members is cut and restored again and again", 1000, 10_000, 2),
-    "hold": _Kind("the messages from one member to another are held back, then all arrive at once", 100, 60_000, 2),
-    "hold_leader": _Kind("all messages of the leader are held back, then all arrive at once", 400, 10_000, 2),
+    "flapping": _Kind(
+        "a connection between two members is cut and restored again and again", 1000, 10_000, members_min=2
+    ),
+    "hold": _Kind(
+        "the messages from one member to another are held back, then all arrive at once", 100, 60_000, members_min=2
+    ),
+    "hold_leader": _Kind(
+        "all messages of the leader are held back, then all arrive at once", 400, 10_000, members_min=2
+    ),
     "reset": _Kind("one connection is lost", 0, 0),
     "reset_all": _Kind("a process loses all its connections", 0, 0),
     # processes; the duration is their downtime
@@ -100,12 +115,12 @@ FAULT_KINDS: Final[dict[FaultKind, _Kind]] = {
     "crash_all": _Kind("all machines lose power", 50, 4000),
     "kill_all": _Kind("all members are killed", 50, 4000),
     "leave": _Kind("a member is closed cleanly, mostly with its application; a leader hands over first", 50, 4000),
-    "hand_over_leader": _Kind("the leader transfers the leadership to another member", 0, 0, 2),
+    "hand_over_leader": _Kind("the leader transfers the leadership to another member", 0, 0, members_min=2),
     "return_leader": _Kind(
         "another member leads for a while, then the first one again, which gets late replies of its first term",
         1000,
         8000,
-        3,
+        members_min=3,
     ),
     "restart_storm": _Kind("a member is killed after each start", 500, 6000),
     "pause_leader": _Kind("the leader hangs, as in a write to its disk", 300, 10_000),
@@ -123,15 +138,15 @@ FAULT_KINDS: Final[dict[FaultKind, _Kind]] = {
     "disk_full": _Kind("a disk is full", 2000, 20_000),
     "slow_disk": _Kind("each fsync of a member takes up to a second", 500, 10_000),
     "slow_all_disks": _Kind("each fsync of every member takes up to a second", 8000, 25_000),
-    "bit_rot": _Kind("a file of a stopped member is damaged", 100, 4000, 3),
-    "latent_rot": _Kind("a file that is not being written is damaged, unnoticed", 100, 4000, 3),
-    "wipe": _Kind("a member restarts with an empty directory", 1000, 6000, 3),
-    "swap": _Kind("two members restart with each other's directory", 500, 3000, 2),
-    "old_copy": _Kind("a member restarts with an older copy of its directory", 200, 3000, 3),
+    "bit_rot": _Kind("a file of a stopped member is damaged", 100, 4000, members_min=3),
+    "latent_rot": _Kind("a file that is not being written is damaged, unnoticed", 100, 4000, members_min=3),
+    "wipe": _Kind("a member restarts with an empty directory", 1000, 6000, members_min=3),
+    "swap": _Kind("two members restart with each other's directory", 500, 3000, members_min=2),
+    "old_copy": _Kind("a member restarts with an older copy of its directory", 200, 3000, members_min=3),
     # applications, also those on the hosts of members; the duration is the time until a new client starts
-    "crash_client": _Kind("an application ends, and its connections stay silent", 50, 4000, 1, 1),
-    "kill_client": _Kind("an application is killed", 50, 4000, 1, 1),
-    "pause_client": _Kind("an application is paused", 50, 20_000, 1, 1),
+    "crash_client": _Kind("an application ends, and its connections stay silent", 50, 4000, clients_min=1),
+    "kill_client": _Kind("an application is killed", 50, 4000, clients_min=1),
+    "pause_client": _Kind("an application is paused", 50, 20_000, clients_min=1),
 }
 """Every kind of fault, with a description of its effect."""
 
@@ -210,16 +225,20 @@ def draw_faults(
         kinds: The kinds to choose from, or None for all of them.
     """
     allowed = [
-        kind
-        for kind, is_for in FAULT_KINDS.items()
-        if members >= is_for.members_min and clients >= is_for.clients_min and (kinds is None or kind in kinds)
+        kind for kind, spec in FAULT_KINDS.items() if members >= spec.members_min and clients >= spec.clients_min
     ]
+    if kinds is not None:
+        allowed = [kind for kind in allowed if kind in kinds]
     if not allowed or to_ms <= from_ms:
         return ()
     share = stream.uniform(0.15, 0.6)
-    chosen = [kind for kind in allowed if stream.random() < share] or [stream.choice(allowed)]
-    weights = [stream.choice((1, 1, 2, 4)) for _ in chosen]
-    lottery = [kind for kind, weight in zip(chosen, weights, strict=True) for _ in range(weight)]
+    chosen = [kind for kind in allowed if stream.random() < share]
+    if not chosen:
+        chosen = [stream.choice(allowed)]
+    lottery: list[str] = []  # each kind appears as many times as its weight
+    for kind in chosen:
+        weight = stream.choice((1, 1, 2, 4))
+        lottery += [kind] * weight
     span = to_ms - from_ms
     count_min = math.ceil(span / FAULT_INTERVAL_MS_MAX)
     count = round(count_min * stream.uniform(1, 3))
@@ -237,7 +256,9 @@ def draw_faults(
 
 def draw_fault(stream: RandomStream, kind: str, at_ms: int) -> Fault:
     """Create a fault of the given kind with a random target, duration and strength."""
-    _, low, high, *_ = (FAULT_KINDS | ETCD_KINDS)[kind]
+    spec = (FAULT_KINDS | ETCD_KINDS)[kind]
+    low = spec.duration_ms_min
+    high = spec.duration_ms_max
     pick = stream.randrange(1 << 30)
     draw = stream.random()
     strength = stream.random()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import permutations, product
 from typing import Final, NamedTuple
 
 from coordlib.testing.simulation.choices import RandomStream
@@ -15,8 +16,16 @@ from coordlib.testing.simulation.world import World
 
 __all__ = ["NetworkFaults"]
 
-RETURN_STEP_MS: Final = 20
-BURST_FRAMES_MIN: Final = 2
+RETURN_STEP_MS: Final = 20  # the interval between the steps of a `return_leader` fault
+BURST_FRAMES_MIN: Final = 2  # the number of delayed frames that count as a burst when they arrive together
+
+
+def _both_ways(group: Sequence[str], other_group: Sequence[str]) -> list[Pair]:
+    """Return the pairs between each name in `group` and each name in `other_group`, in both directions."""
+    pairs: list[Pair] = []
+    for one, other in product(group, other_group):
+        pairs += [(one, other), (other, one)]
+    return pairs
 
 
 class _MutedLeader(NamedTuple):
@@ -25,14 +34,14 @@ class _MutedLeader(NamedTuple):
     pairs: list[Pair]
 
 
-class _Return:
+class _ReturningLeader:
     """The state of a `return_leader` fault, which delays replies to a leader until it is elected for a second time."""
 
     def __init__(self, name: str, late: Sequence[str], until_ms: int) -> None:
-        self.name = name
-        self.late = late
-        self.until_ms = until_ms
-        self.held = [(member, name) for member in late]
+        self.name = name  # the original leader
+        self.late = late  # the members whose replies to it are delayed
+        self.until_ms = until_ms  # when the fault gives up
+        self.held = [(member, name) for member in late]  # the pairs whose messages are delayed
         self.cut: list[Pair] = []  # the pairs that are blocked until another member leads
         self.is_cut_again = False  # whether to cut it off again once it is re-elected
         self.delay_ms = 0  # how long the next leader leads before the late replies arrive
@@ -48,10 +57,14 @@ class NetworkFaults:
         self._restarter = restarter
 
     def _some_pair(self, chance: RandomStream, target: MemberProcess | None = None) -> tuple[str, str]:
+        """Return the names of two random members, one of which is `target` if that is given."""
         one, other = chance.sample(list(self._world.members), 2)
-        return (one, other) if target is None or target.name == other else (target.name, other)
+        if target is not None and target.name != other:
+            one = target.name
+        return one, other
 
     def _cut(self, fault: Fault, pairs: Sequence[Pair]) -> bool:
+        """Cut `pairs` for the duration of the fault. Do nothing and return False if no pair has both ends up."""
         processes = self._world.processes
         if not any(processes[one].is_up and processes[other].is_up for one, other in pairs):
             return False
@@ -76,21 +89,23 @@ class NetworkFaults:
 
     def _mute_next_leader(self, fault: Fault, until_ms: int, muted: list[_MutedLeader]) -> None:
         world = self._world
+        previous = muted[-1] if muted else None
         if world.now >= until_ms:
-            if muted:
-                world.mend_all(muted[-1].pairs)
+            if previous is not None:
+                world.mend_all(previous.pairs)
             return
         leader = world.leader
         raft = leader.raft if leader is not None else None
-        if leader is not None and raft is not None and (not muted or raft.term > muted[-1].term):
+        is_new_leader = raft is not None and (previous is None or raft.term > previous.term)
+        if leader is not None and is_new_leader:
             pairs = [(leader.name, name) for name in world.members if name != leader.name]
             world.cut_all(pairs)
-            if muted:
+            if previous is not None:
                 # Wait until its connections are closed and its sent messages are lost.
-                self._timeline.at(muted[-1].since_ms + KEEPALIVE_MS + 1, world.mend_all, muted[-1].pairs)
+                self._timeline.at(previous.since_ms + KEEPALIVE_MS + 1, world.mend_all, previous.pairs)
             if len(muted) == 1:
                 self._timeline.applied[fault.kind] += 1
-            muted.append(_MutedLeader(world.now, raft.term, pairs))
+            muted.append(_MutedLeader(world.now, leader.raft.term, pairs))
         # Check every millisecond, because the other members learn of a new leader immediately.
         self._timeline.later(1, self._mute_next_leader, fault, until_ms, muted)
 
@@ -124,31 +139,34 @@ class NetworkFaults:
         others = [client.host for client in self._world.up_clients if client.host not in names]
         side |= {name for name in others if chance.random() < 0.5}
         names += others
-        return self._cut(fault, [(a, b) for a in names for b in names if (a in side) != (b in side)])
+        return self._cut(fault, [(a, b) for a, b in permutations(names, 2) if (a in side) != (b in side)])
 
     def ring(self, fault: Fault, chance: RandomStream) -> bool:
         names = chance.sample(list(self._world.members), len(self._world.members))
         count = len(names)
         # Each member reaches a majority through its neighbours on both sides. With three members, this is a line.
         reach = max(1, (count // 2 + 1) // 2)
-        pairs = [
-            (names[i], names[j])
-            for i in range(count)
-            for j in range(count)
-            if i != j and min((i - j) % count, (j - i) % count) > reach
-        ]
-        return self._cut(fault, pairs or [(names[0], names[1]), (names[1], names[0])])
+        pairs = []
+        for i, j in permutations(range(count), 2):
+            distance = min((i - j) % count, (j - i) % count)
+            if distance > reach:
+                pairs.append((names[i], names[j]))
+        if not pairs:
+            one, other = names[:2]
+            pairs = [(one, other), (other, one)]
+        return self._cut(fault, pairs)
 
     def bridge(self, fault: Fault, chance: RandomStream) -> bool:
         names = chance.sample(list(self._world.members), len(self._world.members))
         middle = len(names) // 2
         left = names[:middle]
         right = names[middle + 1 :]
-        return self._cut(fault, [pair for a in left for b in right for pair in ((a, b), (b, a))])
+        return self._cut(fault, _both_ways(left, right))
 
     def random_graph(self, fault: Fault, chance: RandomStream) -> bool:
         names = list(self._world.members)
-        pairs = [(a, b) for a in names for b in names if a != b and chance.random() < 0.1 + fault.strength / 2]
+        cut_chance = 0.1 + fault.strength / 2
+        pairs = [(a, b) for a, b in permutations(names, 2) if chance.random() < cut_chance]
         return self._cut(fault, pairs)
 
     def cut_client(self, fault: Fault, chance: RandomStream) -> bool:
@@ -157,8 +175,9 @@ class NetworkFaults:
             return False
         client = chance.choice(clients).name
         names = chance.sample(list(self._world.members), chance.randint(1, len(self._world.members)))
-        way = chance.randrange(3)
-        pairs = [(client, name) for name in names if way != 1] + [(name, client) for name in names if way != 0]
+        outgoing = [(client, name) for name in names]
+        incoming = [(name, client) for name in names]
+        pairs = chance.choice((outgoing, incoming, outgoing + incoming))
         return self._cut(fault, pairs)
 
     def flapping(self, fault: Fault, chance: RandomStream) -> bool:
@@ -180,15 +199,15 @@ class NetworkFaults:
         return True
 
     def _end_block(
-        self, take_back: Callable[[Sequence[Pair]], None], pairs: Sequence[Pair], mark: str, frames_min: int
+        self, unblock: Callable[[Sequence[Pair]], None], pairs: Sequence[Pair], mark: str, frames_min: int
     ) -> None:
         """
-        Unblock `pairs` with `take_back`.
+        Unblock `pairs` with `unblock`.
 
         Increment the counter `mark` if at least `frames_min` delayed frames arrive.
         """
         before = self._frames_held(pairs)
-        take_back(pairs)
+        unblock(pairs)
         if mark and before - self._frames_held(pairs) >= frames_min:
             self._timeline.hit(mark)
 
@@ -204,9 +223,8 @@ class NetworkFaults:
         if target is None:
             one, other = self._some_pair(chance)
             return self._hold_pairs(fault, [(one, other)])
-        return self._hold_pairs(
-            fault, [pair for pair in self._world.pairs_around(target.name) if pair[0] == target.name]
-        )
+        outgoing = [(source, to) for source, to in self._world.pairs_around(target.name) if source == target.name]
+        return self._hold_pairs(fault, outgoing)
 
     def reset(self, fault: Fault, chance: RandomStream) -> bool:
         has_any = bool(self._world.links())
@@ -215,7 +233,9 @@ class NetworkFaults:
 
     def reset_all(self, fault: Fault, chance: RandomStream) -> bool:
         names = [name for name, process in self._world.processes.items() if process.is_up]
-        return bool(names) and self._world.reset_links_of(chance.choice(names)) > 0
+        if not names:
+            return False
+        return self._world.reset_links_of(chance.choice(names)) > 0
 
     def return_leader(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
         """
@@ -230,33 +250,27 @@ class NetworkFaults:
         if raft is None or len(others) < 2:
             return False
         is_replaced = fault.strength < 0.3 and len(others) >= 4
-        state = _Return(
-            target.name,
-            chance.sample(others, 1 if is_replaced else len(others) // 2),
-            self._world.now + fault.duration_ms,
-        )
+        late_count = 1 if is_replaced else len(others) // 2
+        late = chance.sample(others, late_count)
+        state = _ReturningLeader(target.name, late, until_ms=self._world.now + fault.duration_ms)
         state.terms.append(raft.term)
         state.is_cut_again = fault.strength >= 0.6
         state.delay_ms = chance.randint(0, 300)
         if is_replaced:
-            state.cut = [
-                pair
-                for one in (target.name, *state.late)
-                for other in others
-                if other not in state.late
-                for pair in ((one, other), (other, one))
-            ]
+            majority = [name for name in others if name not in late]
+            state.cut = _both_ways([target.name, *late], majority)
         self._world.hold_all(state.held)
         self._world.cut_all(state.cut)
         self._timeline.later(chance.randint(1, 300), self._lead_again, state)
         return True
 
-    def _lead_again(self, state: _Return) -> None:
+    def _lead_again(self, state: _ReturningLeader) -> None:
+        """Take the next step of a `return_leader` fault, and repeat until the late replies are released."""
         world = self._world
         leader = self._world.leader
         raft = leader.raft if leader is not None else None
         if leader is not None and raft is not None and raft.term > state.terms[-1]:
-            if len(state.terms) > 1:
+            if len(state.terms) > 1:  # it was re-elected and cut off again, and another member has now taken over
                 self._timeline.later(state.delay_ms, self._release_late, state, "return_leader_burst")
                 return
             world.mend_all(state.cut)
@@ -271,21 +285,22 @@ class NetworkFaults:
             return
         if leader is not None and raft is not None and not state.cut:
             successors = [name for name in world.members if name not in (leader.name, *state.late)]
-            raft.transfer_leadership(successors[0] if leader.name == state.name else state.name)
+            successor = successors[0] if leader.name == state.name else state.name
+            raft.transfer_leadership(successor)
             leader.wake()
         self._timeline.later(RETURN_STEP_MS, self._lead_again, state)
 
-    def _release_late(self, state: _Return, mark: str = "") -> None:
-        self._end_block(self._world.release_all, state.held, mark, 1)
+    def _release_late(self, state: _ReturningLeader, mark: str = "") -> None:
+        self._end_block(self._world.release_all, state.held, mark, frames_min=1)
         self._world.mend_all(state.cut)
 
-    def _cut_again(self, state: _Return, term: int) -> None:
+    def _cut_again(self, state: _ReturningLeader, term: int) -> None:
         """Isolate the re-elected leader, so that another member takes over before the delayed replies are delivered."""
         state.is_cut_again = False
         state.terms.append(term)
-        rest = [name for name in self._world.members if name != state.name and name not in state.late]
-        state.cut = [pair for name in rest for pair in ((state.name, name), (name, state.name))]
+        others = [name for name in self._world.members if name != state.name and name not in state.late]
+        state.cut = _both_ways([state.name], others)
         self._world.cut_all(state.cut)
-        unheard = [(state.name, name) for name in state.late]
-        self._world.hold_all(unheard)
-        state.held += unheard
+        to_late_members = [(state.name, name) for name in state.late]
+        self._world.hold_all(to_late_members)
+        state.held += to_late_members

@@ -23,26 +23,27 @@ class ProcessFaults:
         self._restarter = restarter
 
     def crash(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
-        member = target or self._restarter.some_member(chance, may_stand_still=True)
+        member = target or self._restarter.some_member(chance, may_be_paused=True)
         if member is None:
             return False
-        self._restarter.back_ms[member.name] = fault.duration_ms
+        self._restarter.downtime_ms[member.name] = fault.duration_ms
         member.crash()
         return True
 
     def kill(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
-        member = target or self._restarter.some_member(chance, may_stand_still=True)
+        member = target or self._restarter.some_member(chance, may_be_paused=True)
         if member is None:
             return False
-        self._restarter.back_ms[member.name] = fault.duration_ms
+        self._restarter.downtime_ms[member.name] = fault.duration_ms
         member.kill()
         return True
 
     def crash_within(self, fault: Fault, chance: RandomStream) -> bool:
         member = self._restarter.some_member(chance)
         if member is not None:
-            self._restarter.back_ms[member.name] = fault.duration_ms
-            member.crash_within(round(5 * 100**fault.strength), chance)
+            self._restarter.downtime_ms[member.name] = fault.duration_ms
+            operations_max = round(5 * 100**fault.strength)  # from 5 to 500
+            member.crash_within(operations_max, chance)
         return False  # counted when the crash occurs
 
     def crash_at_start(self, fault: Fault, chance: RandomStream) -> bool:
@@ -56,7 +57,7 @@ class ProcessFaults:
     def _end_all(self, fault: Fault, chance: RandomStream, *, is_crash: bool) -> bool:
         members = self._world.up_members
         for member in members:
-            self._restarter.back_ms[member.name] = chance.randint(min(50, fault.duration_ms), fault.duration_ms)
+            self._restarter.downtime_ms[member.name] = chance.randint(min(50, fault.duration_ms), fault.duration_ms)
         for member in members:
             if is_crash:
                 member.crash()
@@ -78,13 +79,14 @@ class ProcessFaults:
         leaving = [member] if chance.random() < 0.25 else self._world.on_host(member.name)
         for process in leaving:
             if process.is_up:
-                self._restarter.back_ms[process.name] = fault.duration_ms
+                self._restarter.downtime_ms[process.name] = fault.duration_ms
                 process.leave()
         return True
 
     def hand_over(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
         raft = target.raft
-        if not (target.kernel.log.hand_over() if raft is None else raft.transfer_leadership()):
+        has_started = target.kernel.log.hand_over() if raft is None else raft.transfer_leadership()
+        if not has_started:
             return False
         target.wake()
         return True
@@ -95,23 +97,23 @@ class ProcessFaults:
             return False
         at = 0
         while at < fault.duration_ms:
-            away = chance.randint(10, 100)
-            self._timeline.later(at, self._kill_by_name, member.name, away)
-            at += away + chance.randint(10, 500)
+            downtime_ms = chance.randint(10, 100)
+            self._timeline.later(at, self._kill_by_name, member.name, downtime_ms)
+            at += downtime_ms + chance.randint(10, 500)
         return True
 
-    def _kill_by_name(self, name: str, back_ms: int) -> None:
+    def _kill_by_name(self, name: str, downtime_ms: int) -> None:
         process = self._world.processes[name]
         if process.is_up:
-            self._restarter.back_ms[name] = back_ms
+            self._restarter.downtime_ms[name] = downtime_ms
             process.kill()
 
     def pause(self, fault: Fault, chance: RandomStream, target: Process | None = None) -> bool:
         if target is None:
-            standing = [p for p in self._world.processes.values() if p.is_up and not p.is_paused]
-            if not standing:
+            running = [p for p in self._world.processes.values() if p.is_up and not p.is_paused]
+            if not running:
                 return False
-            target = chance.choice(standing)
+            target = chance.choice(running)
         target.pause()
         self._timeline.later(fault.duration_ms, target.resume)
         return True
@@ -148,7 +150,7 @@ class ProcessFaults:
         if not clients:
             return False
         client = chance.choice(clients)
-        self._restarter.back_ms[client.name] = fault.duration_ms
+        self._restarter.downtime_ms[client.name] = fault.duration_ms
         client.end(is_silent=is_silent)
         return True
 
@@ -160,4 +162,6 @@ class ProcessFaults:
 
     def pause_client(self, fault: Fault, chance: RandomStream) -> bool:
         clients = [client for client in self._world.up_clients if not client.is_paused]
-        return bool(clients) and self.pause(fault, chance, chance.choice(clients))
+        if not clients:
+            return False
+        return self.pause(fault, chance, chance.choice(clients))

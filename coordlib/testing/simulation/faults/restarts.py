@@ -34,9 +34,9 @@ class Restarter:
         *,
         hits_unformed: bool,
     ) -> None:
-        self.gone: frozenset[str] = frozenset()
+        self.gone: frozenset[str] = frozenset()  # the members that the last `heal` left unavailable
         self.on_restart = on_restart
-        self.back_ms: dict[str, int] = {}  # the planned downtime of each process that is about to stop
+        self.downtime_ms: dict[str, int] = {}  # the planned downtime of each process that is about to stop
         self.pending_faults: dict[str, str] = {}  # member -> the kind of fault that will stop it
         self.preparations: dict[str, Callable[[SimulatedFileSystem], None]] = {}  # run before the next start
         self.damaged_disks: dict[str, str] = {}  # member -> the kind of damage on its disk
@@ -49,28 +49,33 @@ class Restarter:
         self._hits_unformed = hits_unformed
         self._chance = world.choices.stream("restarts")
         self._client_serial = 0
-        self._clients_gone = 0
+        self._clients_gone = 0  # the number of stopped clients that have not been replaced yet
         self._absent: set[str] = set()  # members without an automatic restart
 
     # -- ends and restarts -------------------------------------------------------------------------------------------
 
     def ended(self, process: Process) -> None:
         """Record that a process has stopped, and schedule its restart. Called by the world."""
-        world = self._world
         name = process.name
         self._on_end(process)
-        back_ms = self.back_ms.pop(name, None)
-        if back_ms is None:
-            back_ms = self._chance.randint(50, RESTART_MS_MAX)
-        if not isinstance(process, MemberProcess):
-            if process.host == name:
-                self._clients_gone += 1
-                self._timeline.later(back_ms, self._replace_client)
-            else:
-                self._timeline.later(back_ms, self._restart_application, process.host)
-            return
+        downtime_ms = self.downtime_ms.pop(name, None)
+        if downtime_ms is None:
+            downtime_ms = self._chance.randint(50, RESTART_MS_MAX)
+        if isinstance(process, MemberProcess):
+            self._member_ended(process, downtime_ms)
+        elif process.host == name:  # a client with a host of its own
+            self._clients_gone += 1
+            self._timeline.later(downtime_ms, self._replace_client)
+        else:
+            self._timeline.later(downtime_ms, self._restart_application, process.host)
+
+    def _member_ended(self, process: MemberProcess, downtime_ms: int) -> None:
+        """Count the fault that stopped a member, and schedule the member's restart."""
+        world = self._world
+        name = process.name
         if process.has_lost_power:
-            self.back_ms.update((other.name, back_ms) for other in world.on_host(name) if other.is_up)
+            # The host's application is about to stop too, and is down for the same time.
+            self.downtime_ms.update((other.name, downtime_ms) for other in world.on_host(name) if other.is_up)
         kind = self.pending_faults.pop(name, "")
         if process.fatal is not None and kind:
             self._timeline.applied[kind] += 1
@@ -83,7 +88,7 @@ class Restarter:
         if not world.up_members:
             self._timeline.hit("all_members_down")
         if name not in self._absent:
-            self._timeline.later(back_ms, self.restart, name)
+            self._timeline.later(downtime_ms, self.restart, name)
 
     def _replace_client(self) -> None:
         """Start a new client with a new name."""
@@ -96,14 +101,16 @@ class Restarter:
         self.on_restart(world.start_client(name, list(world.members.values())))
 
     def _restart_application(self, host: str) -> None:
-        for process in self._world.on_host(host)[1:]:
+        applications = self._world.on_host(host)[1:]  # the member comes first
+        for process in applications:
             if not process.is_up and host not in self.gone:
                 self.on_restart(self._world.application(host))
 
     def restart(self, name: str) -> None:
+        """Start a stopped member. If it fails because of a fault, repair its disk and try again later."""
         world = self._world
-        before = world.processes.get(name)
-        if name in self._absent or (before is not None and before.is_up):
+        previous = world.processes.get(name)
+        if name in self._absent or (previous is not None and previous.is_up):
             return
         disk = world.disks[name]
         prepare = self.preparations.pop(name, None)
@@ -127,15 +134,19 @@ class Restarter:
         kind = self.pending_faults.pop(name, "")
         if kind:
             self._timeline.applied[kind] += 1
-        if world.stopped and world.stopped[-1][:2] == (world.now, name):
-            self._count_found_damage(name, world.stopped[-1][2])
+        if world.stopped:
+            last_stop = world.stopped[-1]
+            if last_stop.at_ms == world.now and last_stop.name == name:
+                self._count_found_damage(name, last_stop.error)
         self._repair_damage(name)
         self._timeline.later(self._chance.randint(50, RESTART_MS_MAX), self.restart, name)
 
     def expect_as_its_disk_is(self, name: str) -> None:
-        # A full disk stays full for the next process.
-        is_full = self._world.disks[name].capacity is not None
-        self._world.expect(name, *((StorageFailed, StartError) if is_full else ()))
+        """Expect a member to fail again if its disk is still full. Otherwise, clear its expected errors."""
+        if self._world.disks[name].capacity is None:
+            self._world.expect(name)
+        else:
+            self._world.expect(name, StorageFailed, StartError)
 
     def _count_found_damage(self, name: str, error: CoordError | None) -> None:
         if isinstance(error, StorageCorrupt) and self.damaged_disks.get(name) == "latent_rot":
@@ -148,9 +159,10 @@ class Restarter:
     def kill_and_prepare(
         self, fault: Fault, chance: RandomStream, prepare: Callable[[SimulatedFileSystem], None]
     ) -> MemberProcess | None:
+        """Crash or kill a random member and return it. `prepare` is applied to its disk before its next start."""
         member = self.some_member(chance)
         if member is not None:
-            self.back_ms[member.name] = fault.duration_ms
+            self.downtime_ms[member.name] = fault.duration_ms
             if chance.random() < 0.5:
                 member.crash()
             else:
@@ -165,7 +177,7 @@ class Restarter:
         world = self._world
         self.preparations.clear()
         self.pending_faults.clear()
-        self.back_ms.clear()
+        self.downtime_ms.clear()
         world.heal()
         for name, disk in self.own_disks.items():
             self.end_without_restart(name)
@@ -179,21 +191,28 @@ class Restarter:
             self._repair_damage(name)
         for disk in world.disks.values():
             disk.heal()
-            disk.capacity = disk.crash_at = None
-        self._absent = set(keep_dead)
-        self.gone = frozenset(keep_dead)
-        for place, name in enumerate(sorted(keep_dead)):
-            process = world.processes[name]
-            if process.is_up and place % 2:
-                world.isolate(name)
-            elif process.is_up:
-                process.crash()
+            disk.capacity = None
+            disk.crash_at = None
+        self._make_unavailable(keep_dead)
         for name in world.members:
             world.expect(name)
             self.restart(name)
             self._restart_application(name)
         for _ in range(self._clients_gone):
             self._replace_client()
+
+    def _make_unavailable(self, names: Collection[str]) -> None:
+        """Crash or isolate the given members, alternating between the two, and prevent their restart."""
+        self._absent = set(names)
+        self.gone = frozenset(names)
+        for index, name in enumerate(sorted(names)):
+            process = self._world.processes[name]
+            if not process.is_up:
+                continue
+            if index % 2:
+                self._world.isolate(name)
+            else:
+                process.crash()
 
     def end_without_restart(self, name: str) -> None:
         """Kill a member and prevent it from being restarted automatically."""
@@ -209,17 +228,18 @@ class Restarter:
 
     # -- targets -----------------------------------------------------------------------------------------------------
 
-    def some_member(self, chance: RandomStream, *, may_stand_still: bool = False) -> MemberProcess | None:
+    def some_member(self, chance: RandomStream, *, may_be_paused: bool = False) -> MemberProcess | None:
         """Return a random running member that is using its own disk, or None if there is none."""
-        members = [
-            p
-            for p in self._world.up_members
-            if p.name not in self.own_disks
-            and (may_stand_still or not p.is_paused)
-            and (p.kernel.is_formed or self._hits_unformed)
-        ]
+        members = []
+        for member in self._world.up_members:
+            if member.name in self.own_disks:
+                continue
+            if member.is_paused and not may_be_paused:
+                continue
+            if member.kernel.is_formed or self._hits_unformed:
+                members.append(member)
         return chance.choice(members) if members else None
 
     def some_process(self, chance: RandomStream) -> Process | None:
-        running = [p for p in self._world.processes.values() if p.is_up]
+        running = [process for process in self._world.processes.values() if process.is_up]
         return chance.choice(running) if running else None
