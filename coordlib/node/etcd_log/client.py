@@ -64,8 +64,10 @@ _NO_SPACE: Final = (
     "`etcdctl alarm disarm`. Start etcd with --auto-compaction-retention"
 )
 # etcd's errors can be told apart only by their text. Source: rpctypes/error.go.
+# These mean that the auth token is no longer accepted.
 _LOG_IN_AGAIN: Final = ("invalid auth token", "user name is empty", "auth store is old", "revision in header is old")
-_FINAL: Final = {
+# These mean that the settings are wrong. Each has the advice to give instead.
+_ADVICE_BY_ERROR: Final = {
     "authentication failed": "etcd refuses the user or the password: correct them in `log`",
     "user name is empty": "etcd requires a user: write user:password@ before the servers in `log`",
     "permission denied": (
@@ -93,7 +95,7 @@ class _Loop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         super().__init__()
-        self._lookups: dict[tuple[Any, Any], Future[Any]] = {}
+        self._lookups: dict[tuple[Any, Any], Future[Any]] = {}  # those whose caller gave up, by host and port
 
     async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
         def look_up() -> None:
@@ -127,12 +129,14 @@ class _Identity:
 
     def __init__(self, address: EtcdAddress) -> None:
         self.cluster_id = 0
-        self._ids = dict.fromkeys(address.names, 0)
+        self._ids = dict.fromkeys(address.names, 0)  # the id that each server last reported
 
     def check(self, server: str, cluster_id: int) -> None:
         self._ids[server] = cluster_id
-        if self.cluster_id not in (0, cluster_id) and 2 * list(self._ids.values()).count(cluster_id) <= len(self._ids):
-            raise _WrongSetting("it belongs to another etcd cluster than the other servers: correct `log`")
+        if self.cluster_id not in (0, cluster_id):
+            agreeing = list(self._ids.values()).count(cluster_id)
+            if 2 * agreeing <= len(self._ids):
+                raise _WrongSetting("it belongs to another etcd cluster than the other servers: correct `log`")
         self.cluster_id = cluster_id
 
 
@@ -144,10 +148,10 @@ class _Server:
         self.status: dict[str, Any] = {}
         self.transport: asyncio.Transport | None = None
         self._address = address
-        self._place = address.servers[number]
+        self._host_and_port = address.servers[number]
         self._identity = identity
         self._channel: Channel | None = None
-        self._token: str | None = None if address.user else ""
+        self._token: str | None = None if address.user else ""  # None: must log in; "": no login is needed
         self._preparing: asyncio.Task[None] | None = None
 
     @property
@@ -165,8 +169,9 @@ class _Server:
         address = self._address
         if not self._is_connected:
             self.disconnect()
+            tls = _tls_context(address) if address.has_tls else None
             # Without a codec, grpclib would import more modules on this thread.
-            channel = Channel(*self._place, codec=ProtoCodec(), ssl=_tls_context(address) if address.has_tls else None)
+            channel = Channel(*self._host_and_port, codec=ProtoCodec(), ssl=tls)
             async with asyncio.timeout(CONNECT_SECONDS):
                 # grpclib has no public way to abort a connection.
                 self.transport = (await channel.__connect__()).connection._transport
@@ -186,18 +191,22 @@ class _Server:
             with suppress(AttributeError):  # early releases of Python 3.11 raise it if TLS has already been closed
                 self.transport.abort()
             self._channel.close()
-        self._channel = self.transport = None
+        self._channel = None
+        self.transport = None
 
     def _open(self, method: str, message: Any, reply_class: Any) -> Stream[Any, Any]:
         if self._channel is None or not self._is_connected:
             raise ConnectionError("the connection was lost")
         # With "hasleader", a server that is cut off from the others fails its requests and watches.
-        metadata = {"hasleader": "true", "token": self._token} if self._token else {"hasleader": "true"}
+        metadata = {"hasleader": "true"}
+        if self._token:
+            metadata["token"] = self._token
         return self._channel.request(
             f"/etcdserverpb.{method}", Cardinality.STREAM_STREAM, type(message), reply_class, metadata=metadata
         )
 
     async def call(self, method: str, message: Any, reply_class: Any, seconds: float) -> Any:
+        """Call the gRPC `method` with one message, and return its reply within `seconds`."""
         async with asyncio.timeout(seconds), self._open(method, message, reply_class) as stream:
             await stream.send_message(message, end=True)
             reply = await stream.recv_message()
@@ -215,12 +224,13 @@ class _Server:
             is_token_old = error.status is Status.UNAUTHENTICATED or any(text in str(error) for text in _LOG_IN_AGAIN)
             if not self._address.user or not is_token_old:
                 raise
-        if self._token == token:
+        if self._token == token:  # otherwise a concurrent request has already dealt with it
             self._token = None
         await self.prepare()
         return await ask()
 
     async def ask(self, request: EtcdRequest, tell: Callable[[EtcdReply], None], seconds: float) -> EtcdReply:
+        """Execute `request` on this server, and return its last reply. A watch passes its changes to `tell`."""
         prefix = self._address.prefix
         match request:
             case Txn():
@@ -269,30 +279,36 @@ class _Server:
         is_final = isinstance(error, _WrongSetting | ssl.SSLCertVerificationError)
         if isinstance(error, GRPCError):
             text = error.message or error.status.name
-            for part, advice in _FINAL.items():
+            for part, advice in _ADVICE_BY_ERROR.items():
                 if part in text:
                     return Failed(advice.format(prefix=self._address.prefix.decode()), is_final=True)
             if "database space exceeded" in text:
                 return Failed(_NO_SPACE, is_full=True)
             if error.status is Status.NOT_FOUND:  # a lease has expired
                 return Failed(text)
-        elif isinstance(error, _WrongSetting):
-            text = str(error)
-        elif isinstance(error, ssl.SSLCertVerificationError):
-            text = f"its certificate is not trusted ({error.verify_message}): check ca_file and the host name in `log`"
-        elif isinstance(error, TimeoutError):
-            text = "it does not answer in time"
-        elif isinstance(error, ConnectionRefusedError):
-            text = "it refuses connections: is it running?"
         else:
-            text = str(error) or type(error).__name__
-            if not self._identity.cluster_id and not isinstance(error, socket.gaierror):
-                has_tls = self._address.has_tls
-                text += ". Does it use TLS, and accept cert_file?" if has_tls else ". If it uses TLS, write etcds://"
-        if not isinstance(error, GRPCError):
+            text = self._describe(error)
             self.disconnect()
         self.status = {"problem": text}
         return Failed(f"etcd at {self.name}: {text}", is_final)
+
+    def _describe(self, error: Exception) -> str:
+        """Describe a failure that is not an error response from the server, with advice where there is any."""
+        if isinstance(error, _WrongSetting):
+            return str(error)
+        if isinstance(error, ssl.SSLCertVerificationError):
+            return f"its certificate is not trusted ({error.verify_message}): check ca_file and the host name in `log`"
+        if isinstance(error, TimeoutError):
+            return "it does not answer in time"
+        if isinstance(error, ConnectionRefusedError):
+            return "it refuses connections: is it running?"
+        text = str(error) or type(error).__name__
+        if self._identity.cluster_id or isinstance(error, socket.gaierror):
+            return text
+        # No server has ever answered, so the two sides may disagree about TLS.
+        if self._address.has_tls:
+            return text + ". Does it use TLS, and accept cert_file?"
+        return text + ". If it uses TLS, write etcds://"
 
 
 class EtcdClient:
@@ -401,7 +417,7 @@ class EtcdClient:
 
     async def _serve(self) -> None:
         for server in self._servers:
-            self._start(self._observe(server))
+            self._start(self._poll_status(server))
         await self._closing.wait()
         # Keep cancelling, because grpclib turns a cancellation into an error if a connection breaks at the same time.
         while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
@@ -429,11 +445,13 @@ class EtcdClient:
         reply = await self._carry_out(request, tell)
         if not isinstance(request, WatchRange):
             self._counters["requests"] += 1
-            self._counters["failures"] += isinstance(reply, Failed)
+            if isinstance(reply, Failed):
+                self._counters["failures"] += 1
             self._counters["requests_ms"] += (self._loop.time() - begin) * 1000
         tell(reply)
 
     async def _carry_out(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> EtcdReply:
+        """Send `request` to the first server that can be prepared. Once it may have been sent, try no other."""
         failures = []
         for server in self._order:
             is_sent = False
@@ -443,19 +461,19 @@ class EtcdClient:
                 return await server.logged_in(partial(server.ask, request, tell, self._timeout_seconds))
             except Exception as error:
                 # Errors can come from sockets, TLS, HTTP/2, gRPC or protobuf, and every request must get a reply.
-                failures.append(self._failed(server, error))
+                failures.append(self._note_failure(server, error))
                 if is_sent:
                     return failures[-1]
         reasons = "; ".join(sorted({failure.reason for failure in failures}))
-        return Failed(reasons, all(failure.is_final for failure in failures))
+        return Failed(reasons, is_final=all(failure.is_final for failure in failures))
 
-    def _failed(self, server: _Server, error: Exception) -> Failed:
+    def _note_failure(self, server: _Server, error: Exception) -> Failed:
         failure = server.explain(error)
         if "problem" in server.status:
-            self._order = sorted(self._order, key=lambda other: other is server)
+            self._order = sorted(self._order, key=lambda other: other is server)  # move it to the end
         return failure
 
-    async def _observe(self, server: _Server) -> None:
+    async def _poll_status(self, server: _Server) -> None:
         while True:
             await self._ask_status(server)
             await asyncio.sleep(STATUS_EVERY_SECONDS)
@@ -467,11 +485,11 @@ class EtcdClient:
             status = await server.logged_in(ask)
         except Exception as error:
             server.status = {}  # stays empty if etcd shows its status only to root
-            self._failed(server, error)
+            self._note_failure(server, error)
             return
         self._on_version(status.version)
         is_leader = status.leader == status.header.member_id
-        alarms = sorted({_NO_SPACE if "NOSPACE" in text else f"etcd reports: {text}" for text in status.errors})
+        alarms = sorted({_describe_alarm(text) for text in status.errors})
         server.status = {
             "version": status.version,
             "size_bytes": status.size_bytes,
@@ -479,7 +497,11 @@ class EtcdClient:
             "alarms": alarms,
         }
         if is_leader:
-            self._order = sorted(self._order, key=lambda other: other is not server)
+            self._order = sorted(self._order, key=lambda other: other is not server)  # move it to the front
+
+
+def _describe_alarm(text: str) -> str:
+    return _NO_SPACE if "NOSPACE" in text else f"etcd reports: {text}"
 
 
 def _tls_context(address: EtcdAddress) -> ssl.SSLContext:

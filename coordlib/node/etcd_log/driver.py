@@ -32,6 +32,7 @@ from coordlib.wire.transport import FrameTransport
 
 __all__ = ["EtcdDriver", "own_host"]
 
+# The host in an endpoint that listens on all interfaces, which other members cannot connect to.
 _ANY_HOST: Final = re.compile(r"(?<=^tcp://)(0\.0\.0\.0|\[::\]|\*)(?=:)")
 
 
@@ -48,7 +49,7 @@ class EtcdDriver(ServerDriver):
         super().__init__(settings.node or _new_name(system.host_name()), settings, also_bind)
         self._address = EtcdAddress.parse(settings.log, settings.cluster)
         self._client: EtcdClient | None = None
-        self._versions: set[str] = set()
+        self._versions: set[str] = set()  # the versions of etcd that were warned about
         self._replies: deque[tuple[int, EtcdReply]] = deque()
 
     def _open(self) -> None:
@@ -72,24 +73,30 @@ class EtcdDriver(ServerDriver):
 
     def _listen(self, transport: FrameTransport) -> str:
         """Bind the member's listening socket, and return the endpoint that other members should connect to."""
-        told = self._settings.members.get(self.name)
-        where = self._settings.bind or told or f"tcp://{own_host(self._address)}:0"
+        advertised = self._settings.members.get(self.name)
+        where = self._settings.bind or advertised or f"tcp://{own_host(self._address)}:0"
         try:
             bound = transport.bind(where)
         except StartError as error:
-            if not where.startswith("tcp://") or getattr(error.__cause__, "errno", 0) != errno.EADDRINUSE:
+            is_port_taken = where.startswith("tcp://") and getattr(error.__cause__, "errno", 0) == errno.EADDRINUSE
+            if not is_port_taken:
                 raise
             # For example, two containers with the same settings share the network of their host.
-            told, bound = None, transport.bind(f"{where.rpartition(':')[0]}:0")
+            without_port = where.rpartition(":")[0]
+            bound = transport.bind(f"{without_port}:0")
+            advertised = None
             if self._settings.node:
                 self.name = _new_name(self._settings.node)
             text = f"another process listens at {where}, so this one is a further member, at {bound}"
             self._log([LogEvent(logging.WARNING, "node.port-taken", text, {})])
-        return told or _ANY_HOST.sub(lambda _: own_host(self._address), bound)
+        return advertised or _ANY_HOST.sub(lambda _: own_host(self._address), bound)
 
     def _check_version(self, version: str) -> None:
         """Warn once about each version of etcd that has known bugs. This is called on the etcd client's thread."""
-        if version not in self._versions and (text := release_warning(version)):
+        if version in self._versions:
+            return
+        text = release_warning(version)
+        if text:
             self._versions.add(version)
             self._ask_later(lambda kernel, now: kernel.out.log(logging.WARNING, "etcd.known-bugs", text))
 
@@ -138,7 +145,8 @@ def own_host(address: EtcdAddress) -> str:
     """
     for host, port in address.servers:
         with suppress(OSError, UnicodeError):
-            for family, kind, _, _, target in sorted(socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)):
+            candidates = sorted(socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM))  # IPv4 first
+            for family, kind, _protocol, _name, target in candidates:
                 with suppress(OSError), socket.socket(family, kind) as probe:
                     probe.connect(target)
                     own: str = probe.getsockname()[0]

@@ -1,12 +1,12 @@
 """
-Stream events with the log in etcd. This module performs no I/O.
+Keeps the events of streams when the log is in etcd. This module performs no I/O.
 
-Every member keeps the retained events in memory, and every snapshot contains them, so that one label commits both the
-state and its events. Their size therefore has a limit.
+Every member keeps the retained events in memory, and every snapshot contains them, so that the state and its events are
+replaced in etcd in one atomic step. Their size therefore has a limit, which `EventQuota` enforces.
 
-Version 0.1 would apply appends, but leave their events out of its snapshots. It stops instead, because the first append
-is preceded by a command that it does not know, and all later snapshots begin with a format number that it does not
-know.
+A member of version 0.1 would leave the events out of its snapshots, so it must stop once streams are used. Two things
+ensure that it does: the first append is preceded by `Streams.introduce`, a command that it does not know, and all later
+snapshots begin with a format number that it does not know.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from coordlib.wire.messages import Piece
 __all__ = ["LIMIT_NAME", "EventQuota", "SnapshotLoader", "snapshot_blocks"]
 
 LIMIT_NAME: Final = "etcd_events_limit"
-_WITH_EVENTS: Final = MAGIC + (0x0101).to_bytes(2)
+_WITH_EVENTS: Final = MAGIC + (0x0101).to_bytes(2)  # the first block of a snapshot that includes events
 
 
 def snapshot_blocks(machine: Machine, state: SnapshotSource, events: EventSource, size_bytes: int) -> Iterator[bytes]:
@@ -39,7 +39,8 @@ def snapshot_blocks(machine: Machine, state: SnapshotSource, events: EventSource
     end = streams.next
     size_bytes -= size_bytes // 16  # so that a block usually fits into one piece together with its encoding
     chunks = iter(lambda: state.next(size_bytes), None)
-    if end == 1 and Streams.introduce.number not in machine.applied_commands:
+    were_streams_used = end != 1 or Streams.introduce.number in machine.applied_commands
+    if not were_streams_used:
         return chunks
 
     def blocks() -> Iterator[bytes]:
@@ -61,7 +62,7 @@ class SnapshotLoader:
     def __init__(self, sink: SnapshotSink) -> None:
         self._sink = sink
         self._has_events: bool | None = None  # known after the first block
-        self._pages: list[tuple[int, list[bytes]]] = []
+        self._pages: list[tuple[int, list[bytes]]] = []  # the position of the first event, and the events
 
     def feed(self, block: bytes) -> None:
         if self._has_events is None:
@@ -75,7 +76,8 @@ class SnapshotLoader:
         if kind == Piece.STATE:
             self._sink.feed(fields[0])
         else:
-            self._pages.append((fields[0], fields[1]))
+            position, page = fields[:2]
+            self._pages.append((position, page))
 
     def install_events(self, events: MemoryEvents) -> None:
         """Add the snapshot's events to `events`. Call this only after the last block, and then install the state."""
@@ -100,8 +102,12 @@ class EventQuota:
 
     def admit(self, size_bytes: int) -> None:
         """Reserve room for events of the command that will be appended next, or raise `QuotaExceeded`."""
-        while self._admitted and self._admitted[0][0] <= self._group.machine.applied_index:
-            self._admitted_bytes -= self._admitted.popleft()[1]
+        while self._admitted:  # release the room of applied appends, whose events now count in `used_bytes`
+            index, reserved_bytes = self._admitted[0]
+            if index > self._group.machine.applied_index:
+                break
+            self._admitted.popleft()
+            self._admitted_bytes -= reserved_bytes
         wanted = self.used_bytes + self._admitted_bytes + size_bytes
         if wanted > self.limit_bytes:
             self._refused_bytes = size_bytes
@@ -111,11 +117,16 @@ class EventQuota:
         self._admitted_bytes += size_bytes
 
     def _forget_unappended(self) -> None:
-        while self._admitted and self._admitted[-1][0] > self._group.log.last_index:
-            self._admitted_bytes -= self._admitted.pop()[1]
+        """Release the room of the appends that were admitted, but are not in the log."""
+        while self._admitted:
+            index, reserved_bytes = self._admitted[-1]
+            if index <= self._group.log.last_index:
+                break
+            self._admitted.pop()
+            self._admitted_bytes -= reserved_bytes
 
     def tick(self, now: int) -> None:
-        """Drop the events that are past their age while appends, which normally do that, are being refused."""
+        """Drop expired events while there is no room for appends. At other times, the appends themselves drop them."""
         self._forget_unappended()
         if self.used_bytes <= max(0, self.limit_bytes - self._refused_bytes):
             self._refused_bytes = 0

@@ -5,7 +5,8 @@ Members still exchange their changes by gossip. The leader appends the changes i
 member, and every new leader, first merges that archive into its own replica.
 
 A member may live for only minutes, whereas deletions must be remembered for days. The archive therefore also carries
-the checkpoints of `Horizon` from one member to the next.
+the checkpoints of `Horizon` from one member to the next. The *horizon* is the time before which deletions may have been
+forgotten, and a *checkpoint* records which changes existed at a certain time.
 
 Invariant: no replica has a higher horizon than the archive. Otherwise, a client that outlives all the members would
 reject changes from their replacements.
@@ -14,7 +15,7 @@ reject changes from their replacements.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from coordlib import cbor
 from coordlib.eventual.log import Place
@@ -38,6 +39,15 @@ def rows_of(block: bytes) -> list[list[bytes]]:
     return content if isinstance(content, list) else []
 
 
+class _Write(NamedTuple):
+    """The circumstances of a write to the archive. While they stay the same, further changes can be appended."""
+
+    guard: Compare
+    label: bytes  # after the write
+    horizon_ms: int
+    checkpoints: tuple[tuple[int, int], ...]
+
+
 class StoredMaps:
     """
     Keeps a member's replica of the eventual maps in sync with their archive in etcd.
@@ -54,20 +64,21 @@ class StoredMaps:
         self.saved = 0
         self._gossip = gossip
         self._label = b""  # the archive's label when the replica last contained all of it
-        self._written: tuple[object, ...] = ()  # guard, label, horizon and checkpoints of the last write
-        self._count_max = 0
+        self._last_write: _Write | None = None
+        self._count_max = 0  # the number of pieces at which the archive is rewritten
         gossip.saved_in_etcd(0)
 
     @property
     def is_current(self) -> bool:
         """True if there is nothing to load from the archive or to save to it."""
         replica = self.replica
-        return (
-            self._label == self.archive.label
-            and self.saved == replica.log.last
-            and self._gossip.wanted_horizon_ms <= replica.horizon_ms
-            and (not self.saved or self._written[-1] == self._gossip.horizon.checkpoints)
-        )
+        if self._label != self.archive.label or self.saved != replica.log.last:
+            return False
+        if self._gossip.wanted_horizon_ms > replica.horizon_ms:
+            return False
+        if not self.saved or self._last_write is None:
+            return True  # no changes were saved, so no checkpoints are needed
+        return self._last_write.checkpoints == self._gossip.horizon.checkpoints
 
     def load_gen(self) -> EtcdGen[bool]:
         """Merge the archive into the replica. Return False if the archive was replaced while it was being read."""
@@ -75,12 +86,13 @@ class StoredMaps:
         replica = self.replica
         last = self.replica.log.last
         (horizon_ms,) = self.archive.notes or [0]
-        if not last:
+        if not last:  # an empty replica has missed no deletions
             replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
+        # A replica that is behind the archive's horizon may have keys whose deletion the archive has forgotten.
         is_full_reload = horizon_ms > replica.horizon_ms
         checkpoints: list[tuple[int, int]] = []
 
-        def take(block: bytes) -> None:
+        def merge_block(block: bytes) -> None:
             content = cbor.decode(block)
             if isinstance(content, int):
                 checkpoints.append((content, replica.log.last))
@@ -90,7 +102,8 @@ class StoredMaps:
                 self._gossip.reschedule()
 
         if label != self._label or is_full_reload:
-            if not (yield from self.archive.read_gen(take)):
+            is_complete = yield from self.archive.read_gen(merge_block)
+            if not is_complete:
                 return False
             if is_full_reload:
                 replica.sweep(last, horizon_ms)
@@ -111,20 +124,26 @@ class StoredMaps:
         archive = self.archive
         replica = self.replica
         gossip = self._gossip
-        if not (yield from self.load_gen()) or self._label != archive.label:
+        is_loaded = yield from self.load_gen()
+        if not is_loaded or self._label != archive.label:
             return False
         last = replica.log.last
         checkpoints = gossip.horizon.checkpoints
         horizon_ms = max(replica.horizon_ms, gossip.wanted_horizon_ms)
-        is_added = self._written == (guard, archive.label, horizon_ms, checkpoints) and archive.count < self._count_max
-        blocks = self._blocks(self.saved, ()) if is_added else self._blocks(0, checkpoints)
-        if not (yield from archive.write_gen(guard, blocks, [horizon_ms], is_added=is_added)):
+        is_unchanged = self._last_write == _Write(guard, archive.label, horizon_ms, checkpoints)
+        is_added = is_unchanged and archive.count < self._count_max
+        if is_added:
+            blocks = self._blocks(since=self.saved, checkpoints=())
+        else:
+            blocks = self._blocks(since=0, checkpoints=checkpoints)
+        is_written = yield from archive.write_gen(guard, blocks, notes=[horizon_ms], is_added=is_added)
+        if not is_written:
             return False
         if not is_added:
             self._count_max = 2 * archive.count + ADDED_PIECES_MIN
         self.saved = last
         self._label = archive.label
-        self._written = (guard, archive.label, horizon_ms, checkpoints)
+        self._last_write = _Write(guard, archive.label, horizon_ms, checkpoints)
         replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
         gossip.saved_in_etcd(last)
         return True
@@ -136,11 +155,12 @@ class StoredMaps:
         A block is either a list of [map, key, state] rows, or the time of a checkpoint that covers all earlier blocks.
         This format is stored in etcd, so it must not change.
         """
+        # The changes up to each checkpoint come before it. The extra pair covers the changes after the last one.
         for time_ms, end in (*checkpoints, (None, INT_MAX)):
             is_complete = False
             while since < end and not is_complete:
                 rows, up_to, is_complete = self.replica.unsaved(since, REPLY_SIZE_BYTES)
                 since = min(up_to, end)
-                yield cbor.encode([(id, key, state) for id, key, number, state in rows if number <= end])
+                yield cbor.encode([(map_id, key, state) for map_id, key, number, state in rows if number <= end])
             if time_ms is not None:
                 yield cbor.encode(time_ms)

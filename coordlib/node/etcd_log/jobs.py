@@ -16,7 +16,7 @@ from coordlib.operations.backoff import backoff
 
 __all__ = ["NEVER", "Job"]
 
-NEVER: Final = 1 << 62
+NEVER: Final = 1 << 62  # a time in ms that is never reached
 RETRY_MS_MIN: Final = 20
 RETRY_MS_MAX: Final = 320
 
@@ -31,6 +31,7 @@ class Job:
         send: A function that sends a request and returns its number.
         on_damage: Called with the error when a value is damaged. It may raise that error.
         due_ms: A function that returns when the job should start, or `NEVER` if there is nothing to do.
+        begin: A function that returns a new generator for the operation.
         is_long: If True, resend a failed request instead of restarting the whole operation.
 
     Attributes:
@@ -54,29 +55,37 @@ class Job:
         self._due_ms = due_ms
         self._begin = begin
         self._is_long = is_long
-        self._running: tuple[EtcdGen[None], EtcdRequest] | None = None
-        self._failures = self._paused_until_ms = 0
+        self._operation: EtcdGen[None] | None = None  # None while the job is idle
+        self._request: EtcdRequest | None = None  # the request whose reply `_operation` is waiting for
+        self._failures = 0  # since an operation last finished
+        self._paused_until_ms = 0
 
     @property
     def deadline(self) -> int:
         """The time at which `run` should next be called."""
-        return NEVER if self.number else max(self._paused_until_ms, 0 if self._running else self._due_ms())
+        if self.number:
+            return NEVER  # the reply will continue the job
+        if self._request is not None:
+            return self._paused_until_ms  # the request failed, and is resent after the pause
+        return max(self._paused_until_ms, self._due_ms())
 
     def run(self, now: int) -> None:
-        if self._running is None:
+        """Start the operation, or resend the request that failed."""
+        if self._request is None:
             self._step(self._begin(), None, now)
         else:
-            self.number = self._send(self._running[1])
+            self.number = self._send(self._request)
 
     def replied(self, reply: EtcdReply, now: int) -> None:
-        assert self._running is not None
+        """Continue the operation with the reply to the request in flight, or back off if that request failed."""
+        assert self._operation is not None
         self.number = 0
         if isinstance(reply, Failed):
             if not self._is_long:
                 self.cancel()
             self._pause(reply.reason, now)
         else:
-            self._step(self._running[0], reply, now)
+            self._step(self._operation, reply, now)
 
     def _pause(self, problem: str, now: int) -> None:
         self.problem = problem
@@ -85,14 +94,17 @@ class Job:
 
     def cancel(self) -> None:
         """Abandon the running operation. etcd may still execute its last request."""
-        if self._running is not None:
-            self._running[0].close()
-        self._running = None
+        if self._operation is not None:
+            self._operation.close()
+        self._operation = None
+        self._request = None
         self.number = 0
         self.problem = ""
 
     def _step(self, operation: EtcdGen[None], reply: EtcdReply | None, now: int) -> None:
-        self._running = None
+        """Resume `operation` with `reply`, and send its next request if it has one."""
+        self._operation = None
+        self._request = None
         try:
             request = operation.send(reply)
         except StopIteration:
@@ -102,4 +114,6 @@ class Job:
             self._on_damage(error)
             self._pause(error.message, now)
         else:
-            self._running, self.number = (operation, request), self._send(request)
+            self.number = self._send(request)
+            self._operation = operation
+            self._request = request

@@ -59,7 +59,7 @@ class EtcdKernel(MemberKernel):
     ) -> None:
         self.run_id = random_bytes(16)
         self._settings = settings
-        self._are_maps_kept = False
+        self._are_maps_kept = False  # while closing: etcd or the leader has our changes to eventual maps
         self._memory_events = MemoryEvents()
         self._keyring = Keyring(keys, random_bytes)
         super().__init__(
@@ -88,9 +88,10 @@ class EtcdKernel(MemberKernel):
         machine = self._make_machine(())
         machine.admit_events = self._admit_events
         peers = EtcdPeers(self.peers, self._keyring, self.out, self._met)
-        self.log = self._consensus = EtcdLog(
+        self.log = EtcdLog(
             self._settings, self._keyring, peers, self.gossip, self.out, machine, self._memory_events, self._now
         )
+        self._consensus = self.log
         self.group = self._make_group(self.log, machine)
         self._quota = EventQuota(self.group, self._memory_events, self._tuning.etcd_events_limit)
         self.group.service.check_known = self._check_command
@@ -101,8 +102,12 @@ class EtcdKernel(MemberKernel):
         return self._keyring.cluster_uuid
 
     def _check_command(self, command: bytes) -> None:
-        number = cbor.read(command)[0]  # or a guard
-        declared = COMMANDS[number] if type(number) is int else decode_command(command, self.group.machine.limits)[0]
+        """Refuse a command that changes the membership, or that some member does not know."""
+        number = cbor.read(command)[0]
+        if type(number) is int:
+            declared = COMMANDS[number]
+        else:  # the command begins with a guard instead of its number
+            declared = decode_command(command, self.group.machine.limits)[0]
         if declared.kind is MemberRegistry:
             raise UsageError(
                 "this cluster has its log in etcd, so its members are the processes that run. Nothing was changed. "
@@ -111,6 +116,7 @@ class EtcdKernel(MemberKernel):
         self.profiles.check_known(self.group.machine, command)
 
     def _admit_events(self, size_bytes: int) -> None:
+        """Reserve room for an append. Before the first one, propose `Streams.introduce`, as `events` explains."""
         machine = self.group.machine
         if machine.kind(Streams).next == 1:
             self.profiles.check_known(machine, Streams.introduce.encode())
@@ -126,6 +132,7 @@ class EtcdKernel(MemberKernel):
         self._quota.tick(now)
 
     def _met(self, name: str) -> None:
+        """Treat the link to the member `name` as up, because it now accepts our messages."""
         self._link_up(name)
         if name == self.log.leader:
             self._report_status(self._now)
@@ -158,4 +165,9 @@ class EtcdKernel(MemberKernel):
                 )
                 self.out.log(logging.ERROR, "eventual.not-saved", text)
             return True
-        return self._are_maps_kept and not self._hand_over() and self.log.leave()
+        if not self._are_maps_kept:
+            return False
+        is_handing_over = self._hand_over()
+        if is_handing_over:
+            return False
+        return self.log.leave()

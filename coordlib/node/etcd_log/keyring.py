@@ -54,14 +54,15 @@ class Keyring:
     """
 
     def __init__(self, keys: ClusterKeys, random_bytes: Callable[[int], bytes]) -> None:
-        self.value = self.cluster_uuid = b""
+        self.value = b""
+        self.cluster_uuid = b""
         self.secret_ids = keys.epoch_ids
         self.random_bytes = random_bytes
         self._secrets = {
             epoch.epoch_id: hkdf(epoch.handshake_psk, salt=b"", info=b"coordlib 1 etcd", size=32)
             for epoch in keys.epochs
         }
-        self._copies: dict[bytes, bytes] = {}  # by the id of the secret
+        self._copies: dict[bytes, bytes] = {}  # the sealed copies of the data keys, by the id of the secret
         self._data_keys: list[bytes] = []  # the newest one last
 
     def read(self, value: bytes) -> None:
@@ -83,13 +84,14 @@ class Keyring:
             )
         try:
             copies = dict(cbor.decode(value[1:]))
-            id = next((id for id in self.secret_ids if id in copies), None)
-            if id is None:
+            secret_id = next((secret_id for secret_id in self.secret_ids if secret_id in copies), None)
+            if secret_id is None:
                 raise StartError(
                     "the cluster under this prefix in etcd has another secret or another name. Give this member the "
                     "same as the others. To change the secret, start the members with [new, old] first"
                 )
-            self.cluster_uuid, self._data_keys = cbor.decode(_open(self._secrets[id], id, copies[id]))
+            content = _open(self._secrets[secret_id], secret_id, copies[secret_id])
+            self.cluster_uuid, self._data_keys = cbor.decode(content)
         except (cbor.CBORError, InvalidTag, TypeError, ValueError):
             raise damaged(b"cluster") from None
         self.value = value
@@ -97,7 +99,7 @@ class Keyring:
 
     def first(self, cluster_uuid: bytes) -> bytes:
         """Return the encoded keyring for a new cluster, containing one random data key."""
-        return self._encode(cluster_uuid, [self.random_bytes(32)], {})
+        return self._encode(cluster_uuid, [self.random_bytes(32)], others={})
 
     def revised(self, secrets_of_members: Collection[Collection[bytes]]) -> bytes:
         """
@@ -108,16 +110,19 @@ class Keyring:
         that the old secret cannot decrypt later values.
         """
         own = set(self.secret_ids)
-        has_retired = not own.union(*secrets_of_members).issuperset(self._copies)
+        in_use = own.union(*secrets_of_members)
+        has_retired = not in_use.issuperset(self._copies)
+        # Only this member's secrets will open the new keyring, so every member must have one of them.
         if has_retired and all(own.intersection(ids) for ids in secrets_of_members):
-            return self._encode(self.cluster_uuid, [*self._data_keys, self.random_bytes(32)], {})
+            return self._encode(self.cluster_uuid, [*self._data_keys, self.random_bytes(32)], others={})
         if own.issubset(self._copies):
             return self.value
-        return self._encode(self.cluster_uuid, self._data_keys, self._copies)
+        return self._encode(self.cluster_uuid, self._data_keys, others=self._copies)
 
     def _encode(self, cluster_uuid: bytes, data_keys: list[bytes], others: dict[bytes, bytes]) -> bytes:
+        """Encode a keyring with a new copy for each of this member's secrets, in addition to the copies in `others`."""
         content = cbor.encode((cluster_uuid, data_keys))
-        own = {id: self._seal(secret, id, content) for id, secret in self._secrets.items()}
+        own = {secret_id: self._seal(secret, secret_id, content) for secret_id, secret in self._secrets.items()}
         return bytes([FORMAT_VERSION]) + cbor.encode(others | own)
 
     def seal(self, key: bytes, data: bytes) -> bytes:
@@ -126,7 +131,8 @@ class Keyring:
 
         Every call returns a different value.
         """
-        return len(self._data_keys).to_bytes(2) + self._seal(self._data_keys[-1], key, data)
+        key_number = len(self._data_keys)  # of the newest data key, counting from 1
+        return key_number.to_bytes(2) + self._seal(self._data_keys[-1], key, data)
 
     def open(self, key: bytes, value: bytes) -> bytes:
         """
@@ -136,7 +142,8 @@ class Keyring:
             DamagedValue: The value was not sealed by a member for this key.
         """
         try:
-            return _open(self._data_keys[int.from_bytes(value[:2]) - 1], key, value[2:])
+            key_number = int.from_bytes(value[:2])
+            return _open(self._data_keys[key_number - 1], key, value[2:])
         except (InvalidTag, IndexError):
             raise damaged(key) from None
 
@@ -149,6 +156,7 @@ class Keyring:
         return True
 
     def _seal(self, secret: bytes, place: bytes, data: bytes) -> bytes:
+        """Encrypt `data` with a key derived from `secret` and a random salt. It opens only with the same `place`."""
         salt = self.random_bytes(_SALT_SIZE)
         return salt + AESGCM(MACKey(secret).mac(salt)).encrypt(_NONCE, data, place)
 

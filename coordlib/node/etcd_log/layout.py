@@ -13,7 +13,7 @@ tail                   the `Position` after the last record
 votes/<id>/<name>      only for `move`: where the log on the disk of a former member ends
 =====================  =========================================================================================
 
-Other keys are ignored.
+Other keys are ignored. To *seal* a value is to encrypt and authenticate it with the `Keyring`.
 
 The storage format is described in docs/internals/formats-disk.md. Members read and watch ranges of keys, so the order
 of the names matters.
@@ -29,7 +29,17 @@ from coordlib import cbor
 from coordlib.node.etcd_log.keyring import Keyring, damaged
 from coordlib.node.etcd_log.requests import Compare, DeleteOp, EtcdRequest, GetOp, PutOp, Txn
 
-__all__ = ["Archive", "EtcdGen", "LeaderEntry", "MemberEntry", "Position", "cut", "members_in", "record_key"]
+__all__ = [
+    "Archive",
+    "EtcdGen",
+    "LeaderEntry",
+    "MemberEntry",
+    "Position",
+    "SnapshotNotes",
+    "cut",
+    "members_in",
+    "record_key",
+]
 
 T = TypeVar("T")
 EtcdGen: TypeAlias = Generator[EtcdRequest, Any, T]
@@ -57,6 +67,8 @@ _POSITION: Final = struct.Struct(">Q16s")
 
 
 class MemberEntry(NamedTuple):
+    """The registration of a running member."""
+
     run_id: bytes  # chosen at random on each start
     endpoint: str
     lease: int
@@ -69,14 +81,18 @@ def members_in(found: Mapping[bytes, bytes], keyring: Keyring) -> dict[str, Memb
 
     Values that were not written by a member are skipped.
     """
-    return {
-        key.removeprefix(MEMBERS).decode(): MemberEntry(*cbor.decode(keyring.open(key, value))[:4])
-        for key, value in found.items()
-        if key.startswith(MEMBERS) and keyring.is_authentic(key, value)
-    }
+    members = {}
+    for key, value in found.items():
+        if key.startswith(MEMBERS) and keyring.is_authentic(key, value):
+            name = key.removeprefix(MEMBERS).decode()
+            fields = cbor.decode(keyring.open(key, value))
+            members[name] = MemberEntry(*fields[: len(MemberEntry._fields)])  # a newer version may add fields
+    return members
 
 
 class LeaderEntry(NamedTuple):
+    """The value of the leader key. The defaults stand for no leader."""
+
     name: str = ""
     run_id: bytes = b""
     term: int = 0  # 0 if the previous leader chose this member, but its term has not begun yet
@@ -94,6 +110,7 @@ class Position(NamedTuple):
     tag: bytes = bytes(TAG_SIZE)  # the last bytes of the record's sealed value
 
     def after(self, value: bytes) -> Position:
+        """Return the position after the next record, whose sealed value is `value`."""
         return Position(self.number + 1, value[-TAG_SIZE:])
 
     def encode(self) -> bytes:
@@ -104,6 +121,16 @@ class Position(NamedTuple):
         if len(value) != _POSITION.size:
             raise damaged(TAIL)
         return Position(*_POSITION.unpack(value))
+
+
+class SnapshotNotes(NamedTuple):
+    """The notes in the label of the snapshot's `Archive`, which say where to continue reading after loading it."""
+
+    last_index: int  # of the last entry that the snapshot covers
+    # The term and the `Position` of the record after which reading continues.
+    term: int
+    record_number: int
+    record_tag: bytes
 
 
 def record_key(number: int) -> bytes:
@@ -134,12 +161,15 @@ class Archive:
     """
 
     def __init__(self, key: bytes, keyring: Keyring, piece_size_bytes: int = PIECE_SIZE_BYTES) -> None:
-        self.label = self._folder = b""
-        self.version = self.count = self.size_bytes = 0
+        self.label = b""
+        self.version = 0
+        self.count = 0
+        self.size_bytes = 0
         self.notes: Sequence[Any] = ()
-        self._key = key
+        self._key = key  # of the label
+        self._folder = b""  # the key prefix of the current pieces
         self._keyring = keyring
-        self._size_bytes = piece_size_bytes
+        self._piece_size_bytes = piece_size_bytes
 
     def take(self, label: bytes) -> int:
         """
@@ -170,11 +200,14 @@ class Archive:
         block = b""
         for first in range(0, count, PIECES_READ_MAX):
             end = min(first + PIECES_READ_MAX, count)
-            reply = yield Txn((), (GetOp(self._key), GetOp(_piece_key(folder, first), _piece_key(folder, end))))
+            get_pieces = GetOp(_piece_key(folder, first), _piece_key(folder, end))
+            reply = yield Txn((), (GetOp(self._key), get_pieces))
             found = dict(reply.items)
-            for key in (_piece_key(folder, number) for number in range(first, end)):
+            for number in range(first, end):
+                key = _piece_key(folder, number)
                 if key not in found and found.get(self._key) != label:
                     return False
+                # If a piece is missing although the label is unchanged, `open` raises `DamagedValue`.
                 piece, is_last = cbor.decode(self._keyring.open(key, found.get(key, b"")))
                 block += piece
                 if is_last:
@@ -197,6 +230,7 @@ class Archive:
         Return False if the condition `guard` no longer holds, or if another writer has changed the archive.
 
         Args:
+            notes: The values to store in the new label.
             also: Extra operations to perform in the same transaction that updates the label.
         """
         conditions = (guard, Compare(self._key, self.label))
@@ -205,16 +239,21 @@ class Archive:
         folder = self._folder
         count = self.count
         size_bytes = self.size_bytes
+        # The operations are sent one step late, so that the last piece shares a transaction with the label.
         operations: list[PutOp | DeleteOp] = []
         if not is_added:
             folder = b"%s/%s" % (self._key, self._keyring.random_bytes(8).hex().encode())
-            count = size_bytes = 0
-            operations += self._sweep(sorted(filter(None, (self._folder, folder))))
+            count = 0
+            size_bytes = 0
+            kept = [self._folder, folder] if self._folder else [folder]
+            operations += self._delete_other_folders(kept)
         for block in blocks:
             size_bytes += len(block)
-            for piece in cut(block, self._size_bytes):
-                if operations and not (yield Txn(conditions, tuple(operations))).is_done:
-                    return False
+            for piece in cut(block, self._piece_size_bytes):
+                if operations:
+                    reply = yield Txn(conditions, tuple(operations))
+                    if not reply.is_done:
+                        return False
                 key = _piece_key(folder, count)
                 operations = [PutOp(key, seal(key, cbor.encode(piece)))]
                 count += 1
@@ -224,13 +263,15 @@ class Archive:
             self.take(label)
         return bool(reply.is_done)
 
-    def _sweep(self, kept: list[bytes]) -> Iterator[DeleteOp]:
-        """
-        Return the etcd operations that delete old copies of the archive.
-
-        `kept` is the sorted list of the key prefixes of the copies to keep.
-        """
-        return map(DeleteOp, [self._key + b"/", *(folder + b"0" for folder in kept)], [*kept, self._key + b"0"])
+    def _delete_other_folders(self, kept: list[bytes]) -> list[DeleteOp]:
+        """Return the operations that delete the ranges of this archive's keys around the folders in `kept`."""
+        deletions = []
+        start = self._key + b"/"
+        for folder in sorted(kept):
+            deletions.append(DeleteOp(start, folder))
+            start = folder + b"0"  # just after the folder's pieces, because "0" follows "/"
+        deletions.append(DeleteOp(start, self._key + b"0"))
+        return deletions
 
 
 def _piece_key(folder: bytes, number: int) -> bytes:

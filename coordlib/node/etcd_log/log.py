@@ -1,6 +1,14 @@
 """
 An `OrderedLog` that is stored in etcd. It performs no I/O itself, but emits `requests` and consumes their replies.
 
+The log is a series of numbered *records* in etcd, and the key `tail` says where it ends. The leader is the member that
+is named in the key `leader`. Its *guard* is the condition that this key still has the value that it wrote. `layout`
+lists all the keys.
+
+The work is divided into `Job`s that run side by side. One reads and appends records, one renews this member's lease,
+and one loads snapshots. On the leader, three more confirm reads, save snapshots and save the eventual maps. Each job
+runs a `_gen` method, which yields a request to etcd and is resumed with the reply.
+
 A member *polls* etcd with a single linearizable read that returns the members, the leader and the next records. It
 polls at regular intervals, when its watch reports a change, and after any write that was refused or went unanswered. It
 then takes whichever of these steps is next::
@@ -26,7 +34,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from coordlib import cbor
 from coordlib.config.model import MemberSettings
@@ -54,6 +62,7 @@ from coordlib.node.etcd_log.layout import (
     LeaderEntry,
     MemberEntry,
     Position,
+    SnapshotNotes,
     record_key,
 )
 from coordlib.node.etcd_log.peers import EtcdPeers
@@ -113,6 +122,14 @@ It is needed because this module uses b"" to mean that a key is absent.
 """
 
 
+class _PendingSnapshot(NamedTuple):
+    """A snapshot that the leader has begun, and has yet to write to etcd."""
+
+    notes: SnapshotNotes
+    state: SnapshotSource
+    blocks: Iterator[bytes]  # produced from `state` as they are written
+
+
 class EtcdLog:
     """
     A replicated log that uses etcd, rather than Raft, to order entries and to elect a leader.
@@ -139,15 +156,22 @@ class EtcdLog:
         self._out = out
         self._machine = machine
         self._events = events
-        self._now = self._warning_ms = self.received_ms = now
+        self._now = now
+        self._warning_ms = now  # when the next warning may be logged
         self._piece_size_bytes = min(settings.tuning.chunk_size_bytes, PIECE_SIZE_BYTES)
         self._records = Records(keyring)
         self._state = Archive(STATE, keyring, self._piece_size_bytes)
         self._maps = StoredMaps(Archive(REPLICA, keyring, self._piece_size_bytes), gossip)
 
-        self.term = self.snapshot_index = self.snapshot_size_bytes = 0
+        # `OrderedLog` describes these.
+        self.term = 0
+        self.snapshot_index = 0
+        self.snapshot_size_bytes = 0
+        self.received_ms = now
         self.leader = ""
-        self.is_leader = self.wants_commits = self.has_news = False
+        self.is_leader = False
+        self.wants_commits = False
+        self.has_news = False
         self.committed = self._records.committed
         self.confirmed: list[tuple[object, int]] = []
         self.failed: list[object] = []
@@ -158,41 +182,46 @@ class EtcdLog:
         self.receive = peers.receive
 
         # Reading.
-        self._poll_ms = 0  # when the next poll is due
-        self._polled_ms = self._led_ms = now  # when a poll was last answered, and last found a leader
+        self._poll_ms = 0  # when the next poll is due; 0 means at once
+        self._polled_ms = now  # when a poll was last answered
+        self._leader_seen_ms = now  # when a poll last found a leader
         self._revision = 0  # etcd's revision at the last poll
         self._records_read_max = RECORDS_READ_MIN
-        self._must_load = False
-        self._watch = (0, False)  # the watch's request number, and whether it includes the records
-        self._watched: list[Item] = []
+        self._must_load = False  # the snapshot or the eventual maps must be loaded before polling continues
+        self._watch_number = 0  # the number of the watch's request, or 0 if no watch is running
+        self._watch_has_records = False  # whether the latest watch covers the records too
+        self._watched: list[Item] = []  # changes that the watch has delivered, and that are not processed yet
         # Membership.
-        self._lease = self._renew_ms = 0
-        self._lease_ms = 1000 * max(LEASE_SECONDS_MIN, -(-settings.timing.election_ms_max // 1000))
-        self._has_joined = self._is_leaving = False
+        self._lease = 0  # the id of this member's lease, or 0 if it has none
+        self._renew_ms = 0  # when the lease is next renewed
+        election_seconds = -(-settings.timing.election_ms_max // 1000)  # rounded up
+        self._lease_ms = 1000 * max(LEASE_SECONDS_MIN, election_seconds)
+        self._has_joined = False  # stays True once this member has been registered
+        self._is_leaving = False
         # Leading.
         self._guard = Compare(LEADER, b"")
         self._backlog = Backlog(0, self._piece_size_bytes)
         self._refusal = ""  # why etcd has no room for the batch in flight
-        self._reads: list[object] = []
-        # The notes for the label, the state, and the blocks to write.
-        self._snapshot: tuple[list[Any], SnapshotSource, Iterator[bytes]] | None = None
-        self._successor = ""
+        self._reads: list[object] = []  # the reads that wait for confirmation
+        self._snapshot: _PendingSnapshot | None = None
+        self._successor = ""  # the member to which the leadership is being handed over
         self._reached_ms = now  # when this member was last a follower, or could reach half of the members
         self._maps_ms = 0  # when the eventual maps may be saved next
         self._maps_owed = 0  # the last change to the maps that must be saved before resigning
 
         self._requests: list[tuple[int, EtcdRequest]] = []
         self._replies: list[tuple[int, EtcdReply]] = []
+        # Each job has a function that says when it is due (0 means at once), and the operation that it then runs.
         job = partial(Job, self._send, self._note_damage)
         self._log_job = job(self._log_due_ms, self._log_gen)
         self._lease_job = job(self._lease_due_ms, self._lease_gen)
         self._leader_jobs = (
-            job(lambda: 0 if self._reads else NEVER, self._confirm_gen),
-            job(lambda: 0 if self._snapshot else NEVER, self._save_gen, is_long=True),
+            job(self._confirm_due_ms, self._confirm_gen),
+            job(self._save_due_ms, self._save_gen, is_long=True),
             job(self._maps_due_ms, self._save_maps_gen, is_long=True),
         )
-        loading = job(lambda: 0 if self._must_load else NEVER, self._load_gen, is_long=True)
-        self._jobs = (self._log_job, self._lease_job, loading, *self._leader_jobs)
+        load_job = job(self._load_due_ms, self._load_gen, is_long=True)
+        self._jobs = (self._log_job, self._lease_job, load_job, *self._leader_jobs)
 
     # -- for the group -------------------------------------------------------------------------------------
 
@@ -206,6 +235,7 @@ class EtcdLog:
 
     @property
     def is_saving_snapshot(self) -> bool:
+        # Only the leader saves snapshots. A follower claims to be busy, so that the group never asks it for one.
         return not self.is_leader or self._snapshot is not None
 
     def propose(self, data: bytes) -> Entry:
@@ -228,13 +258,15 @@ class EtcdLog:
 
     def hand_over(self) -> bool:
         if self.is_leader and not self._successor:
-            self.transfer_leadership(next(iter(self.successors(0)), ""))
+            first_candidate = next(iter(self.successors(0)), "")
+            self.transfer_leadership(first_candidate)
         return self._successor != ""
 
     def save_snapshot(self, index: int, state: SnapshotSource) -> None:
         term, position = self._records.end_before(index)
         blocks = snapshot_blocks(self._machine, state, self._events, self._piece_size_bytes)
-        self._snapshot = ([index, term, *position], state, blocks)
+        notes = SnapshotNotes(index, term, position.number, position.tag)
+        self._snapshot = _PendingSnapshot(notes, state, blocks)
 
     # -- for `Leadership` ----------------------------------------------------------------------------------
 
@@ -246,7 +278,7 @@ class EtcdLog:
     def commit_index(self) -> int:
         return self._records.index
 
-    voters = ()
+    voters = ()  # etcd elects the leader, so no member votes
 
     def successors(self, index: int) -> dict[str, int]:
         """
@@ -259,7 +291,8 @@ class EtcdLog:
 
     def transfer_leadership(self, name: str) -> None:
         if name:
-            self._successor, self._maps_owed = name, self._maps.replica.log.last
+            self._successor = name
+            self._maps_owed = self._maps.replica.log.last
 
     def leave(self) -> bool:
         """
@@ -268,7 +301,8 @@ class EtcdLog:
         Return True once the lease is gone, or the attempt to revoke it has failed.
         """
         if not self._is_leaving:
-            self._is_leaving, self._maps_owed = True, self._maps.replica.log.last
+            self._is_leaving = True
+            self._maps_owed = self._maps.replica.log.last
         return not self._lease or self._lease_job.problem != ""
 
     # -- for the driver and the kernel ---------------------------------------------------------------------
@@ -281,7 +315,9 @@ class EtcdLog:
         self._replies.append((number, reply))
 
     def _send(self, request: EtcdRequest) -> int:
-        number = self.counters["etcd_requests"] = self.counters["etcd_requests"] + 1
+        """Queue `request` for the driver, and return the number that its reply will carry."""
+        self.counters["etcd_requests"] += 1
+        number = self.counters["etcd_requests"]
         self._requests.append((number, request))
         return number
 
@@ -307,14 +343,14 @@ class EtcdLog:
         """
         peers = self._peers
         peers.remind()
-        missed = sorted(peers.members.keys() - {self.node_id, *peers.connected()})
-        if not self.is_leader or 2 * len(missed) <= len(peers.members):
+        unreachable = sorted(peers.members.keys() - {self.node_id, *peers.connected()})
+        if not self.is_leader or 2 * len(unreachable) <= len(peers.members):
             self._reached_ms = self._now
-        # Crashed members' leases have expired by then.
         elif self._now - self._reached_ms >= 2 * self._lease_ms:
-            text = f"this member cannot reach {', '.join(missed)}, so it hands over the leadership"
+            # The leases of crashed members have expired by now, so these members are alive.
+            text = f"this member cannot reach {', '.join(unreachable)}, so it hands over the leadership"
             self._out.log(logging.WARNING, "leader.transfer", text)
-            self.transfer_leadership(missed[self.term % len(missed)])
+            self.transfer_leadership(unreachable[self.term % len(unreachable)])
 
     def tick(self, now: int) -> None:
         """Record the current time. Due work is left to `advance`, so that pending replies are processed first."""
@@ -341,30 +377,36 @@ class EtcdLog:
         return False
 
     def _take_reply(self, number: int, reply: EtcdReply) -> None:
+        """Pass a reply to the job or the watch that sent request `number`."""
         if isinstance(reply, Failed):
-            self.counters["etcd_failures"] += 1
-            if reply.is_final and not self._has_joined:
-                raise StartError(reply.reason)
-            if number != self._watch[0]:
-                self._warn(reply.reason)
-            if number == self._log_job.number:
-                self._poll_ms = 0
-                self._records_read_max = RECORDS_READ_MIN
-                if reply.is_full and self._backlog:
-                    self._refusal = reply.reason
-        if number != self._watch[0]:
+            self._note_failure(number, reply)
+        if number != self._watch_number:
             for job in self._jobs:
                 if job.number == number:
                     job.replied(reply, self._now)
         elif not isinstance(reply, WatchReply):
-            # The next poll reads what was missed, and starts a new watch.
-            self._watch = (0, self._watch[1])
+            # The watch has ended. The next poll reads what was missed, and starts a new watch.
+            self._watch_number = 0
         elif len(self._watched) < RECORDS_READ_MAX:
+            # Skip the deletions of old records. The other keys that are watched sort before the records.
             self._watched += [item for item in reply.items if item.value or item.key < RECORDS]
         else:
             self._poll_ms = 0
 
+    def _note_failure(self, number: int, failure: Failed) -> None:
+        self.counters["etcd_failures"] += 1
+        if failure.is_final and not self._has_joined:
+            raise StartError(failure.reason)
+        if number != self._watch_number:
+            self._warn(failure.reason)
+        if number == self._log_job.number:
+            self._poll_ms = 0
+            self._records_read_max = RECORDS_READ_MIN
+            if failure.is_full and self._backlog:
+                self._refusal = failure.reason
+
     def _note_damage(self, error: DamagedValue) -> None:
+        """Stop a member that is still starting. One that has joined only warns, and waits for a repair."""
         if not self._has_joined:
             raise error
         self._warn(error.message)
@@ -382,12 +424,13 @@ class EtcdLog:
         if self.is_leader:
             has_work = self._may_resign
         elif self._must_load or len(self.committed) > self._settings.tuning.committed_entries_max:
-            return NEVER
+            return NEVER  # read no more until the load has finished, or the group has applied some entries
         else:
-            has_work = self._has_joined and self.wants_commits and not self._watch[1]
+            has_work = self._has_joined and self.wants_commits and not self._watch_has_records
         return 0 if has_work or self._watched else self._poll_ms
 
     def _log_gen(self) -> EtcdGen[None]:
+        """Read what is new in etcd. On the leader, then append one record or resign."""
         if self._watched:
             self._take_watched()
         if self._now >= self._poll_ms:
@@ -409,19 +452,24 @@ class EtcdLog:
         items, self._watched = self._watched, []
         for key, value in items:
             if RECORDS < key < self._records.next_key:
-                continue
-            with suppress(DamagedValue):
-                if self._poll_ms and key == self._records.next_key and self._take_record(value):
-                    continue
-            self._poll_ms = 0
+                continue  # this record has been read already
+            is_taken = False
+            if self._poll_ms != 0 and key == self._records.next_key:
+                with suppress(DamagedValue):
+                    is_taken = self._take_record(value)
+            if not is_taken:
+                self._poll_ms = 0
 
     def _keep_watching(self, *, is_renewed: bool) -> None:
+        """Start a new watch if `is_renewed` is true, or if the latest one covers the wrong keys."""
         has_records = self.wants_commits and not self.is_leader
-        if is_renewed or has_records != self._watch[1]:
-            watch = WatchRange(CLOSED, REPLICA if has_records else RECORDS, self._revision + 1)
-            self._watch = (self._send(watch), has_records)
+        if is_renewed or has_records != self._watch_has_records:
+            end = REPLICA if has_records else RECORDS  # REPLICA is the first key after the records
+            self._watch_number = self._send(WatchRange(CLOSED, end, self._revision + 1))
+            self._watch_has_records = has_records
 
     def _take_record(self, value: bytes) -> bool:
+        """Process the next record of the log. Return False if it does not follow the previous one."""
         committed = self.committed
         count = len(self.committed)
         if not self._records.take(value):
@@ -429,91 +477,123 @@ class EtcdLog:
         if any(committed[place].data for place in range(count, len(committed))):
             self.received_ms = self._now
         if self.is_leader and self._records.term == self.term:
-            self._backlog.written()
+            self._backlog.written()  # only this member writes records in its term
             self._refusal = ""
         elif self.is_leader:
             self._become_follower()
         return True
 
     def _poll_gen(self) -> EtcdGen[None]:
-        records = self._records
+        """Poll etcd, and take the next of the steps that the module's docstring shows."""
+        state_version = self._state.version
+        maps_version = self._maps.archive.version
+        polled = yield from self._fetch_gen()
+        has_cluster = yield from self._check_cluster_gen(polled)
+        if not has_cluster:
+            return
+        yield from self._delete_stray_keys_gen(polled)
+        is_current = yield from self._read_gen(polled, state_version, maps_version)
+        self._peers.take(polled)
+        leader_value = polled.get(LEADER, b"")
+        leader = self._note_leader(leader_value)
+        if not is_current:
+            self._poll_ms = 0
+            self._keep_watching(is_renewed=False)
+            return
+        self._keep_watching(is_renewed=not self._watch_number)
+        if not self._lease or self._is_leaving:
+            return
+        is_registered = yield from self._register_gen(polled)
+        if is_registered and self._should_campaign(leader_value, leader):
+            yield from self._campaign_gen(leader_value)
+
+    def _fetch_gen(self) -> EtcdGen[dict[bytes, bytes]]:
+        """Send the read of a poll, schedule the next poll, and return the values that etcd holds by key."""
         first = self._records.position.number + 1
         self._poll_ms = NEVER  # until the reply arrives, unless something triggers another poll
-        versions = (self._state.version, self._maps.archive.version)
         next_records = GetOp(record_key(first), record_key(first + self._records_read_max))
         reply = yield Txn((), (*HEAD, next_records, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL)))
         self._polled_ms = self._now
         self._revision = reply.revision
         self._records_read_max = min(2 * self._records_read_max, RECORDS_READ_MAX)
-        found = {key: value or _EMPTY for key, value in reply.items}
-        is_busy = records.next_key in found and not self._watch[1]
-        self._poll_ms = min(self._poll_ms, self._now + (BUSY_POLL_MS if is_busy else POLL_MS))
-        if not (yield from self._check_cluster_gen(found)):
-            return
-        yield from self._clear_gen(found)
-        is_current = yield from self._read_gen(found, versions)
-        self._peers.take(found)
-        value = found.get(LEADER, b"")
-        leader = LeaderEntry(*cbor.decode(self._keyring.open(LEADER, value))[:3]) if value else LeaderEntry()
-        if value:
-            self._led_ms = self._now
-        if not self.is_leader or value != self._guard.value:
-            is_usable = leader.term and leader.name != self.node_id and self._is_registered
-            self._become_follower(leader.name if is_usable else "", leader.term)
-        if not is_current:
-            self._poll_ms = 0
-            self._keep_watching(is_renewed=False)
-            return
-        self._keep_watching(is_renewed=not self._watch[0])
-        if self._lease and not self._is_leaving and (yield from self._register_gen(found)):
-            patience_ms = 0 if self._settings.tuning.priority else 2 * POLL_MS
-            is_free = not value and self._now >= self._led_ms + patience_ms
-            if not self.is_leader and (is_free or leader.run_id == self._peers.run_id):
-                yield from self._campaign_gen(value)
+        polled = {key: value or _EMPTY for key, value in reply.items}
+        is_busy = self._records.next_key in polled and not self._watch_has_records
+        interval_ms = BUSY_POLL_MS if is_busy else POLL_MS
+        self._poll_ms = min(self._poll_ms, self._now + interval_ms)
+        return polled
 
-    def _check_cluster_gen(self, found: dict[bytes, bytes]) -> EtcdGen[bool]:
+    def _note_leader(self, leader_value: bytes) -> LeaderEntry:
+        """Decode the value of the leader key, and become a follower unless it is this leader's own value."""
+        leader = LeaderEntry()
+        if leader_value:
+            fields = cbor.decode(self._keyring.open(LEADER, leader_value))
+            leader = LeaderEntry(*fields[: len(LeaderEntry._fields)])
+            self._leader_seen_ms = self._now
+        if not self.is_leader or leader_value != self._guard.value:
+            # A leader is of use only once its term has begun, and once it can know of this member.
+            is_usable = leader.term != 0 and leader.name != self.node_id and self._is_registered
+            self._become_follower(leader.name if is_usable else "", leader.term)
+        return leader
+
+    def _should_campaign(self, leader_value: bytes, leader: LeaderEntry) -> bool:
+        """Return True if this member does not lead, and the leader key is free or names this member."""
+        if self.is_leader:
+            return False
+        # A member without priority gives the others time to campaign first.
+        patience_ms = 0 if self._settings.tuning.priority else 2 * POLL_MS
+        is_free = not leader_value and self._now >= self._leader_seen_ms + patience_ms
+        return is_free or leader.run_id == self._peers.run_id
+
+    def _check_cluster_gen(self, polled: dict[bytes, bytes]) -> EtcdGen[bool]:
         """
-        Return True if this member's cluster exists in etcd, according to the poll result `found`.
+        Return True if this member's cluster exists in etcd, according to the poll result `polled`.
 
         If the cluster has never existed, try to create it and return False.
         """
         keyring = self._keyring
-        known = self._keyring.cluster_uuid
-        if CLOSED in found:
-            raise StartError(f"this cluster in etcd is closed: {found[CLOSED].decode(errors='replace')}")
-        if CLUSTER not in found:
-            if known or found.keys() & {TAIL, STATE, REPLICA, record_key(1)}:
+        known_uuid = keyring.cluster_uuid  # b"" until this member has read a keyring
+        if CLOSED in polled:
+            raise StartError(f"this cluster in etcd is closed: {polled[CLOSED].decode(errors='replace')}")
+        if CLUSTER not in polled:
+            if known_uuid or polled.keys() & {TAIL, STATE, REPLICA, record_key(1)}:
                 yield from self._close_gen("its keys were deleted", b"")
-            if self._settings.is_restart:
-                raise StorageCorrupt(
-                    "this member's cluster was deleted from etcd, and an automatic restart forms no new one. To begin "
-                    "with an empty cluster, restart the application"
-                )
-            first = (PutOp(CLUSTER, keyring.first(keyring.random_bytes(16))), PutOp(TAIL, Position().encode()))
-            self._poll_ms = 0
-            if (yield Txn((Compare(CLUSTER, b""), Compare(CLOSED, b"")), first)).is_done:
-                self._out.log(logging.INFO, "cluster.formed", "formed a new cluster in etcd")
+            yield from self._form_cluster_gen()
             return False
-        keyring.read(found[CLUSTER])
-        if known not in (b"", keyring.cluster_uuid):
+        keyring.read(polled[CLUSTER])
+        if known_uuid not in (b"", keyring.cluster_uuid):
             raise StorageCorrupt(
                 "this member's cluster was deleted from etcd, and another one has its prefix now. Restart the process "
                 "to join that one"
             )
         return True
 
-    def _clear_gen(self, found: dict[bytes, bytes]) -> EtcdGen[None]:
+    def _form_cluster_gen(self) -> EtcdGen[None]:
+        """Write the keys of an empty cluster, unless another member does so first."""
+        if self._settings.is_restart:
+            raise StorageCorrupt(
+                "this member's cluster was deleted from etcd, and an automatic restart forms no new one. To begin "
+                "with an empty cluster, restart the application"
+            )
+        cluster_uuid = self._keyring.random_bytes(16)
+        first_keys = (PutOp(CLUSTER, self._keyring.first(cluster_uuid)), PutOp(TAIL, Position().encode()))
+        self._poll_ms = 0
+        reply = yield Txn((Compare(CLUSTER, b""), Compare(CLOSED, b"")), first_keys)
+        if reply.is_done:
+            self._out.log(logging.INFO, "cluster.formed", "formed a new cluster in etcd")
+
+    def _delete_stray_keys_gen(self, polled: dict[bytes, bytes]) -> EtcdGen[None]:
         """
         Delete the leader key and this member's registration key from etcd if another program has overwritten them.
 
         The effect is the same as if the key's lease had expired.
         """
         for key in (LEADER, MEMBERS + self.node_id.encode()):
-            if key in found and not self._keyring.is_authentic(key, found[key]):
-                value = found.pop(key)
+            if key in polled and not self._keyring.is_authentic(key, polled[key]):
+                value = polled.pop(key)
                 text = f"the key {key.decode()!r} in etcd has a value that no member has written, so it is deleted"
                 self._out.log(logging.WARNING, "etcd.stray-key", text)
-                yield Txn(() if value == _EMPTY else (Compare(key, value),), (DeleteOp(key),))
+                conditions = () if value == _EMPTY else (Compare(key, value),)  # `Compare` cannot match an empty value
+                yield Txn(conditions, (DeleteOp(key),))
 
     def _close_gen(self, cause: str, cluster: bytes) -> EtcdGen[NoReturn]:
         """
@@ -529,42 +609,54 @@ class EtcdLog:
         yield Txn((Compare(CLUSTER, cluster),), (PutOp(CLOSED, text.encode()), DeleteOp(LEADER)))
         raise StorageCorrupt(text)
 
-    def _read_gen(self, found: dict[bytes, bytes], versions: tuple[int, int]) -> EtcdGen[bool]:
+    def _read_gen(self, polled: dict[bytes, bytes], state_version: int, maps_version: int) -> EtcdGen[bool]:
         """
         Process the log records and snapshot metadata from a poll of etcd. Return True if this member is up to date.
 
         Args:
-            versions: The versions of the snapshot archive and the eventual maps' archive before the poll.
+            state_version, maps_version: The versions of the two archives before the poll. If etcd now has an older
+                one, it has lost writes.
         """
         records = self._records
-        tail = Position.decode(found.get(TAIL, b""))
-        is_cut_off = tail.number > records.position.number and records.next_key not in found
+        tail = Position.decode(polled.get(TAIL, b""))
+        is_next_record_gone = tail.number > records.position.number and records.next_key not in polled
         is_same_history = (
-            self._state.take(found.get(STATE, b"")) >= versions[0]
-            and self._maps.archive.take(found.get(REPLICA, b"")) >= versions[1]
+            self._state.take(polled.get(STATE, b"")) >= state_version
+            and self._maps.archive.take(polled.get(REPLICA, b"")) >= maps_version
         )
-        if records.index or STATE not in found:  # otherwise the snapshot comes first
-            while is_same_history and records.next_key in found:
-                key = records.next_key
-                if records.position == tail and not self._keyring.is_authentic(key, found[key]):
-                    break  # not part of the log; the next record will overwrite it
-                is_same_history = self._take_record(found[key])
-        if not is_same_history or (tail.number <= records.position.number and tail != records.position):
-            yield from self._close_gen("an older backup of etcd was restored", found[CLUSTER])
-        is_behind = self._saved_index > records.index
-        if is_cut_off and not is_behind:
-            raise damaged(records.next_key)
-        if not is_behind and self.restored is None:
+        needs_snapshot_first = not records.index and STATE in polled
+        if is_same_history and not needs_snapshot_first:
+            is_same_history = self._take_polled_records(polled, tail)
+        has_lost_records = tail.number <= records.position.number and tail != records.position
+        if not is_same_history or has_lost_records:
+            yield from self._close_gen("an older backup of etcd was restored", polled[CLUSTER])
+
+        is_behind_snapshot = self._saved_index > records.index
+        if is_next_record_gone and not is_behind_snapshot:
+            raise damaged(records.next_key)  # members delete only the records that a snapshot covers
+        if not is_behind_snapshot and self.restored is None:
             self._note_snapshot()
-        self._must_load = (is_behind and (is_cut_off or not records.index)) or not self._maps.is_loaded
+        needs_snapshot = is_behind_snapshot and (is_next_record_gone or not records.index)
+        self._must_load = needs_snapshot or not self._maps.is_loaded
         return tail == records.position and not self._must_load
+
+    def _take_polled_records(self, polled: dict[bytes, bytes], tail: Position) -> bool:
+        """Process the records in `polled` in order. Return False if one does not follow the previous one."""
+        records = self._records
+        while records.next_key in polled:
+            key = records.next_key
+            if records.position == tail and not self._keyring.is_authentic(key, polled[key]):
+                break  # not part of the log; the next record will overwrite it
+            if not self._take_record(polled[key]):
+                return False
+        return True
 
     @property
     def _is_registered(self) -> bool:
         member = self._peers.members.get(self.node_id)
         return member is not None and (member.run_id, member.lease) == (self._peers.run_id, self._lease)
 
-    def _register_gen(self, found: dict[bytes, bytes]) -> EtcdGen[bool]:
+    def _register_gen(self, polled: dict[bytes, bytes]) -> EtcdGen[bool]:
         """
         Take the next step in registering this member in etcd and updating the keyring for its secrets.
 
@@ -576,7 +668,8 @@ class EtcdLog:
         if peers.namesake is not None:
             return False
         if self._is_registered:
-            change = PutOp(CLUSTER, keyring.revised([member.secret_ids for member in peers.members.values()]))
+            secrets_of_members = [member.secret_ids for member in peers.members.values()]
+            change = PutOp(CLUSTER, keyring.revised(secrets_of_members))
             if change.value == keyring.value:
                 self._has_joined = True
                 return True
@@ -584,10 +677,15 @@ class EtcdLog:
             member = MemberEntry(peers.run_id, self._settings.endpoint, self._lease, keyring.secret_ids)
             change = PutOp(key, keyring.seal(key, cbor.encode(member)), self._lease)
         self._poll_ms = 0
-        yield Txn((Compare(CLUSTER, keyring.value), Compare(key, found.get(key, b""))), (change,))
+        yield Txn((Compare(CLUSTER, keyring.value), Compare(key, polled.get(key, b""))), (change,))
         return False
 
     def _append_gen(self, term: int, backlog: Backlog, conditions: Sequence[Compare], *also: PutOp) -> EtcdGen[bool]:
+        """
+        Write the next piece of `backlog` as a record, if `conditions` hold. Return True if it was appended.
+
+        The operations in `also` are part of the same transaction.
+        """
         records = self._records
         value = records.seal(term, *backlog.next_piece())
         reply = yield Txn(
@@ -602,7 +700,7 @@ class EtcdLog:
 
     # -- leadership ----------------------------------------------------------------------------------------
 
-    def _campaign_gen(self, present: bytes) -> EtcdGen[None]:
+    def _campaign_gen(self, leader_value: bytes) -> EtcdGen[None]:
         """
         Try to become the leader by writing the leader key together with the first record of a new term.
 
@@ -611,20 +709,26 @@ class EtcdLog:
         """
         term = self._records.term + 1
         backlog = Backlog(self._records.index, PIECE_SIZE_BYTES)
-        backlog.add(b"")
+        backlog.add(b"")  # an entry without data starts a term
         value = self._keyring.seal(LEADER, cbor.encode(LeaderEntry(self.node_id, self._peers.run_id, term)))
-        conditions = (Compare(LEADER, present), Compare(CLUSTER, self._keyring.value), Compare(CLOSED, b""))
-        if (yield from self._append_gen(term, backlog, conditions, PutOp(LEADER, value, self._lease))):
-            self.term, self.leader, self._guard = term, self.node_id, Compare(LEADER, value)
+        conditions = (Compare(LEADER, leader_value), Compare(CLUSTER, self._keyring.value), Compare(CLOSED, b""))
+        has_won = yield from self._append_gen(term, backlog, conditions, PutOp(LEADER, value, self._lease))
+        if has_won:
+            guard = Compare(LEADER, value)
+            self.term = term
+            self.leader = self.node_id
+            self._guard = guard
             self._backlog = Backlog(self._records.index, self._piece_size_bytes)
-            self.is_leader = self.has_news = True
+            self.is_leader = True
+            self.has_news = True
 
     def _become_follower(self, leader: str = "", term: int = 0) -> None:
+        """Abandon any work as the leader, and follow `leader`, which is "" if there is none to follow."""
         if self.is_leader:
             for job in self._leader_jobs:
                 job.cancel()
             if self._snapshot is not None:
-                self._snapshot[1].close()
+                self._snapshot.state.close()
             self.failed += self._reads
             self._reads = []
             self._snapshot = None
@@ -633,7 +737,10 @@ class EtcdLog:
             self._backlog = Backlog(0, self._piece_size_bytes)
             self.is_leader = False
         if leader != self.leader or term > self.term:
-            self.leader, self.term, self.has_news = leader, max(term, self.term), True
+            newest_term = max(term, self.term)
+            self.leader = leader
+            self.term = newest_term
+            self.has_news = True
 
     @property
     def _may_resign(self) -> bool:
@@ -654,7 +761,11 @@ class EtcdLog:
             value = self._keyring.seal(LEADER, cbor.encode(LeaderEntry(name, member.run_id)))
             yield Txn((self._guard,), (PutOp(LEADER, value, member.lease),))
 
+    def _confirm_due_ms(self) -> int:
+        return 0 if self._reads else NEVER
+
     def _confirm_gen(self) -> EtcdGen[None]:
+        """Confirm the waiting reads by checking that the guard still holds, and step down if it does not."""
         count = len(self._reads)  # reads that arrive later need a later request
         # Include an operation, because etcd answers an empty transaction from its local state.
         reply = yield Txn((self._guard,), (GetOp(TAIL),))
@@ -681,39 +792,55 @@ class EtcdLog:
         return 0 if self._may_revoke else self._renew_ms
 
     def _lease_gen(self) -> EtcdGen[None]:
+        """Obtain a lease if this member has none, revoke it if the member is leaving, and otherwise renew it."""
         sent_ms = self._now
         if not self._lease:
             reply = yield GrantLease(self._lease_ms // 1000)
             self._lease_ms = 1000 * reply.ttl_seconds
             self._poll_ms = 0
+        elif self._may_revoke:
+            reply = yield RevokeLease(self._lease)
         else:
-            reply = yield RevokeLease(self._lease) if self._may_revoke else RenewLease(self._lease)
+            reply = yield RenewLease(self._lease)
         self._lease = reply.lease if reply.ttl_seconds else 0
         self._renew_ms = sent_ms + self._lease_ms // 4
 
     # -- snapshots and eventual maps -----------------------------------------------------------------------
 
     @property
+    def _saved_notes(self) -> SnapshotNotes | None:
+        """The notes of the newest snapshot in etcd, or None if there is no snapshot."""
+        if not self._state.notes:
+            return None
+        return SnapshotNotes(*self._state.notes[: len(SnapshotNotes._fields)])
+
+    @property
     def _saved_index(self) -> int:
-        return int(self._state.notes[0]) if self._state.notes else 0
+        notes = self._saved_notes
+        return 0 if notes is None else notes.last_index
+
+    def _save_due_ms(self) -> int:
+        return NEVER if self._snapshot is None else 0
 
     def _save_gen(self) -> EtcdGen[None]:
+        """Write the pending snapshot to etcd, and delete the records that the previous one covers."""
         assert self._snapshot is not None
         notes, state, blocks = self._snapshot
-        before = self._state.notes
-        if notes[0] > self._saved_index:
+        previous = self._saved_notes
+        if notes.last_index > self._saved_index:
             yield from self._state.write_gen(self._guard, blocks, notes)
         state.close()
         self._note_snapshot()
-        if before:
+        if previous is not None:
             # Keep the records since the previous snapshot, for members that are slightly behind or still loading it.
-            yield from self._drop_gen(before[2] + 1)
+            yield from self._drop_gen(previous.record_number + 1)
         self._snapshot = None
         self._poll_ms = 0
 
     def _note_snapshot(self) -> None:
         if self.snapshot_index < self._saved_index:
-            self.snapshot_index, self.snapshot_size_bytes = self._saved_index, self._state.size_bytes
+            self.snapshot_index = self._saved_index
+            self.snapshot_size_bytes = self._state.size_bytes
 
     def _drop_gen(self, end: int) -> EtcdGen[None]:
         """Delete the log records whose numbers are below `end`."""
@@ -722,39 +849,54 @@ class EtcdLog:
             return
         digits = re.fullmatch(rb"[0-9a-f]{16}", reply.items[0].key.removeprefix(RECORDS))
         first = int(digits[0], 16) if digits else end - 1  # the key may belong to another program
+        # Delete in steps, oldest first, such that the last step reaches `end`.
         for number in reversed(range(end, first, -RECORDS_DROPPED_MAX)):
             yield Txn((self._guard,), (DeleteOp(RECORDS, record_key(number)),))
 
+    def _load_due_ms(self) -> int:
+        return 0 if self._must_load else NEVER
+
     def _load_gen(self) -> EtcdGen[None]:
+        """Load either the eventual maps or the snapshot. The next poll decides whether there is more to load."""
         if not self._maps.is_loaded:
             yield from self._maps.load_gen()
         else:
-            (index, term, *position), sink = self._state.notes, self._machine.begin_restore()
-            loader = SnapshotLoader(sink)
-            if (yield from self._state.read_gen(loader.feed)):
-                loader.install_events(self._events)
-                self._records.restart(index, term, Position(*position))
-                self.received_ms = self._now
-                self.restored = sink
-                self.snapshot_index = index
-                self.has_news = True
-                self.snapshot_size_bytes = self._state.size_bytes
-                self.counters["etcd_snapshots_loaded"] += 1
+            yield from self._load_snapshot_gen()
         self._must_load = False
+
+    def _load_snapshot_gen(self) -> EtcdGen[None]:
+        notes = SnapshotNotes(*self._state.notes)
+        sink = self._machine.begin_restore()
+        loader = SnapshotLoader(sink)
+        is_complete = yield from self._state.read_gen(loader.feed)
+        if not is_complete:
+            return  # a newer snapshot has replaced this one
+        loader.install_events(self._events)
+        self._records.restart(notes.last_index, notes.term, Position(notes.record_number, notes.record_tag))
+        self.received_ms = self._now
+        self.restored = sink
+        self.snapshot_index = notes.last_index
+        self.has_news = True
+        self.snapshot_size_bytes = self._state.size_bytes
+        self.counters["etcd_snapshots_loaded"] += 1
 
     def _maps_due_ms(self) -> int:
         return self._maps_ms if self.is_leader and not self._maps.is_current else NEVER
 
     def _save_maps_gen(self) -> EtcdGen[None]:
         self._maps_ms = self._now + SAVE_MS
-        if not (yield from self._maps.save_gen(self._guard)):
+        is_saved = yield from self._maps.save_gen(self._guard)
+        if not is_saved:
             self._poll_ms = 0
 
     # -- diagnostics ---------------------------------------------------------------------------------------
 
     def problems(self) -> list[str]:
-        problems = list(filter(None, dict.fromkeys([self._refusal, *(job.problem for job in self._jobs)])))
-        if (namesake := self._peers.namesake) is not None:
+        """Return the distinct reasons why this member cannot make progress, as messages for the operator."""
+        reasons = [self._refusal, *(job.problem for job in self._jobs)]
+        problems = [reason for reason in dict.fromkeys(reasons) if reason]
+        namesake = self._peers.namesake
+        if namesake is not None:
             problems.append(
                 f"the member at {namesake.endpoint} has the name {self.node_id!r}, so this one waits. If that one has "
                 f"crashed, the name is free after {self._lease_ms // 1000} s. Otherwise give each its own name, or none"

@@ -41,10 +41,14 @@ _SCHEMA: Final = {
     "Token": "1 Header header, 2 string token",
     "Status": "1 Header header, 2 string version, 3 int64 size_bytes, 4 uint64 leader, 8 string* errors",
 }
-_VERSION, _VALUE = 0, 3  # targets of a Compare
+
+# What a Compare examines: the key's version, which is 0 if the key does not exist, or its value.
+_VERSION: Final = 0
+_VALUE: Final = 3
 
 
 def _make_classes() -> SimpleNamespace:
+    """Return a message class for each entry of `_SCHEMA`, as an attribute of the same name."""
     file = descriptor_pb2.FileDescriptorProto(name="etcd.proto")
     for name, fields in _SCHEMA.items():
         message = file.message_type.add(name=name)
@@ -64,6 +68,7 @@ pb: Final = _make_classes()
 
 
 def encode_txn(txn: Txn, prefix: bytes) -> Any:
+    """Convert `txn` to a `pb.Txn`, adding `prefix` to every key."""
     message = pb.Txn()
     for key, value in txn.conditions:
         if value:
@@ -75,9 +80,11 @@ def encode_txn(txn: Txn, prefix: bytes) -> Any:
             case PutOp(key, value, lease):
                 message.operations.add(put={"key": prefix + key, "value": value, "lease": lease})
             case GetOp(key, end, limit):
-                message.operations.add(get={"key": prefix + key, "end": prefix + end if end else None, "limit": limit})
+                range_end = prefix + end if end else None
+                message.operations.add(get={"key": prefix + key, "end": range_end, "limit": limit})
             case DeleteOp(key, end):
-                message.operations.add(delete={"key": prefix + key, "end": prefix + end if end else None})
+                range_end = prefix + end if end else None
+                message.operations.add(delete={"key": prefix + key, "end": range_end})
     return message
 
 

@@ -44,7 +44,7 @@ class EtcdPeers:
         self._out = out
         self._on_met = on_met
         self._record = MemberRecord(membership.node_id, membership.endpoints[membership.node_id], self.run_id)
-        self._values: dict[bytes, bytes] = {}
+        self._values: dict[bytes, bytes] = {}  # the keys under `members/` at the last poll
         membership.replace([self._record])
 
     def take(self, found: Mapping[bytes, bytes]) -> None:
@@ -55,14 +55,17 @@ class EtcdPeers:
             return
         self._values = values
         self.members = members_in(values, self._keyring)
-        if strays := values.keys() - {MEMBERS + name.encode() for name in self.members}:
+        strays = values.keys() - {MEMBERS + name.encode() for name in self.members}
+        if strays:
             text = f"the key {min(strays)!r:.100} of this cluster in etcd is ignored: no member has written it"
             self._out.log(logging.WARNING, "etcd.stray-key", text)
+        # No log entry creates these records, so `since` comes from the run id, which differs after each restart.
         records = {
             name: MemberRecord(name, member.endpoint, member.run_id, since=int.from_bytes(member.run_id[:7]))
             for name, member in self.members.items()
         }
-        self._peers.membership.replace((records | {self._record.name: self._record}).values())
+        records[self._record.name] = self._record
+        self._peers.membership.replace(records.values())
 
     @property
     def namesake(self) -> MemberEntry | None:
@@ -74,18 +77,22 @@ class EtcdPeers:
         return [name for name, peer in self._peers.known.items() if peer.is_up and peer.is_trusted]
 
     def peer_up(self, name: str, *, is_same_run: bool) -> None:
-        self._peers.known[name].is_trusted &= is_same_run
+        peer = self._peers.known[name]
+        if not is_same_run:
+            peer.is_trusted = False
         self._announce(name, wants_answer=True)
 
     def peer_down(self, name: str) -> None:
         """Do nothing, because a member counts as gone only when its key disappears from etcd."""
 
     def remind(self) -> None:
+        """Announce this member again to each connected peer that has not answered."""
         for name, peer in self._peers.known.items():
             if peer.is_up and not peer.is_trusted:
                 self._announce(name, wants_answer=True)
 
     def receive(self, name: str, message: Any, now: int) -> bool:
+        """Process `message` if it is an announcement, and return True if it was."""
         if type(message) is not Announce:
             return False
         peer = self._peers.known[name]

@@ -1,8 +1,11 @@
 """
 Converts log entries to and from the records that are stored in etcd. This module performs no I/O.
 
-A record is stored as [previous position, term, piece, is_last]. Concatenated, the pieces of a batch form [index of the
-first entry, data of each entry]. An entry without data starts a term.
+The leader collects entries into a *batch*, encodes it as [index of the first entry, [data of each entry]], and cuts the
+result into *pieces* that each fit into one request. Most batches are a single piece. Each piece is stored as one
+*record*, which is [previous position, term, piece, is_last]. An entry without data starts a term.
+
+`Backlog` makes the pieces on the leader, and `Records` turns them back into entries on every member.
 """
 
 from __future__ import annotations
@@ -45,8 +48,9 @@ class Records:
         self.term = term
         self.position = position
         self.committed.clear()
-        self._pieces: list[bytes] = []
-        self._ends = deque([(index, term, position)])  # where each batch ends, from the last applied one
+        self._pieces: list[bytes] = []  # of the batch that is being read
+        # The (last index, term, position) at the end of each batch, starting with the last one that was fully applied.
+        self._ends = deque([(index, term, position)])
 
     def end_before(self, index: int) -> tuple[int, Position]:
         """
@@ -56,9 +60,13 @@ class Records:
 
         Earlier batches are forgotten, so later calls must not pass a lower index.
         """
-        while len(self._ends) > 1 and self._ends[1][0] <= index:
+        while len(self._ends) > 1:
+            next_end_index, _, _ = self._ends[1]
+            if next_end_index > index:
+                break
             self._ends.popleft()
-        return self._ends[0][1:]
+        _, term, position = self._ends[0]
+        return term, position
 
     @property
     def next_key(self) -> bytes:
@@ -88,9 +96,11 @@ class Records:
             for index, data in enumerate(batch, first):
                 if index > self.index:
                     self.index = index
-                    self.committed.append(Entry(term, index, EntryKind.COMMAND if data else EntryKind.NOOP, data))
+                    kind = EntryKind.COMMAND if data else EntryKind.NOOP
+                    self.committed.append(Entry(term, index, kind, data))
             self._ends.append((self.index, term, self.position))
-            self.end_before(self.index - len(self.committed))
+            applied_index = self.index - len(self.committed)
+            self.end_before(applied_index)  # only to forget the batches that no snapshot can need
         return True
 
 
@@ -105,11 +115,14 @@ class Backlog:
     """
 
     def __init__(self, index: int, piece_size_bytes: int) -> None:
-        self.last_index = self.sent_index = index
-        self.size_bytes = self._batch_count = self._due_ms = 0
+        self.last_index = index
+        self.sent_index = index
+        self.size_bytes = 0
+        self._batch_count = 0  # the number of entries in the last batch
+        self._due_ms = 0  # when the wait for more entries ends, or 0 if none has begun
         self._piece_size_bytes = piece_size_bytes
-        self._entries: deque[bytes] = deque()
-        self._pieces: deque[tuple[bytes, bool]] = deque()
+        self._entries: deque[bytes] = deque()  # not in a batch yet
+        self._pieces: deque[tuple[bytes, bool]] = deque()  # the unconfirmed (piece, is_last) of the current batch
 
     def __bool__(self) -> bool:
         return bool(self._entries or self._pieces)
@@ -122,7 +135,8 @@ class Backlog:
         """
         if self._pieces or len(self._entries) >= self._batch_count // 4:
             return 0
-        self._due_ms = self._due_ms or now + GATHER_MS
+        if not self._due_ms:
+            self._due_ms = now + GATHER_MS
         return self._due_ms
 
     def add(self, data: bytes) -> int:
@@ -141,8 +155,9 @@ class Backlog:
         if not self._pieces:
             batch = [self._entries.popleft()]
             size_bytes = len(batch[0])
-            while self._entries and size_bytes + len(self._entries[0]) < self._piece_size_bytes * 3 // 4:
-                batch.append(self._entries.popleft())  # leave a quarter for encoding overhead
+            size_bytes_max = self._piece_size_bytes * 3 // 4  # leave a quarter for encoding overhead
+            while self._entries and size_bytes + len(self._entries[0]) < size_bytes_max:
+                batch.append(self._entries.popleft())
                 size_bytes += len(batch[-1])
             self._pieces += cut(cbor.encode((self.sent_index + 1, batch)), self._piece_size_bytes)
             self.sent_index += len(batch)
@@ -152,4 +167,5 @@ class Backlog:
         return self._pieces[0]
 
     def written(self) -> None:
+        """Drop the piece that `next_piece` returned, because etcd now has it."""
         self._pieces.popleft()

@@ -11,7 +11,11 @@ _CRASH: Final = "can crash when a member closes"  # etcd-io/etcd#14110, whose fi
 _FULL: Final = "refuses reads while it is full, so that locks are lost"  # etcd-io/etcd#13435
 
 # The first affected release, the release with the fix, and the effect.
-_BUGS: Final = (((3, 0, 0), (3, 4, 20), _FULL), ((3, 5, 0), (3, 5, 7), _CRASH), ((3, 5, 0), (3, 5, 7), _FULL))
+_BUGS: Final = (
+    ((3, 0, 0), (3, 4, 20), _FULL),
+    ((3, 5, 0), (3, 5, 7), _CRASH),
+    ((3, 5, 0), (3, 5, 7), _FULL),
+)
 
 
 def release_warning(version: str) -> str:

@@ -227,6 +227,12 @@ MUTANTS = (
         "etcd-records-after-the-snapshot-are-dropped",
         "new members cannot read the log",
         Seeds(17, step=20),
-        [Edit("coordlib.node.etcd_log.log:EtcdLog._save_gen", "before[2] + 1", "_mutant_hit(notes[2] + 2)")],
+        [
+            Edit(
+                "coordlib.node.etcd_log.log:EtcdLog._save_gen",
+                "previous.record_number + 1",
+                "_mutant_hit(notes.record_number + 2)",
+            )
+        ],
     ),
 )
