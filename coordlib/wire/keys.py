@@ -64,18 +64,20 @@ CLIENT_KEY_PREFIX: Final = "coordkey1-"
 EPOCH_ID_SIZE: Final = 4
 
 _CHECKSUM_SIZE: Final = 4
-_CLAIMS: Final = re.compile(rb"([\x01\x02])(.{8})([\w.-]{1,63})", re.DOTALL)
+_CLAIMS: Final = re.compile(rb"(?P<role>[\x01\x02])(?P<expiry>.{8})(?P<name>[\w.-]{1,63})", re.DOTALL)
 
 
 def hkdf(ikm: bytes, *, salt: bytes, info: bytes, size: int) -> bytes:
     """Derive `size` bytes of key material with HKDF-SHA256 (RFC 5869)."""
     # The HKDF class in `cryptography` would load 25 modules just to make two HMAC calls.
     key = hmac.digest(salt, ikm, "sha256")
-    okm = block = b""
-    while len(okm) < size:
-        block = hmac.digest(key, block + info + bytes((len(okm) // 32 + 1,)), "sha256")
-        okm += block
-    return okm[:size]
+    output = b""
+    block = b""
+    while len(output) < size:
+        block_number = len(output) // 32 + 1
+        block = hmac.digest(key, block + info + bytes([block_number]), "sha256")
+        output += block
+    return output[:size]
 
 
 def public_key(private: bytes) -> bytes:
@@ -137,7 +139,7 @@ class Claims(NamedTuple):
         match = _CLAIMS.fullmatch(data)
         if match is None:
             raise MalformedFrame("the claims of a client key are invalid")
-        return cls(match[3].decode(), KeyRole(ord(match[1])), int.from_bytes(match[2]))
+        return cls(match["name"].decode(), KeyRole(ord(match["role"])), int.from_bytes(match["expiry"]))
 
     def has_expired(self, wall_ms: int) -> bool:
         return 0 < self.expires_ms <= wall_ms
@@ -259,6 +261,7 @@ class EpochKeys:
         return EpochKeys(seed, self._cluster, delegated)
 
     def _delegate(self, claims: Claims) -> tuple[bytes, _Delegated]:
+        """Return the seed and the other parts of the client key that has these claims."""
         if self.claims is not None:
             raise self.claims.denial("deriving keys", KeyRole.MEMBER)
         server, client = self._curve_secrets
@@ -271,7 +274,8 @@ class EpochKeys:
         self._psk[:] = bytes(len(self._psk))
         self.handshake_mac = MACKey(b"")
         self.export_mac = None
-        self._client_root = self._export_key = b""
+        self._client_root = b""
+        self._export_key = b""
         self._curve_secrets = b"", b""
 
     def __repr__(self) -> str:
@@ -312,9 +316,11 @@ class ClusterKeys:
                 "`coordlib keys new` makes one"
             )
         epochs = [_read_keys(secret, cluster_name) for secret in secrets]
-        if len({epoch.claims and epoch.claims.role for epoch in epochs}) > 1:
+        roles = {None if epoch.claims is None else epoch.claims.role for epoch in epochs}
+        if len(roles) > 1:
             raise ConfigError("secret: give only secrets, only client keys or only read-only keys, not a mixture")
-        if (claims := epochs[0].claims) is not None and not is_client:
+        claims = epochs[0].claims
+        if claims is not None and not is_client:
             raise ConfigError(
                 f"secret: {claims.name!r} is a client key, but this needs the cluster secret. A client key works with "
                 "COORDLIB_MODE=client, coordlib.connect(), and commands that are given the endpoints of the members"

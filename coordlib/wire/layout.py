@@ -1,23 +1,48 @@
-"""Convert records to CBOR and back, in a fixed layout that is derived from their declarations.
+"""
+Convert records to CBOR and back, in a fixed layout that is derived from their declarations.
 
+A *record* is a message, or a tuple inside one. Every message passes through this module, so it is written for speed:
+it converts and checks several fields at once, instead of one at a time.
+
+In CBOR, each value begins with a *head*, which gives its type and then its length or, for an integer, its value.
 CBOR (RFC 8949) allows several encodings of a value. We use only one for each type, and its head has a fixed width::
 
     int            1b, 8 bytes                 bytes   5a, 4 bytes of length, the content
     bool           f4 or f5                    str     7a, 4 bytes of length, the content in UTF-8
     record         80 + the number of fields   array   9a, 4 bytes of length, the elements
 
-So a record consists of a few *runs* of known size, each followed by content of variable size. `struct` converts all
-values of a run in one call. The heads are kept apart in a template, which is added when writing and subtracted when
-reading::
+With heads of a fixed width, a record consists of a few *runs* of known size, each followed by *content* of variable
+size. For each run, `layout_of` prepares three things in advance:
 
-    Reply(request_id=7, status=0, body=b"ok")
+* a `struct` format, which converts all the values in one call and skips the type bytes;
+* the *template*, which is the run's encoding if all its values are zero, so that it holds only the type bytes;
+* the *fixed bits*, a mask of the bits in which every valid run equals the template.
 
-    template     83 1b 0000000000000000 1b 0000000000000000 5a 00000000
-    values       00 00 0000000000000007 00 0000000000000000 00 00000002    followed by "ok"
-    fixed bits   ff ff 8000000000000000 ff 8000000000000000 ff 00000000
+The template and the mask are kept as large integers, so that one operator handles the whole run.
 
-A run is valid if none of its fixed bits differs from the template. This one comparison checks the type of every field,
-the range of every integer, and that the input is not truncated.
+For example, `Reply(request_id=7, status=0, body=b"ok")` has one run of 24 bytes. The run ends with the length of
+`body`, and "ok" is its content. To write the record, pack the values and add the template::
+
+                        array  request_id           status               len(body)
+    struct format       x      x  Q                 x  Q                 x  I
+    pack(7, 0, 2)       00     00 0000000000000007  00 0000000000000000  00 00000002
+    template            83     1b 0000000000000000  1b 0000000000000000  5a 00000000
+    packed | template   83     1b 0000000000000007  1b 0000000000000000  5a 00000002    followed by "ok"
+
+To read it, remove the template again, check that no fixed bit is left, and unpack the values::
+
+    input ^ template    00     00 0000000000000007  00 0000000000000000  00 00000002    unpacks to (7, 0, 2)
+    fixed bits          ff     ff 8000000000000000  ff 8000000000000000  ff 00000000
+
+The length 2 then says how much content follows. The single comparison with the fixed bits catches three faults:
+
+* A wrong type. If `body` were a str, its type byte would leave 7a ^ 5a = 20.
+* An integer out of range. A `request_id` of 2^63 or more would leave the top bit of its eight bytes.
+* A truncated run. It makes a smaller integer, which has zeros where the first type byte should be.
+
+If the content is an array or a nested record, it has a `RecordLayout` of its own. `Replies(replies, client)` thus has
+two runs. The first holds the record's head and the number of replies, and is followed by each `Reply` as above. The
+second holds only the length of `client`, and is followed by its bytes.
 """
 
 from __future__ import annotations
@@ -52,6 +77,7 @@ class _Slot(NamedTuple):
 
 
 def _int_slot(maximum: int) -> _Slot:
+    # Of the nine bytes, only the bits that are set in `maximum` may vary.
     return _Slot("xQ", b"\x1b" + bytes(8), (2**72 - 1 - maximum).to_bytes(9))
 
 
@@ -59,7 +85,7 @@ def _length_slot(head: int) -> _Slot:
     return _Slot("xI", bytes([head]) + bytes(4), b"\xff" + bytes(4))
 
 
-_BOOL_SLOT: Final = _Slot("?", b"\xf4", b"\xfe")
+_BOOL_SLOT: Final = _Slot("?", b"\xf4", b"\xfe")  # false is f4 and true is f5, so only the last bit varies
 _LENGTH_SLOTS: Final[dict[type, _Slot]] = {bytes: _length_slot(0x5A), str: _length_slot(0x7A), list: _length_slot(0x9A)}
 
 
@@ -121,11 +147,12 @@ class RecordLayout:
         self._runs: list[_Run] = []
         slots = [_Slot("x", bytes([0x80 + len(fields)]), b"\xff")] if has_head else []
         start = 0
+        # Collect slots until a field of variable size ends the run.
         for place, field in enumerate(fields):
             if isinstance(field, _Slot):
                 slots.append(field)
                 continue
-            if field.kind is not tuple:
+            if field.kind is not tuple:  # a nested record has its head in its own first run
                 slots.append(_LENGTH_SLOTS[field.kind])
             self._runs.append(_Run(slots, start, place, field))
             slots = []
@@ -140,7 +167,9 @@ class RecordLayout:
         Raises:
             struct.error, TypeError, ValueError: A value does not match the type of its field.
         """
-        for record in zip(records) if self._cls is None else records:
+        if self._cls is None:
+            records = zip(records)  # wraps each bare value in a tuple
+        for record in records:
             for run in self._runs:
                 values = record[run.start : run.stop]
                 content = run.content
@@ -149,14 +178,17 @@ class RecordLayout:
                     if content.kind is str:
                         value = str.encode(value)
                     if content.kind is not tuple:
-                        values += (len(value),)
-                parts.append((int.from_bytes(run.pack(*values)) | run.template).to_bytes(run.size))
+                        values += (len(value),)  # the run ends with the length of its content
+                bits = int.from_bytes(run.pack(*values)) | run.template
+                parts.append(bits.to_bytes(run.size))
                 if content is None:
                     break
                 if content.kind is bytes or content.kind is str:
                     parts.append(value)
+                elif content.kind is list:
+                    content.layout.write(value, parts)
                 else:
-                    content.layout.write(value if content.kind is list else (value,), parts)
+                    content.layout.write((value,), parts)
 
     def read(self, data: bytes, offset: int, count: int) -> tuple[list[Any], int]:
         """
@@ -173,7 +205,8 @@ class RecordLayout:
         while len(records) < count:
             values: list[Any] = []
             for run in self._runs:
-                start, offset = offset, offset + run.size
+                start = offset
+                offset += run.size
                 bits = int.from_bytes(data[start:offset]) ^ run.template
                 if bits & run.fixed_bits:
                     raise MalformedMessage(f"{self._name} has a missing, mistyped or out-of-range field")
@@ -185,16 +218,19 @@ class RecordLayout:
                     nested, offset = content.layout.read(data, offset, 1)
                     values += nested
                 elif content.kind is list:
+                    # Here and for strings, the last value is the content's length, and the content replaces it.
                     if values[-1] > content.limit:
                         raise content.too_long(values[-1])
                     elements, offset = content.layout.read(data, offset, values[-1])
                     values[-1] = tuple(elements)
                 else:
-                    start, offset = offset, offset + values[-1]
+                    start = offset
+                    offset += values[-1]
                     value = data[start:offset] if content.kind is bytes else data[start:offset].decode()
                     if len(value) > content.limit:
                         raise content.too_long(len(value))
                     values[-1] = value
+            # `tuple.__new__` skips the NamedTuple's constructor, which is written in Python.
             records.append(values[0] if cls is None else tuple.__new__(cls, values))
         return records, offset
 
@@ -212,6 +248,7 @@ def layout_of(cls: type[Any], limits: FieldLimits, *, has_head: bool = True) -> 
 
 
 def _field(owner: str, name: str, hint: Any, limits: FieldLimits) -> _Slot | _Content:
+    """Describe how to encode the field `name` of the class `owner`, whose annotation is `hint`."""
     where = f"{owner}.{name}"
     parts = get_args(hint)
     if hint is bool:
@@ -219,9 +256,10 @@ def _field(owner: str, name: str, hint: Any, limits: FieldLimits) -> _Slot | _Co
     if hint is int:
         return _int_slot(limits.get((owner, name), INT_MAX))
     if hint is str or hint is bytes:
-        is_element = name.endswith("[]")
-        return _Content(where, hint, limits.get((owner, name), NAME_MAX) if is_element else limits[owner, name])
-    if get_origin(hint) is tuple and parts[-1] is Ellipsis:
+        if name.endswith("[]"):  # the elements of an array have a default limit
+            return _Content(where, hint, limits.get((owner, name), NAME_MAX))
+        return _Content(where, hint, limits[owner, name])
+    if get_origin(hint) is tuple and parts[-1] is Ellipsis:  # tuple[X, ...] is an array
         array = _Content(where, list, limits[owner, name])
         element = _field(owner, f"{name}[]", parts[0], limits)
         if isinstance(element, _Content) and element.kind is tuple:
@@ -229,8 +267,8 @@ def _field(owner: str, name: str, hint: Any, limits: FieldLimits) -> _Slot | _Co
         else:
             array.layout = RecordLayout(where, None, [element], has_head=False)
         return array
-    record = _Content(where, tuple, 0)
-    if get_origin(hint) is tuple:
+    record = _Content(where, tuple, limit=0)
+    if get_origin(hint) is tuple:  # tuple[X, Y] is a record without names
         record.layout = RecordLayout(where, tuple, [_field(owner, name, part, limits) for part in parts], has_head=True)
     elif hasattr(hint, "_fields"):
         record.layout = layout_of(hint, limits)

@@ -67,6 +67,8 @@ TRANSACTION_COUNTS: Final = Struct(">III")
 
 
 class RequestKind(IntEnum):
+    """What a request asks for, which determines the meaning of its body."""
+
     COMMAND = 1  # body: a command; applied exactly once, through the log
     QUERY = 2  # body: a query; linearizable, without a log entry
     COPY_QUERY = 3  # body: a query of `Maps`, answered from this process's copies of the maps; never sent
@@ -94,6 +96,8 @@ class Piece(IntEnum):
 
 
 class ReplyStatus(IntEnum):
+    """The outcome of a request, which determines the meaning of the reply's body."""
+
     OK = 0  # body: the machine's reply
     NOT_LEADER = 1  # body: the leader's node id in UTF-8, empty if unknown; the request was not appended
     ERROR = 2  # body: CBOR [code, message, details]; a definite error
@@ -108,6 +112,8 @@ BUSY_MS: Final = 250
 
 
 class CallStatus(IntEnum):
+    """The outcome of a `RoutedCall`."""
+
     OK = 0  # body: the reply of the called application
     ERROR = 1  # body: CBOR [code, message, details]; definite: the application has not executed the call
     UNREACHABLE = 2  # the call was not delivered and will not be
@@ -118,7 +124,7 @@ class WireRequest(NamedTuple):
     """A single request from a session to the cluster. A COMMAND is uniquely identified by (session, sequence)."""
 
     request_id: int  # chosen by the sender to match the reply; never reused within an incarnation
-    kind: int
+    kind: int  # a `RequestKind`
     session: int  # 0 if the request opens a session
     sequence: int  # 0, except for a COMMAND
     acknowledged: int  # the session has received the replies to all lower sequences
@@ -144,7 +150,7 @@ is [0, session, sequence, token, demand].
 
 class Reply(NamedTuple):
     request_id: int
-    status: int
+    status: int  # a `ReplyStatus`
     body: bytes
 
 
@@ -380,7 +386,7 @@ class RoutedCall(NamedTuple):
 
 class RoutedReply(NamedTuple):
     call_id: int
-    status: int
+    status: int  # a `CallStatus`
     body: bytes
 
 

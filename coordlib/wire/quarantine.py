@@ -35,7 +35,8 @@ class Quarantine:
 
     def record(self, peer: str, now_ms: int) -> bool:
         """Record a failed authentication by `peer`. Return True if this failure puts the peer into quarantine."""
-        failures = self._failures[peer] = self._failures.pop(peer, deque(maxlen=FAILURES_MAX))
+        failures = self._failures.pop(peer, deque(maxlen=FAILURES_MAX))
+        self._failures[peer] = failures  # moves the peer to the end
         if len(self._failures) > PEERS_MAX:
             forgotten = next(iter(self._failures))
             del self._failures[forgotten]
@@ -67,7 +68,7 @@ class LogLimiter:
     def __init__(self, *, interval_ms: int = 60_000, keys_max: int = 1024) -> None:
         self._interval_ms = interval_ms
         self._keys_max = keys_max
-        self._logged: dict[str, list[int]] = {}  # key -> [time of the last log line, occurrences since]
+        self._logged: dict[str, tuple[int, int]] = {}  # key -> (time of the last log line, occurrences since)
 
     def limit(self, key: str, text: str, now_ms: int) -> str | None:
         """Count an occurrence of `key`. Return the text to log, or None if the message should be suppressed."""
@@ -75,13 +76,13 @@ class LogLimiter:
         if record is None:
             while len(self._logged) >= self._keys_max:
                 del self._logged[next(iter(self._logged))]
-            self._logged[key] = [now_ms, 0]
+            self._logged[key] = (now_ms, 0)
             return text
         logged_ms, count = record
         elapsed_ms = now_ms - logged_ms
         if elapsed_ms < self._interval_ms:
-            record[1] = count + 1
+            self._logged[key] = (logged_ms, count + 1)
             return None
         del self._logged[key]  # moves the key to the end
-        self._logged[key] = [now_ms, 0]
+        self._logged[key] = (now_ms, 0)
         return f"{text} ({count + 1} times in {elapsed_ms / 1000:.0f} s)" if count else text

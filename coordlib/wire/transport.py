@@ -139,6 +139,8 @@ class TransportSettings:
 
 @dataclass(frozen=True, slots=True)
 class TransportKeys:
+    """The key pairs that come from one cluster secret. See `TransportSettings`."""
+
     server_public: bytes
     server_secret: bytes = field(repr=False)
     client_public: bytes

@@ -131,8 +131,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.wire.channel:Responder._receive_hello",
-                "if cluster != ours.cluster:",
-                "if cluster != ours.cluster and not _mutant_hit():",
+                "if hello.cluster != ours.cluster:",
+                "if hello.cluster != ours.cluster and not _mutant_hit():",
             )
         ],
     ),
@@ -143,8 +143,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.wire.channel:Initiator._receive_welcome",
-                "if pending is None or digest != _digest(pending.frame):",
-                "if pending is None or (digest != _digest(pending.frame) and not _mutant_hit()):",
+                "if pending is None or welcome.digest != _digest(pending.frame):",
+                "if pending is None or (welcome.digest != _digest(pending.frame) and not _mutant_hit()):",
             ),
             Edit(
                 "coordlib.wire.channel:Initiator._receive_welcome",
