@@ -1,6 +1,9 @@
 """
 The memory transport, which puts frames directly into the inbox of another transport in the same process.
 
+Each transport has a *port*, which holds its inbox. A *link* is a connection from the port of the *dialler* to that of
+the *acceptor*.
+
 The hub stands in for the network, and is the only global state. Its lock guards everything except `wake`, and is not
 held while `poll` waits.
 
@@ -71,6 +74,7 @@ class _Port:
         self.bell = threading.Lock()  # released when `poll` has a reason to stop waiting
 
     def ring(self) -> None:
+        """Wake the thread that waits in `poll`, or make its next wait return at once."""
         try:
             self.bell.release()
         except RuntimeError:
@@ -126,7 +130,7 @@ class _Hub:
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self.listeners: dict[str, _Port] = {}
-        self._waiting: dict[str, list[_Link]] = {}
+        self._waiting: dict[str, list[_Link]] = {}  # the links that have no suitable listener yet, by endpoint
         self._name_last = 0
         self._route_last = 0
 
@@ -161,6 +165,7 @@ class _Hub:
         link.dialler.deliver(ConnectionUp(link.connection))
 
     def unlink(self, link: _Link) -> None:
+        """Detach a link from its listener, which is notified, or stop it from waiting for one."""
         acceptor, link.acceptor = link.acceptor, None
         link.is_up = False
         if acceptor is not None:
@@ -245,7 +250,9 @@ class MemoryTransport:
             link = self._links.pop(connection, None)
             if link is not None:
                 self._hub.unlink(link)
-                self._port.inbox = deque(item for item in self._port.inbox if item[1][0] != connection)
+                self._port.inbox = deque(
+                    (queue, event) for queue, event in self._port.inbox if event.connection != connection
+                )
 
     # -- sending -----------------------------------------------------------------------------------
 

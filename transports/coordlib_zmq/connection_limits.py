@@ -110,5 +110,8 @@ class HandshakeGuard:
             else:
                 self._watched[fd] = raw
         count = len(self._watched)
-        self.due = now + _CHECK_SECONDS + count * _CHECK_SECONDS_PER_CONNECTION if count else math.inf
+        if count:
+            self.due = now + _CHECK_SECONDS + count * _CHECK_SECONDS_PER_CONNECTION
+        else:
+            self.due = math.inf
         return offenders

@@ -1,4 +1,5 @@
-"""Endpoints, and the sockets that listen there.
+"""
+Parsing of endpoints, and the sockets that listen at them.
 
 A CURVE listener has one server key, and a peer that expects another key cannot connect to it. During a change
 of secret (`secret=[new, old]`) some peers know only the old key, and later some know only the new one. So
@@ -62,9 +63,10 @@ class Endpoint(NamedTuple):
     @property
     def is_name(self) -> bool:
         """True if the host is a name that must be resolved, rather than a numeric address or `*`."""
-        return (
-            self.scheme == "tcp" and self.host != "*" and not self.is_ipv6 and not self.host.replace(".", "").isdigit()
-        )
+        if self.scheme != "tcp" or self.host == "*" or self.is_ipv6:
+            return False
+        is_ipv4 = self.host.replace(".", "").isdigit()
+        return not is_ipv4
 
     def __str__(self) -> str:
         if self.scheme == "ipc":
@@ -79,21 +81,33 @@ def parse_endpoint(endpoint: str) -> Endpoint:
     Raises:
         ConfigError: The endpoint has none of these forms.
     """
-    scheme, separator, rest = endpoint.partition("://")
-    if separator and scheme == "ipc" and rest:
-        return Endpoint("ipc", "", 0, rest)
-    if separator and scheme == "tcp":
-        host, colon, port = rest.rpartition(":")
-        if host.startswith("[") and host.endswith("]"):
-            host = host[1:-1]
-        elif ":" in host:
-            colon = ""  # an IPv6 address without brackets: the port is ambiguous
-        if colon and host and ((port.isascii() and port.isdigit() and int(port) <= 65535) or port == "*"):
-            return Endpoint("tcp", host, 0 if port == "*" else int(port), "")
+    scheme, _, address = endpoint.partition("://")
+    if scheme == "ipc" and address:
+        return Endpoint("ipc", host="", port=0, path=address)
+    if scheme == "tcp":
+        where = _parse_tcp_address(address)
+        if where is not None:
+            return where
     raise ConfigError(
         f"{endpoint!r} is not an endpoint; write tcp://10.0.0.1:7400, tcp://[fd00::1]:7400 or ipc:///run/app/node.sock",
         endpoint=endpoint,
     )
+
+
+def _parse_tcp_address(address: str) -> Endpoint | None:
+    """Parse `host:port`, or return None if it is malformed. The port `*` means 0."""
+    host, _, port = address.rpartition(":")
+    if host.startswith("[") and host.endswith("]"):
+        host = host[1:-1]
+    elif ":" in host:
+        return None  # an IPv6 address without brackets: the port is ambiguous
+    if not host:
+        return None
+    if port == "*":
+        return Endpoint("tcp", host, port=0, path="")
+    if port.isascii() and port.isdigit() and int(port) <= 65535:
+        return Endpoint("tcp", host, int(port), path="")
+    return None
 
 
 def short_endpoint(endpoint: str, cleanup: contextlib.ExitStack) -> str:
@@ -121,9 +135,12 @@ def is_other_end(where: Endpoint, twin: socket.socket) -> bool:
         return where.scheme == "ipc" and os.path.basename(peer) == os.path.basename(where.path)
     if where.scheme != "tcp" or twin.family not in (socket.AF_INET, socket.AF_INET6):
         return False
-    if peer[1] != where.port:
+    host, port = peer[:2]
+    if port != where.port:
         return False
-    return where.is_name or where.is_ipv6 or bool(peer[0].removeprefix("::ffff:") == where.host)
+    if where.is_name or where.is_ipv6:
+        return True
+    return bool(host.removeprefix("::ffff:") == where.host)  # an IPv6 socket shows an IPv4 peer with this prefix
 
 
 def addresses_of(where: Endpoint) -> list[Endpoint]:
@@ -136,7 +153,8 @@ def addresses_of(where: Endpoint) -> list[Endpoint]:
         socket.gaierror: The host name has no address, or the name server does not answer.
     """
     if where.host == "*":
-        return [where._replace(host="::" if socket.has_dualstack_ipv6() else "0.0.0.0")]
+        any_host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
+        return [where._replace(host=any_host)]
     # libzmq also takes the names of network interfaces.
     if where.is_name and where.host not in dict(socket.if_nameindex()).values():
         return [where._replace(host=address) for address in find_addresses(where.host)]
@@ -174,7 +192,7 @@ def share_port(where: Endpoint, count: int) -> tuple[list[socket.socket], int]:
             listener.bind((host, port))
             listener.listen(BACKLOG)
             listener.setblocking(False)
-            port = listener.getsockname()[1]
+            port = listener.getsockname()[1]  # if the system chose the port, the other listeners must use it too
     except OSError:
         for listener in listeners:
             listener.close()
@@ -201,8 +219,8 @@ def clear_stale_path(path: str) -> None:
         )
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
-        refused = probe.connect_ex(path)
-    if refused != errno.ECONNREFUSED:
+        error_number = probe.connect_ex(path)
+    if error_number != errno.ECONNREFUSED:
         raise StartError(
             f"cannot listen at ipc://{path}: another process listens there; stop it or choose another path"
         )

@@ -94,8 +94,8 @@ def check(settings: TransportSettings) -> None:
     if not settings.keys:
         raise ConfigError("the zmq transport needs keys: give the cluster a secret (`coordlib keys new` prints one)")
     for keys in settings.keys:
-        secret = (keys.server_secret,) if keys.server_secret else ()  # only a process that listens has one
-        for key in (keys.server_public, *secret, keys.client_public, keys.client_secret):
+        optional = (keys.server_secret,) if keys.server_secret else ()  # only a process that listens has one
+        for key in (keys.server_public, *optional, keys.client_public, keys.client_secret):
             if len(key) != _KEY_SIZE:
                 raise ConfigError(f"a key must have {_KEY_SIZE} bytes, not {len(key)}")
     for name in (

@@ -6,8 +6,8 @@ It cannot disconnect a single peer of a ROUTER, and it leaves its descriptors op
 those gaps by working on each connection's own descriptor, whose number libzmq reports.
 
 A descriptor number alone does not identify a connection, because libzmq may have closed the descriptor and the system
-may have reused the number. Every function therefore works on a duplicate, and checks its inode first. On systems where
-sockets have no inode, `system.identify_socket` provides a substitute.
+may have reused the number. Every function therefore works on a duplicate (a *twin*), and checks its inode first. On
+systems where sockets have no inode, `system.identify_socket` provides a substitute.
 """
 
 from __future__ import annotations
@@ -35,6 +35,14 @@ class RawConnection:
     A TCP or Unix connection underneath libzmq, with a count of the bytes received but not yet delivered as frames.
 
     The owner must add the size of every frame it receives, including the overhead, to `delivered`.
+
+    Attributes:
+        address: The peer's address, for messages.
+        connection: The id of the outgoing connection, or 0 if the peer opened this one.
+        route: The route of an accepted connection, or b"" until its first frame has arrived.
+        successes_before: The number of handshakes that the router had completed when it accepted this connection.
+        delivered: The bytes that have arrived as frames since `take_delivered` was last called.
+        undelivered: An estimate of the bytes that libzmq has read and is still holding.
     """
 
     __slots__ = (
@@ -61,7 +69,7 @@ class RawConnection:
         self.delivered = 0
         self.undelivered = 0
         self.sampled_at = now
-        self._consumed = 0
+        self._consumed = 0  # the bytes that libzmq had read at the last sample
         self._is_tcp = is_tcp
 
     def take_delivered(self) -> int:
@@ -98,7 +106,9 @@ class RawConnection:
 
     def traffic(self) -> tuple[int, int] | None:
         """Return (bytes acknowledged by the peer, bytes received from the peer), or None if they are unavailable."""
-        twin = self._twin() if self._is_tcp else None
+        if not self._is_tcp:
+            return None
+        twin = self._twin()
         if twin is None:
             return None
         try:
@@ -125,6 +135,7 @@ class RawConnection:
         return True
 
     def _twin(self) -> socket.socket | None:
+        """Return a duplicate of the socket, which the caller must close, or None if libzmq has closed it."""
         try:
             twin = system.duplicate_socket(self.fd)
         except OSError:
@@ -181,7 +192,6 @@ def _peer_name(twin: socket.socket) -> str:
     except OSError:  # a listener
         return ""
     if isinstance(peer, tuple):
-        host = peer[0]
-        port = peer[1]
+        host, port = peer[:2]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     return "ipc"

@@ -43,7 +43,7 @@ class KeyAdmission:
                 return
             if len(request) < _REQUEST_FRAMES_MIN:
                 continue
-            route, _, version, request_id, domain, address, _, mechanism, *credentials = request
+            route, _delimiter, version, request_id, domain, address, _identity, mechanism, *credentials = request
             is_admitted = (
                 version == b"1.0"
                 and mechanism == b"CURVE"
@@ -52,9 +52,9 @@ class KeyAdmission:
                 and credentials[0] in self._admitted
             )
             status = b"200" if is_admitted else b"400"
-            self._socket.send_multipart(
-                [route, b"", b"1.0", request_id, status, b"", b"member" if is_admitted else b"", b""], _NOBLOCK
-            )
+            user_id = b"member" if is_admitted else b""
+            # The empty frames are the delimiter, the status text and the metadata.
+            self._socket.send_multipart([route, b"", b"1.0", request_id, status, b"", user_id, b""], _NOBLOCK)
             if not is_admitted:
                 yield address.decode("ascii", "replace")
 
