@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections.abc import Container, Iterator
 from typing import Final, NamedTuple
 
-__all__ = ["ChangeLog", "KeyChange", "Place", "Row"]
+__all__ = ["ChangeLog", "KeyChange", "Place", "Row", "name_of"]
 
 SEGMENT_ROWS: Final = 4096  # small enough to compact in less than a millisecond
 SEGMENT_COST_ROWS: Final = 64  # visiting a segment takes about as long as skipping this number of rows
@@ -33,10 +33,17 @@ class KeyChange(NamedTuple):
 
 
 class Row(NamedTuple):
+    """An entry of the log, which says that a key has changed. The key's state is kept by the replica."""
+
     number: int
     map: bytes
     key: bytes
     source: Place | None  # where this exact state came from, or None if it was produced here
+
+
+def name_of(map_id: bytes) -> bytes:
+    """Return the name in a map's id, which consists of one byte for the map's strategy and then its name."""
+    return map_id[1:]
 
 
 class _Segment:
@@ -49,7 +56,7 @@ class _Segment:
     __slots__ = ("keys", "live", "maps", "numbers", "runs", "source_numbers")
 
     def __init__(self) -> None:
-        self.live = 0
+        self.live = 0  # the number of rows that have not been dropped
         self.numbers = array("Q")
         self.maps: list[bytes] = []
         self.keys: list[bytes | None] = []  # None if the key has a later row
@@ -57,12 +64,13 @@ class _Segment:
         self.source_numbers = array("Q")
 
     def compact(self) -> None:
-        kept = [place for place, key in enumerate(self.keys) if key is not None]
-        self.numbers = array("Q", [self.numbers[place] for place in kept])
-        self.maps = [self.maps[place] for place in kept]
-        self.keys = [self.keys[place] for place in kept]
-        self.runs = array("Q", [self.runs[place] for place in kept])
-        self.source_numbers = array("Q", [self.source_numbers[place] for place in kept])
+        """Free the space of the rows that have been dropped."""
+        kept = [index for index, key in enumerate(self.keys) if key is not None]
+        self.numbers = array("Q", [self.numbers[index] for index in kept])
+        self.maps = [self.maps[index] for index in kept]
+        self.keys = [self.keys[index] for index in kept]
+        self.runs = array("Q", [self.runs[index] for index in kept])
+        self.source_numbers = array("Q", [self.source_numbers[index] for index in kept])
 
 
 class ChangeLog:
@@ -80,7 +88,8 @@ class ChangeLog:
 
     def append(self, map: bytes, key: bytes, source: Place | None = None) -> int:
         """Append a row for `key`, and return its number."""
-        self.last = number = self.last + 1
+        number = self.last + 1
+        self.last = number
         segment = self._segments[-1]
         if len(segment.keys) >= SEGMENT_ROWS:
             segment.compact()
@@ -100,14 +109,15 @@ class ChangeLog:
 
     def drop(self, number: int) -> None:
         """Remove the row with the given number."""
-        place = self._segment_index(number)
-        segment = self._segments[place]
-        segment.keys[bisect_right(segment.numbers, number) - 1] = None
+        index = self._segment_index(number)
+        segment = self._segments[index]
+        row_index = bisect_right(segment.numbers, number) - 1
+        segment.keys[row_index] = None
         segment.live -= 1
         if segment is self._segments[-1]:
             return  # the last segment is compacted when it is full
         if not segment.live:
-            del self._segments[place], self._firsts[place]
+            del self._segments[index], self._firsts[index]
         elif 2 * segment.live <= len(segment.keys):
             segment.compact()
 
@@ -122,16 +132,17 @@ class ChangeLog:
         last = self.last if up_to is None else up_to
         for segment in self._segments[self._segment_index(number) : self._segment_index(last) + 1]:
             start = bisect_right(segment.numbers, number)
-            maps = segment.maps[start : bisect_right(segment.numbers, last)]
-            wanted = {id for id in set(maps) if names is None or id[1:] in names}
+            stop = bisect_right(segment.numbers, last)
+            maps = segment.maps[start:stop]
+            wanted = {id for id in set(maps) if names is None or name_of(id) in names}
             if not wanted:
                 continue
-            for place, id in enumerate(maps, start):
-                key = segment.keys[place]
+            for index, id in enumerate(maps, start):
+                key = segment.keys[index]
                 if id in wanted and key is not None:
-                    run = segment.runs[place]
-                    source = Place(run, segment.source_numbers[place]) if run else None
-                    yield Row(segment.numbers[place], id, key, source)
+                    run = segment.runs[index]
+                    source = Place(run, segment.source_numbers[index]) if run else None
+                    yield Row(segment.numbers[index], id, key, source)
 
     def end_of_scan(self, number: int, rows: int) -> int:
         """Return the row number that a scan reaches if it starts after `number` and passes about `rows` rows."""

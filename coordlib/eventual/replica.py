@@ -5,8 +5,10 @@ The replica numbers its changes consecutively. Another replica requests all chan
 received, and merges them (`coordlib.node.gossip`). Only the latest change of each key is kept, so a replica that was
 offline receives each key once.
 
-A deletion is stored as a state of its key, and is forgotten after a few days (see `coordlib.node.gossip`). If deletions
-use too much memory, those of expired keys are forgotten sooner (see `forget_expired`).
+The *state* of a key is a byte string that holds its value and what is needed to merge it (see `strategies`). A key is
+*live* if its state holds a value. Deleting a key leaves a state without a value, called a *tombstone*, which is
+forgotten after a few days (see `coordlib.node.gossip.horizon`). If tombstones use too much memory, those of expired
+keys are forgotten sooner (see `forget_expired`).
 """
 
 from __future__ import annotations
@@ -17,15 +19,15 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
 from itertools import takewhile
 from types import MappingProxyType
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from coordlib.errors import RemoteProtocolError, UsageError
 from coordlib.eventual.clock import HybridClock, milliseconds_of, time_of
-from coordlib.eventual.log import ChangeLog, KeyChange, Place, Row
+from coordlib.eventual.log import ChangeLog, KeyChange, Place, Row, name_of
 from coordlib.eventual.strategies import FOREVER_MS, STRATEGIES, Stamp, Strategy, strategy_number
 from coordlib.quotas import Quotas, exceeded
 
-__all__ = ["OPEN_MAPS_MAX", "Changes", "Contents", "KeyChange", "Replica", "Usage", "Watcher"]
+__all__ = ["OPEN_MAPS_MAX", "Changes", "Contents", "KeyChange", "NumberedState", "Replica", "Usage", "Watcher"]
 
 OPEN_MAPS_MAX: Final = 4096  # per process, because each of its queries lists all of them
 ENTRY_OVERHEAD_BYTES: Final = 300  # the measured memory overhead of a key
@@ -35,6 +37,12 @@ TIME_MAX: Final = 1 << 62  # for a stamp; this leaves room for later ones
 ROWS_MAX: Final = 500  # rows examined per call, so that neither writers nor the receiver are blocked for long
 SKIPPED_ROWS_MAX: Final = 65_536  # rows of other maps skipped per call, which takes a few milliseconds
 EXPIRED_SHARE: Final = 16  # expired keys are remembered while deletions use at most 1/16 of the limit
+
+
+_ABSENT: Final = (b"", 0)  # the state and change number of a key that has no entry
+
+NumberedState: TypeAlias = tuple[bytes, bytes, int, bytes]
+"""A key as it is saved: (map id, key, change number, state). It is a plain tuple, because there may be millions."""
 
 
 class Usage(NamedTuple):
@@ -64,6 +72,7 @@ class Watcher:
             unbounded.
 
     Attributes:
+        before: The previous state of each key that has changed, until `Replica.take` moves it to `taken`.
         taken: Changed keys and their previous states, ready for the application to consume.
     """
 
@@ -78,6 +87,7 @@ class Watcher:
         self.wake: Callable[[], object] = _do_nothing
 
     def changed(self, key: bytes, old: bytes) -> None:
+        """Record that `key`, whose state was `old`, has changed, and wake the consumer."""
         if key < self.start or (self.stop is not None and key >= self.stop):
             return
         self.before.setdefault(key, old)
@@ -114,12 +124,13 @@ class Contents:
     )
 
     def __init__(self, id: bytes) -> None:
-        self.id = id
+        self.id = id  # one byte for the strategy, then the map's name
         self.strategy: Strategy = STRATEGIES[id[0]]
         # Maps each key to its state and the number of its last change.
         self.entries: dict[bytes, tuple[bytes, int]] = {}
         self.count = 0  # live keys
-        self.live_bytes = self.deleted_bytes = 0
+        self.live_bytes = 0
+        self.deleted_bytes = 0
         self.timed: dict[bytes, int] = {}  # key -> its earliest time in `Replica._timers`
         self.watchers: tuple[Watcher, ...] = ()
         self.was_awaited = False  # the first use in this process has already waited for the keys
@@ -127,7 +138,18 @@ class Contents:
     def live(self, key: bytes) -> bytes | None:
         """Return the state of `key`, or None if the key is absent or deleted."""
         entry = self.entries.get(key)
-        return entry[0] if entry is not None and self.strategy.is_live(entry[0]) else None
+        if entry is None:
+            return None
+        state, _ = entry
+        return state if self.strategy.is_live(state) else None
+
+
+def _rows_of(maps: Iterable[Contents]) -> list[Row]:
+    """Return a row for each key of `maps`, in the order of their last changes, without using the log."""
+    rows = []
+    for contents in maps:
+        rows += [Row(number, contents.id, key, None) for key, (_, number) in contents.entries.items()]
+    return sorted(rows)
 
 
 class Replica:
@@ -160,7 +182,8 @@ class Replica:
         self.horizon_ms = 0
         self._writes = 0  # writes started; used to detect writes from signal handlers
         self._unfinished = 0  # writes that started but did not return, including those that raised
-        self.live_bytes = self.deleted_bytes = 0
+        self.live_bytes = 0
+        self.deleted_bytes = 0
         self.elsewhere = Usage()
         self.download_replies = 0
         self.has_news = False
@@ -170,9 +193,9 @@ class Replica:
         self._past: dict[int, int] = {}  # earlier run -> the last of its changes that this run also has
         # The deleted keys, oldest first, as (map, key) -> the number of the last change before the deletion.
         self._removed: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
-        # The deleted keys that have a finite `last_ms`.
+        # The deleted keys whose values had a time to live, as (map, key) -> `Strategy.last_ms`.
         self._expired: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
-        # A heap of (expiry time, map, key, change number).
+        # A heap of (expiry time, map, key, change number). These are plain tuples, because a write may add one.
         self._timers: list[tuple[int, bytes, bytes, int]] = []
 
     # -- the application ---------------------------------------------------------------------------------------
@@ -195,10 +218,11 @@ class Replica:
         """Raise UsageError if this map is empty but a map with the same name and a different strategy has data."""
         if contents.entries:
             return
-        for id in _with_all_strategies(contents.id[1:]):
-            if id != contents.id and (other := self.maps.get(id)) is not None and other.entries:
+        for id in _with_all_strategies(name_of(contents.id)):
+            other = self.maps.get(id)
+            if id != contents.id and other is not None and other.entries:
                 raise UsageError(
-                    f"the eventual map {id[1:].decode()!r} has resolve={other.strategy.name!r}, not "
+                    f"the eventual map {name_of(id).decode()!r} has resolve={other.strategy.name!r}, not "
                     f"{contents.strategy.name!r}: use the same everywhere, or another name"
                 )
 
@@ -215,15 +239,17 @@ class Replica:
             QuotaExceeded: A size limit would be exceeded. Nothing was changed, and deletions are still possible.
         """
         with self.lock:
-            entry = contents.entries.get(key)
-            old = b"" if entry is None else entry[0]
-            time = self.clock.time(contents.strategy.time(old) if old else time_of(self.horizon_ms))
+            old, _ = contents.entries.get(key, _ABSENT)
+            # The write must win over the key's current state, or over any tombstone of it that has been forgotten.
+            seen_time = contents.strategy.time(old) if old else time_of(self.horizon_ms)
+            time = self.clock.time(seen_time)
             new = change(old, Stamp(time, self.run))
             if new == old:
                 return old
             if contents.strategy.is_live(new):
                 self._check_room(contents, key, old, new)
-            self._writes = count = self._writes + 1
+            count = self._writes + 1
+            self._writes = count
             self._unfinished += 1
             try:
                 self.written = self._put(contents, key, new, None)
@@ -247,9 +273,11 @@ class Replica:
                 self._repair()
 
     def _check_room(self, contents: Contents, key: bytes, old: bytes, new: bytes) -> None:
+        """Raise QuotaExceeded if replacing the state `old` with the live state `new` would exceed a limit."""
         size = _size_of(key, new)
         old_size = _size_of(key, old) if old else 0
-        live_growth = size - old_size if old and contents.strategy.is_live(old) else size
+        was_live = old and contents.strategy.is_live(old)
+        live_growth = size - old_size if was_live else size
         quotas = self.quotas()
         for limit, growth, (used, maximum) in (
             ("eventual_state_size_bytes_max", len(new) - len(old), (len(old), STATE_SIZE_BYTES_MAX)),
@@ -303,18 +331,21 @@ class Replica:
         up_to = since
         with self.lock:
             candidates, end = self._rows(since, maps)
-            for looked, (number, id, key, source) in enumerate(candidates):
-                if looked == ROWS_MAX:
-                    return Changes(rows, up_to, False)
+            for examined, row in enumerate(candidates):
+                if examined == ROWS_MAX:
+                    return Changes(rows, up_to, is_complete=False)
+                source = row.source
                 is_known = source is not None and seen.get(source.run, -1) >= source.number
                 if not is_known:
-                    state = self.maps[id].entries[key][0]
-                    size_bytes_max -= len(key) + len(state)
-                    if (size_bytes_max < 0 and rows) or (source and coming.get(source.run, number) < number):
-                        return Changes(rows, up_to, False)
-                    rows.append(KeyChange(id, key, state))
-                up_to = number
-            return Changes(rows, end, end == self.log.last)
+                    state, _ = self.maps[row.map].entries[row.key]
+                    size_bytes_max -= len(row.key) + len(state)
+                    is_full = size_bytes_max < 0 and rows
+                    is_coming = source is not None and source.run in coming and row.number > coming[source.run]
+                    if is_full or is_coming:
+                        return Changes(rows, up_to, is_complete=False)
+                    rows.append(KeyChange(row.map, row.key, state))
+                up_to = row.number
+            return Changes(rows, end, is_complete=end == self.log.last)
 
     def _rows(self, since: int, maps: Collection[bytes]) -> tuple[Iterable[Row], int]:
         """
@@ -324,33 +355,41 @@ class Replica:
         """
         if not maps:
             return self.log.after(since), self.log.last
-        names = {id[1:] for id in maps}
+        names = {name_of(id) for id in maps}
         if not since:
-            wanted = [self.maps[id] for name in names for id in _with_all_strategies(name) if id in self.maps]
+            wanted = self._maps_named(names)
             if sum(len(contents.entries) for contents in wanted) <= ROWS_MAX:
-                rows = [Row(number, each.id, key, None) for each in wanted for key, (_, number) in each.entries.items()]
-                return sorted(rows), self.log.last
+                return _rows_of(wanted), self.log.last
         end = self.log.end_of_scan(since, SKIPPED_ROWS_MAX)
         return self.log.after(since, names, end), end
 
-    def unsaved(self, since: int, size_bytes_max: int) -> tuple[list[tuple[bytes, bytes, int, bytes]], int, bool]:
+    def _maps_named(self, names: Iterable[bytes]) -> list[Contents]:
+        """Return the maps that have one of these names, whatever their strategy."""
+        maps = []
+        for name in names:
+            maps += [self.maps[id] for id in _with_all_strategies(name) if id in self.maps]
+        return maps
+
+    def unsaved(self, since: int, size_bytes_max: int) -> tuple[list[NumberedState], int, bool]:
         """
         Return the changes after `since` that need to be written to disk, up to about `size_bytes_max`.
 
         The result consists of the (map, key, number, state) rows, the last change number that they cover, and a flag
         that is True if no more changes remain.
         """
-        rows: list[tuple[bytes, bytes, int, bytes]] = []
+        rows: list[NumberedState] = []
+        up_to = since
         with self.lock:
-            for number, id, key, _ in self.log.after(since):
+            for row in self.log.after(since):
                 if size_bytes_max < 0:
-                    return rows, rows[-1][2], False
-                state = self.maps[id].entries[key][0]
-                size_bytes_max -= _size_of(key, state)
-                rows.append((id, key, number, state))
+                    return rows, up_to, False
+                state, _ = self.maps[row.map].entries[row.key]
+                size_bytes_max -= _size_of(row.key, state)
+                rows.append((row.map, row.key, row.number, state))
+                up_to = row.number
             return rows, self.log.last, True
 
-    def restore(self, rows: Iterable[tuple[bytes, bytes, int, bytes]], past: Mapping[int, int]) -> None:
+    def restore(self, rows: Iterable[NumberedState], past: Mapping[int, int]) -> None:
         """
         Load the rows that were saved to disk before a restart (see `unsaved`). Call this before any read or write.
 
@@ -358,7 +397,7 @@ class Replica:
             past: Maps the id of each earlier run of this process to the number of the last change saved from that run.
         """
         for id, key, number, state in rows:
-            self.log.last = number - 1
+            self.log.last = number - 1  # so that the change gets its original number
             self._put(self._contents(id), key, state, None)
         self._past = dict(past)
         self.log.last = max([self.log.last, *past.values()])
@@ -371,18 +410,20 @@ class Replica:
             source: The origin of the changes, which is recorded so that they are not sent back there.
             is_everything: Assign a new change number even to keys whose state does not change.
         """
-        taken = 0
+        accepted = 0
         for id, key, state in rows:
             with self.lock, suppress(RemoteProtocolError):
                 contents = self._contents(id)
-                old, _ = contents.entries.get(key, (b"", 0))
+                old, _ = contents.entries.get(key, _ABSENT)
                 new = contents.strategy.merge(old, state)
                 if new != old or is_everything:
                     if contents.strategy.time(new) > TIME_MAX or len(new) > MERGED_SIZE_BYTES_MAX:
                         continue
-                    self._put(contents, key, new, source if new == state else None)
-                taken += 1
-        return taken
+                    # If merging has produced a state that the sender does not have, it must be sent back too.
+                    origin = source if new == state else None
+                    self._put(contents, key, new, origin)
+                accepted += 1
+        return accepted
 
     def number_of(self, place: Place) -> int:
         """Return the change number after which a reader resumes, given its position, which may predate a restart."""
@@ -394,12 +435,12 @@ class Replica:
         """Delete the live keys whose change number is at most `up_to` and that were written before `before_ms`."""
         with self.lock:
             old = list(takewhile(lambda row: row.number <= up_to, self.log.after(0)))
-            for _, id, key, _ in old:
-                contents = self.maps[id]
-                state = contents.entries[key][0]
+            for row in old:
+                contents = self.maps[row.map]
+                state, _ = contents.entries[row.key]
                 strategy = contents.strategy
                 if strategy.is_live(state) and milliseconds_of(strategy.time(state)) < before_ms:
-                    self._put(contents, key, strategy.drop(state), None)
+                    self._put(contents, row.key, strategy.drop(state), None)
 
     # -- time --------------------------------------------------------------------------------------------------
 
@@ -419,13 +460,14 @@ class Replica:
             for _ in range(ROWS_MAX):
                 if not self._timers or self._timers[0][0] > now_ms:
                     return
-                at_ms, id, key, seen = heapq.heappop(self._timers)
+                at_ms, id, key, timed_number = heapq.heappop(self._timers)
                 contents = self.maps[id]
                 if contents.timed.get(key) != at_ms:
                     continue  # this timer was superseded by an earlier one
                 del contents.timed[key]
-                state, number = contents.entries.get(key, (b"", 0))
-                if number == seen or self._check_expiry(contents, key, state, number):
+                state, number = contents.entries.get(key, _ABSENT)
+                is_unchanged = number == timed_number  # otherwise, the new value has its own time to live
+                if is_unchanged or self._check_expiry(contents, key, state, number):
                     self._store(contents, key, contents.strategy.drop(state), number)
 
     def remaining_ms(self, contents: Contents, state: bytes) -> int | None:
@@ -443,7 +485,8 @@ class Replica:
         if end_ms <= now_ms:
             return True
         at_ms = self.clock.monotonic(end_ms)  # monotonic, so that it survives a correction of the clock
-        if at_ms < contents.timed.get(key, at_ms + 1):
+        timer_ms = contents.timed.get(key)
+        if timer_ms is None or at_ms < timer_ms:
             contents.timed[key] = at_ms
             heapq.heappush(self._timers, (at_ms, contents.id, key, number))
         return False
@@ -454,7 +497,7 @@ class Replica:
 
         Return the (map, key) pair of each discarded tombstone.
         """
-        gone: list[tuple[bytes, bytes]] = []
+        forgotten: list[tuple[bytes, bytes]] = []
         removed = self._removed
         with self.lock:
             for _ in range(min(len(removed), ROWS_MAX)):
@@ -468,8 +511,8 @@ class Replica:
                     self._put(contents, key, state, None)
                     continue
                 self._forget(contents, key)
-                gone.append((id, key))
-        return gone
+                forgotten.append((id, key))
+        return forgotten
 
     def forget_expired(self) -> list[tuple[bytes, bytes]]:
         """
@@ -478,7 +521,7 @@ class Replica:
         Return their (map, key) pairs. Once a key's tombstone is gone, an older write to that key can become visible if
         it arrives late.
         """
-        gone: list[tuple[bytes, bytes]] = []
+        forgotten: list[tuple[bytes, bytes]] = []
         expired = self._expired
         now_ms = self.clock.now_ms()
         with self.lock:
@@ -488,10 +531,10 @@ class Replica:
                 (id, key), last_ms = next(iter(expired.items()))
                 if last_ms < now_ms:
                     self._forget(self.maps[id], key)
-                    gone.append((id, key))
+                    forgotten.append((id, key))
                 else:
                     expired.move_to_end((id, key))
-        return gone
+        return forgotten
 
     def _forget(self, contents: Contents, key: bytes) -> None:
         state, number = contents.entries.pop(key)
@@ -505,15 +548,16 @@ class Replica:
         if contents is None:
             if len(id) < 2 or id[0] not in STRATEGIES:
                 raise RemoteProtocolError("a map with an unknown strategy: is this node older than the others?")
-            contents = self.maps[id] = Contents(id)
+            contents = Contents(id)
+            self.maps[id] = contents
             self._signal_news()
         return contents
 
     def _put(self, contents: Contents, key: bytes, new: bytes, source: Place | None) -> int:
         """Store a new state for `key`, log the change, and return its change number."""
-        _, last = contents.entries.get(key, (b"", 0))
-        if last:
-            self.log.drop(last)
+        _, old_number = contents.entries.get(key, _ABSENT)
+        if old_number:
+            self.log.drop(old_number)
         number = self.log.append(contents.id, key, source)
         if self._check_expiry(contents, key, new, number):
             new = contents.strategy.drop(new)
@@ -521,13 +565,18 @@ class Replica:
         return number
 
     def _store(self, contents: Contents, key: bytes, new: bytes, number: int) -> None:
-        old, _ = contents.entries.get(key, (b"", 0))
+        """Store a new state for `key` without logging it, notify the watchers, and update the totals."""
+        old, _ = contents.entries.get(key, _ABSENT)
         if new != old:
             for watcher in contents.watchers:
                 watcher.changed(key, old)
         contents.entries[key] = new, number
-        was_live = bool(old) and self._uncount(contents, key, old)
-        contents.count += self._count(contents, key, new, self.log.last) - was_live
+        was_live = self._uncount(contents, key, old) if old else False
+        is_live = self._count(contents, key, new, self.log.last)
+        if is_live and not was_live:
+            contents.count += 1
+        elif was_live and not is_live:
+            contents.count -= 1
 
     def _count(self, contents: Contents, key: bytes, state: bytes, last_number: int) -> bool:
         """
@@ -569,36 +618,52 @@ class Replica:
         is_done = False
         while not is_done:
             with suppress(BaseException):  # another signal; the caller only sees the first one
-                self._index()
+                self._rebuild_indexes()
                 is_done = True
 
-    def _index(self) -> None:
-        rows = sorted(
-            (number, id, key) for id, contents in self.maps.items() for key, (_, number) in contents.entries.items()
-        )
+    def _rebuild_indexes(self) -> None:
+        """Rebuild everything that is derived from the maps' entries. Each key gets a new row in a new log."""
+        rows = []
+        for id, contents in self.maps.items():
+            rows += [(number, id, key) for key, (_, number) in contents.entries.items()]
+        rows.sort()
         last = self.log.last
-        self.log, self._removed, self._expired, self._timers = ChangeLog(), OrderedDict(), OrderedDict(), []
-        self.live_bytes = self.deleted_bytes = 0
+        self._clear_indexes()
         counts = dict.fromkeys(self.maps, 0)
-        for contents in self.maps.values():
-            contents.timed = {}
-            contents.live_bytes = 0
-            contents.deleted_bytes = 0
         for number, id, key in rows:
             contents = self.maps[id]
             state, _ = contents.entries[key]
             self.log.last = max(self.log.last, number - 1)
             number = self.log.append(id, key)
             contents.entries[key] = state, number
-            if not self._count(contents, key, state, last):
+            is_live = self._count(contents, key, state, last)
+            if not is_live:
                 continue
             counts[id] += 1
             if self._check_expiry(contents, key, state, number):
                 contents.timed[key] = 0
                 heapq.heappush(self._timers, (0, id, key, number))  # `expire` removes it
-        self.written = self.log.last = max(self.log.last, last)
+        last = max(self.log.last, last)
+        self.written = last
+        self.log.last = last
         for id, count in counts.items():
             self.maps[id].count = count
+
+    def _clear_indexes(self) -> None:
+        # Create the replacements first, so that a signal cannot arrive between the assignments.
+        log = ChangeLog()
+        removed: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
+        expired: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
+        self.log = log
+        self._removed = removed
+        self._expired = expired
+        self._timers = []
+        self.live_bytes = 0
+        self.deleted_bytes = 0
+        for contents in self.maps.values():
+            contents.timed = {}
+            contents.live_bytes = 0
+            contents.deleted_bytes = 0
 
     # -- watching ----------------------------------------------------------------------------------------------
 
@@ -629,6 +694,11 @@ class Replica:
 
 
 def _expiry_ms(strategy: Strategy, state: bytes, now_ms: int) -> int | None:
-    ttl_ms = strategy.ttl_ms(state) if state and strategy.is_live(state) else 0
-    # A stamp in the future comes from a wrong clock.
-    return min(milliseconds_of(strategy.time(state)), now_ms) + ttl_ms if ttl_ms else None
+    """Return when the value in `state` expires, or None if there is no value or it has no time to live."""
+    if not state or not strategy.is_live(state):
+        return None
+    ttl_ms = strategy.ttl_ms(state)
+    if not ttl_ms:
+        return None
+    written_ms = min(milliseconds_of(strategy.time(state)), now_ms)  # a stamp in the future comes from a wrong clock
+    return written_ms + ttl_ms

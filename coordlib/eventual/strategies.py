@@ -19,6 +19,7 @@ that its key had before, so it wins over everything that its writer has seen, re
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from struct import Struct
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -100,8 +101,16 @@ class Strategy:
 _LIVE: Final = 0
 _REMOVED: Final = 1  # greater than _LIVE, so that a deletion wins over a value with the same stamp
 
+# A state consists of this header, followed by the value.
 _HEAD = Struct(">QQBQQ")  # time, run, _LIVE or _REMOVED, time to live in ms (0 for none), `last_ms`
-_LAST_AT: Final = _HEAD.size - 8
+
+# The positions of the header's fields, so that one can be read without unpacking the others.
+_TIME: Final = slice(0, 8)
+_STATUS: Final = slice(16, 17)
+_TTL_MS: Final = slice(17, 25)
+_LAST_MS: Final = slice(25, 33)
+
+_LIVE_BYTE: Final = bytes([_LIVE])
 
 
 class LastWriterWins(Strategy):
@@ -118,29 +127,30 @@ class LastWriterWins(Strategy):
     name = "last-writer-wins"
 
     def merge(self, a: bytes, b: bytes) -> bytes:
-        if b and (len(b) < _HEAD.size or b[16] > _REMOVED):
+        if b and (len(b) < _HEAD.size or b[_STATUS.start] > _REMOVED):
             raise RemoteProtocolError("not a state of last-writer-wins")
         winner, loser = (a, b) if a >= b else (b, a)
-        last = loser[_LAST_AT : _HEAD.size]
-        if last <= winner[_LAST_AT : _HEAD.size]:
+        loser_last_ms = loser[_LAST_MS]
+        if loser_last_ms <= winner[_LAST_MS]:
             return winner
-        return winner[:_LAST_AT] + last + winner[_HEAD.size :]
+        return winner[: _LAST_MS.start] + loser_last_ms + winner[_LAST_MS.stop :]
 
     def last_ms(self, state: bytes) -> int:
-        return int.from_bytes(state[_LAST_AT : _HEAD.size], "big")
+        return int.from_bytes(state[_LAST_MS], "big")
 
     def is_live(self, state: bytes) -> bool:
-        return state[16:17] == b"\0"
+        return state[_STATUS] == _LIVE_BYTE
 
     def time(self, state: bytes) -> int:
-        return int.from_bytes(state[:8], "big")
+        return int.from_bytes(state[_TIME], "big")
 
     def drop(self, state: bytes) -> bytes:
         time, run, *_ = _HEAD.unpack_from(state)
         return _HEAD.pack(time, run, _REMOVED, 0, self.last_ms(state))
 
     def remove(self, state: bytes, stamp: Stamp) -> bytes:
-        return _HEAD.pack(*stamp, _REMOVED, 0, max(self.last_ms(state), milliseconds_of(stamp.time)))
+        last_ms = max(self.last_ms(state), milliseconds_of(stamp.time))
+        return _HEAD.pack(*stamp, _REMOVED, 0, last_ms)
 
     def put(self, value: bytes, stamp: Stamp, ttl_ms: int = 0) -> bytes:
         """Return the state for a newly written value. The caller must merge it with the state that it replaces."""
@@ -151,8 +161,7 @@ class LastWriterWins(Strategy):
         return state[_HEAD.size :]
 
     def ttl_ms(self, state: bytes) -> int:
-        ttl_ms: int = _HEAD.unpack_from(state)[3]
-        return ttl_ms
+        return int.from_bytes(state[_TTL_MS], "big")
 
 
 # --- strategies that track causality ----------------------------------------------------------------------
@@ -190,24 +199,22 @@ class Causal(Strategy):
             return a
         seen, values = _decode(a)
         other_seen, other_values = _decode(b)
-        merged = {
-            dot: value for dot, value in values.items() if dot in other_values or dot[1] > other_seen.get(dot[0], 0)
-        }
-        merged.update(
-            (dot, value) for dot, value in other_values.items() if dot in values or dot[1] > seen.get(dot[0], 0)
-        )
+        merged = _not_removed(values, other_seen, other_values) | _not_removed(other_values, seen, values)
         for run, time in other_seen.items():
             seen[run] = max(time, seen.get(run, 0))
         return _encode(seen, merged)
 
     def is_live(self, state: bytes) -> bool:
-        return bool(_decode(state)[1])
+        _, values = _decode(state)
+        return bool(values)
 
     def time(self, state: bytes) -> int:
-        return max(_decode(state)[0].values(), default=0)
+        seen, _ = _decode(state)
+        return max(seen.values(), default=0)
 
     def drop(self, state: bytes) -> bytes:
-        return _encode(_decode(state)[0], {})
+        seen, _ = _decode(state)
+        return _encode(seen, {})
 
     def put(self, state: bytes, new: Sequence[bytes], stamp: Stamp) -> bytes:
         """
@@ -216,20 +223,27 @@ class Causal(Strategy):
         The "max" and "min" strategies return `state` unchanged if an existing value wins.
         """
         seen, values = _decode(state)
-        if self._choose is not None and self._choose([*new, *values.values()]) in values.values():
-            return state
-        last = stamp.time + len(new) - 1
-        return _encode({**seen, stamp.run: last}, {(stamp.run, last - n): value for n, value in enumerate(new)})
+        if self._choose is not None:
+            winner = self._choose([*new, *values.values()])
+            if winner in values.values():
+                return state
+        # Each value needs a time of its own, so they take consecutive times, of which the lowest is the stamp's.
+        last_time = stamp.time + len(new) - 1
+        new_values = {(stamp.run, last_time - offset): value for offset, value in enumerate(new)}
+        seen[stamp.run] = last_time
+        return _encode(seen, new_values)
 
     def add(self, state: bytes, value: bytes, stamp: Stamp) -> bytes:
         """Return `state` with `value` added to the existing values."""
         seen, values = _decode(self.discard(state, value))
-        return _encode({**seen, stamp.run: stamp.time}, {**values, (stamp.run, stamp.time): value})
+        seen[stamp.run] = stamp.time
+        values[stamp.run, stamp.time] = value
+        return _encode(seen, values)
 
     def discard(self, state: bytes, value: bytes) -> bytes:
         """Return `state` with `value` removed, if it is present."""
         seen, values = _decode(state)
-        return _encode(seen, {dot: old for dot, old in values.items() if old != value})
+        return _encode(seen, {write: old for write, old in values.items() if old != value})
 
     def values(self, state: bytes) -> list[bytes]:
         """
@@ -237,13 +251,26 @@ class Causal(Strategy):
 
         The "max" and "min" strategies return only the winner.
         """
-        found = sorted(set(_decode(state)[1].values()))
-        return [self._choose(found)] if self._choose is not None and found else found
+        _, values = _decode(state)
+        distinct = sorted(set(values.values()))
+        if self._choose is not None and distinct:
+            return [self._choose(distinct)]
+        return distinct
+
+
+def _not_removed(values: _Values, other_seen: _Seen, other_values: _Values) -> _Values:
+    """Return the `values` that the other side of a merge has not removed: it still has them, or has never seen them."""
+    return {
+        (run, time): value
+        for (run, time), value in values.items()
+        if (run, time) in other_values or time > other_seen.get(run, 0)
+    }
 
 
 def _encode(seen: _Seen, values: _Values) -> bytes:
-    rows = [[*dot, value] for dot, value in sorted(values.items())]
-    return cbor.encode_interruptibly([[[*pair] for pair in sorted(seen.items())], rows])
+    seen_rows = [[run, time] for run, time in sorted(seen.items())]
+    value_rows = [[run, time, value] for (run, time), value in sorted(values.items())]
+    return cbor.encode_interruptibly([seen_rows, value_rows])
 
 
 def _decode(state: bytes) -> tuple[_Seen, _Values]:
@@ -261,13 +288,19 @@ def _parse(state: bytes, tables: tuple[tuple[type, ...], ...]) -> Any:
     Raises:
         RemoteProtocolError: The state does not have this structure.
     """
-    found = cbor.decode_untrusted(state)
-    if type(found) is not list or len(found) != len(tables):
+    decoded = cbor.decode_untrusted(state)
+    if type(decoded) is not list or len(decoded) != len(tables):
         raise RemoteProtocolError("not a state of this strategy")
-    for rows, types in zip(found, tables, strict=True):
-        if type(rows) is not list or any(type(row) is not list or tuple(map(type, row)) != types for row in rows):
+    for rows, types in zip(decoded, tables, strict=True):
+        if not _is_table(rows, types):
             raise RemoteProtocolError("a part of a state has the wrong type")
-    return found
+    return decoded
+
+
+def _is_table(rows: Any, column_types: tuple[type, ...]) -> bool:
+    if type(rows) is not list:
+        return False
+    return all(type(row) is list and tuple(map(type, row)) == column_types for row in rows)
 
 
 def _rank(value: bytes) -> tuple[int, Any, bytes]:
@@ -277,19 +310,29 @@ def _rank(value: bytes) -> tuple[int, Any, bytes]:
     Ties are broken by encoding.
     """
     decoded = cbor.decode_untrusted(value)
-    kind = (int, float, str).index(type(decoded)) if type(decoded) in (int, float, str) else 3
-    return max(1, kind), decoded if kind < 3 else 0, value
+    if type(decoded) in (int, float):
+        return 1, decoded, value
+    if type(decoded) is str:
+        return 2, decoded, value
+    return 3, 0, value
 
 
 # --- counters ---------------------------------------------------------------------------------------------
 
-_Counts: TypeAlias = dict[tuple[int, int], list[int]]
-"""
-A counter's state for each writer, keyed by the writer's run id and the time of its first increment.
 
-Each value holds the time of the writer's last increment and its total, followed by the same two numbers as of the last
-deletion.
-"""
+@dataclass(slots=True)
+class _Tally:
+    """What one writer has added to a counter."""
+
+    time: int = 0  # of its last increment
+    total: int = 0  # the sum of its increments
+    # The same two numbers as of the counter's last deletion.
+    removed_time: int = 0
+    removed_total: int = 0
+
+
+_Counts: TypeAlias = dict[tuple[int, int], _Tally]
+"""A counter's state. Each writer is identified by its run and the time of its first increment."""
 
 TOTAL_MAX: Final = 2**63 - 1
 
@@ -308,24 +351,28 @@ class CounterStrategy(Strategy):
         if a == b or not b:
             return a
         counts = _decode_counts(a)
-        for writer, [last, total, removed_last, removed] in _decode_counts(b).items():
-            mine = counts.setdefault(writer, [0, 0, 0, 0])
-            if last > mine[0]:
-                mine[:2] = last, total
-            if removed_last > mine[2]:
-                mine[2:] = removed_last, removed
+        for writer, other in _decode_counts(b).items():
+            tally = counts.setdefault(writer, _Tally())
+            if other.time > tally.time:
+                tally.time = other.time
+                tally.total = other.total
+            if other.removed_time > tally.removed_time:
+                tally.removed_time = other.removed_time
+                tally.removed_total = other.removed_total
         return _encode_counts(counts)
 
     def is_live(self, state: bytes) -> bool:
-        return any(last > removed_last for last, _, removed_last, _ in _decode_counts(state).values())
+        return any(tally.time > tally.removed_time for tally in _decode_counts(state).values())
 
     def time(self, state: bytes) -> int:
-        return max((last for last, *_ in _decode_counts(state).values()), default=0)
+        return max((tally.time for tally in _decode_counts(state).values()), default=0)
 
     def drop(self, state: bytes) -> bytes:
-        return _encode_counts(
-            {writer: [last, total, last, total] for writer, [last, total, *_] in _decode_counts(state).items()}
-        )
+        counts = _decode_counts(state)
+        for tally in counts.values():
+            tally.removed_time = tally.time
+            tally.removed_total = tally.total
+        return _encode_counts(counts)
 
     def add(self, state: bytes, amount: int, stamp: Stamp) -> bytes:
         """
@@ -337,26 +384,34 @@ class CounterStrategy(Strategy):
         counts = _decode_counts(state)
         # Use this run's newest entry. A run starts a new entry after a tombstone is discarded, and other replicas may
         # still have the old entry.
-        writer = max((writer for writer in counts if writer[0] == stamp.run), default=(stamp.run, stamp.time))
-        mine = counts.setdefault(writer, [0, 0, 0, 0])
-        mine[:2] = stamp.time, mine[1] + amount
-        if abs(mine[1]) > TOTAL_MAX:
-            raise QuotaExceeded(f"the counter would have the sum {mine[1]}, which does not fit into 64 bits")
+        first_time = max((first for run, first in counts if run == stamp.run), default=stamp.time)
+        tally = counts.setdefault((stamp.run, first_time), _Tally())
+        tally.time = stamp.time
+        tally.total += amount
+        if abs(tally.total) > TOTAL_MAX:
+            raise QuotaExceeded(f"the counter would have the sum {tally.total}, which does not fit into 64 bits")
         return _encode_counts(counts)
 
     def value(self, state: bytes) -> int:
-        return sum(total - removed for _, total, _, removed in _decode_counts(state).values())
+        return sum(tally.total - tally.removed_total for tally in _decode_counts(state).values())
 
 
 def _encode_counts(counts: _Counts) -> bytes:
-    return cbor.encode_interruptibly([[[*writer, *numbers] for writer, numbers in sorted(counts.items())]])
+    rows = [
+        [run, first_time, tally.time, tally.total, tally.removed_time, tally.removed_total]
+        for (run, first_time), tally in sorted(counts.items())
+    ]
+    return cbor.encode_interruptibly([rows])
 
 
 def _decode_counts(state: bytes) -> _Counts:
     if not state:
         return {}
     (rows,) = _parse(state, ((int,) * 6,))
-    return {(run, first): numbers for run, first, *numbers in rows}
+    return {
+        (run, first_time): _Tally(time, total, removed_time, removed_total)
+        for run, first_time, time, total, removed_time, removed_total in rows
+    }
 
 
 STRATEGIES: Final[dict[int, Strategy]] = {
