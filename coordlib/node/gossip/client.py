@@ -1,4 +1,20 @@
-"""The client's side of the gossip protocol, which synchronises the open eventual maps with one member."""
+"""
+The client's side of the gossip protocol, which synchronises the open eventual maps with one member.
+
+The client polls its member, and the member polls it back. The package's docstring defines the terms.
+
+**New maps.** A client has only the maps that it has opened. It *downloads* a new one with a separate cursor and with
+queries that do not wait, and resumes polling when all maps are loaded. The member skips the rows of other maps in bulk,
+so a download hardly depends on their size. A member that is out of sync may still be receiving the maps itself, so the
+client then repeats the download with another member, if it has one.
+
+**Unresponsive members.** A member follows each reply from a client with a new query. If that query does not arrive, the
+client switches to another member, which reads everything the client has. The client keeps the former member's last
+query, and answers it if it switches back.
+
+**Members that are cut off.** Each reply says when the member was last in sync with a majority. If that time stops
+advancing, the member is cut off from the others, and the client switches too.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +67,7 @@ class ClientGossip(Gossip):
         self.preferred = ""
         self._is_read_only = is_read_only
         self._member = ""  # the member in use
-        self._chosen_ms = 0
+        self._chosen_ms = 0  # when we switched to it
         # The time until which each member is avoided, in the order in which the members failed.
         self._avoided: dict[str, int] = {}
         self._maps: tuple[bytes, ...] = ()  # the maps that were open at our last query
@@ -78,10 +94,13 @@ class ClientGossip(Gossip):
         super().receive(source, message, now)
 
     def _ask_members(self, now: int) -> None:
-        if not self._is_in_use or not (reachable := list(self._node.reachable_members())):
+        if not self._is_in_use:
+            return
+        reachable = list(self._node.reachable_members())
+        if not reachable:
             return
         self._switch_to(self._choose(reachable, now), now)
-        if not self._peer(self._member, now).asked:
+        if not self._peer(self._member, now).awaited_query:
             self._ask(self._member, now)
 
     def _choose(self, reachable: list[str], now: int) -> str:
@@ -95,8 +114,9 @@ class ClientGossip(Gossip):
             if name in usable:
                 return name
         if usable:
-            return usable[self.replica.run % len(usable)]
-        return min((name for name in self._avoided if name in reachable), key=self._avoided.__getitem__)
+            return usable[self.replica.run % len(usable)]  # the run differs between clients, which spreads the load
+        avoided = [name for name in self._avoided if name in reachable]
+        return min(avoided, key=lambda name: self._avoided[name])
 
     def _usable_members(self, now: int) -> list[str]:
         return [name for name in self._node.reachable_members() if self._avoided.get(name, 0) <= now]
@@ -109,7 +129,7 @@ class ClientGossip(Gossip):
             return
         if self._member:
             self.link_down(self._member)
-            self._peers[self._member].asked = 0  # ignore its reply
+            self._peers[self._member].awaited_query = 0  # ignore its reply
             self._acknowledged.pop(self._member, None)  # if it hangs, it may never pass our changes on
         self._member = name
         self._chosen_ms = now
@@ -117,6 +137,7 @@ class ClientGossip(Gossip):
         self._due[name] = None
 
     def _avoid_member(self, now: int) -> None:
+        """Choose a member again, and avoid the current one until `AVOID_MS` after its next sign of life."""
         self._avoided.pop(self._member, None)  # so that it moves to the end
         self._avoided[self._member] = NEVER
         self._peers[self._member].active_ms = now  # there may be no other member to switch to
@@ -132,13 +153,15 @@ class ClientGossip(Gossip):
     def _silence_deadline(self) -> int:
         """The time at which the current member is considered unresponsive, unless it sends a message first."""
         peer = self._peers.get(self._member)
-        return NEVER if peer is None or peer.query is not None else peer.active_ms + SILENT_MS
+        if peer is None or peer.query is not None:
+            return NEVER  # we are not expecting a query
+        return peer.active_ms + SILENT_MS
 
     def _leave_if_cut_off(self, peer: GossipPeer, reply: GossipReply, now: int) -> None:
-        synced_ms, changed_ms = peer.synced
-        if reply.synced_ms != synced_ms:
-            peer.synced = reply.synced_ms, now
-        elif now >= max(changed_ms + CUT_OFF_MS, self._chosen_ms + SILENT_MS):
+        if reply.synced_ms != peer.synced_ms:
+            peer.synced_ms = reply.synced_ms
+            peer.synced_changed_ms = now
+        elif now >= max(peer.synced_changed_ms + CUT_OFF_MS, self._chosen_ms + SILENT_MS):
             self._avoid_member(now)
 
     # -- polling and answering the member ------------------------------------------------------------------
@@ -163,19 +186,27 @@ class ClientGossip(Gossip):
         application is waiting for take turns, so that none of them has to wait for the whole of a larger one.
         """
         missing = [id for id in self._maps if id not in self._loaded_maps]
-        if new := tuple(id for id in missing if id not in peer.downloads):
+        if not missing:
+            return ()
+        new = tuple(id for id in missing if id not in peer.downloads)
+        if new:
             return new
-        if awaited := sorted({request.body for request in self._flushes}.intersection(missing)):
-            return (awaited[self.replica.download_replies % len(awaited)],)
-        return tuple(id for id in missing if peer.downloads[id] == peer.downloads[missing[-1]])
+        awaited = sorted({request.body for request in self._flushes}.intersection(missing))
+        if awaited:
+            turn = self.replica.download_replies % len(awaited)
+            return (awaited[turn],)
+        # Continue with the map that was opened last, and with any others that have reached the same point.
+        cursor = peer.downloads[missing[-1]]
+        return tuple(id for id in missing if peer.downloads[id] == cursor)
 
     def _correct_clock(self, member: str, error_ms: int) -> None:
         """Shift this replica's clock by `error_ms`, so that it follows the member's clock."""
         self.horizon.shift_clock(error_ms)
 
     def _may_lack_deletions(self, reply: GossipReply) -> bool:
-        # Like `Horizon.has_deletions_before`, except that the clock may have been set back to before the horizon. The
-        # member's lag can then be negative, too.
+        # A member with a lower horizon is still acceptable if it was in sync recently: at least halfway from our
+        # horizon to the present, as in `Horizon.has_deletions_before`. The distance is absolute, because the clock may
+        # have been set back to before the horizon. The member's lag can then be negative, too.
         lag_ms = reply.time_ms - reply.synced_ms
         is_in_sync = 2 * lag_ms < abs(reply.time_ms - self.replica.horizon_ms)
         return super()._may_lack_deletions(reply) and not is_in_sync
@@ -201,7 +232,9 @@ class ClientGossip(Gossip):
 
     def _handle_local_changes(self, now: int) -> None:
         if self._member and len(self._maps) != len(self.replica.maps):
-            self._peers[self._member].asked = 0  # replace the query, so that the new maps do not wait for its reply
+            self._peers[
+                self._member
+            ].awaited_query = 0  # replace the query, so that the new maps do not wait for its reply
         super()._handle_local_changes(now)
 
     def _advance_download(self, peer: GossipPeer, reply: GossipReply, now: int) -> None:
@@ -209,7 +242,10 @@ class ClientGossip(Gossip):
         self.replica.download_replies += 1
         # The member counts our other maps as being elsewhere, but this replica has them too.
         others = self.replica.usage_without(self._downloading)
-        self.replica.elsewhere = Usage(*[max(0, a - b) for a, b in zip(reply.elsewhere, others, strict=True)])
+        self.replica.elsewhere = Usage(
+            live_bytes=max(0, reply.elsewhere.live_bytes - others.live_bytes),
+            deleted_bytes=max(0, reply.elsewhere.deleted_bytes - others.deleted_bytes),
+        )
         peer.downloads.update(dict.fromkeys(self._downloading, reply.since))
         if not reply.is_complete:
             return
@@ -219,7 +255,7 @@ class ClientGossip(Gossip):
                 return
             is_only_member = list(self._node.reachable_members()) == [self._member]
             if is_only_member and now < self._chosen_ms + CONNECT_MS:
-                return
+                return  # another member may connect in a moment
         self._finish_download(peer, reply)
 
     def _may_be_catching_up(self, reply: GossipReply) -> bool:
@@ -245,11 +281,15 @@ class ClientGossip(Gossip):
 
     def _answer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
         peer = self._peers[source]
-        if source == self._member and (query := self._answerable_query(peer, is_overdue)):
-            if self._is_read_only:
-                peer.has = self.replica.log.last  # a read-only client must not send any changes
-            is_urgent = is_overdue or self._has_unreported_flush(peer)
-            self._send_changes(source, query, now, even_if_empty=is_urgent, coming={})
+        if source != self._member:
+            return
+        query = self._answerable_query(peer, is_overdue)
+        if query is None:
+            return
+        if self._is_read_only:
+            peer.received_up_to = self.replica.log.last  # a read-only client must not send any changes
+        is_urgent = is_overdue or self._has_unreported_flush(peer)
+        self._send_changes(source, query, now, even_if_empty=is_urgent, coming={})
 
     # -- flushes -------------------------------------------------------------------------------------------
 
@@ -260,7 +300,8 @@ class ClientGossip(Gossip):
         The request completes once all changes up to number `request.sequence` are on a member's disk or in etcd, and
         the map whose id is `request.body`, if any, has been loaded.
         """
-        if not request.sequence and self._has_flush_timed_out and not any(self._node.reachable_members()):
+        is_for_a_read = not request.sequence  # it waits for no change, only for its map
+        if is_for_a_read and self._has_flush_timed_out and not any(self._node.reachable_members()):
             request.reply = b""  # an earlier caller has already waited in vain, so reads do not wait again
             self._out.completed.append(request)
             return
@@ -279,7 +320,8 @@ class ClientGossip(Gossip):
     @property
     def is_delivered(self) -> bool:
         """True if a member has everything that this client has written, even if only in memory."""
-        complete = [has for name, has in self._acknowledged.items() if has > self._peers[name].partial_up_to]
+        # An acknowledgement in the middle of a backlog does not count, because an overwritten key moves to its end.
+        complete = [number for name, number in self._acknowledged.items() if number > self._peers[name].partial_up_to]
         return self.replica.written <= max([self._safe, *complete])
 
     def fail_all(self, error: CoordError) -> None:
@@ -321,7 +363,8 @@ class ClientGossip(Gossip):
 
     @property
     def deadline(self) -> int:
-        return min(super().deadline, self._silence_deadline, *self._flush_deadlines[:1])
+        flush_deadline = self._flush_deadlines[0] if self._flush_deadlines else NEVER
+        return min(super().deadline, self._silence_deadline, flush_deadline)
 
     def tick(self, now: int) -> None:
         if now >= self._silence_deadline:
@@ -336,5 +379,5 @@ class ClientGossip(Gossip):
 
     def _end_round(self, source: Source, now: int) -> None:
         super()._end_round(source, now)
-        if source == self._member != self.preferred:
+        if source == self._member and self._member != self.preferred:
             self._ask_members(now)  # the preferred member may be usable by now

@@ -1,4 +1,12 @@
-"""The gossip logic that clients and members share: polling peers for changes, and answering their polls."""
+"""
+The gossip logic that clients and members share: polling peers for changes, and answering their polls.
+
+The two directions are independent, so a node normally has a query waiting at each peer, and holds one from that peer.
+A peer's query is answered shortly after there are changes for it. In addition, each peer has a timer that fires once
+per *round*. It answers the peer's query if that has timed out, and resends ours if it seems to be lost.
+
+The package's docstring defines the other terms.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +38,13 @@ BATCH_MS: Final = 10
 """How long new changes are collected after a reply before they are sent."""
 
 REPLY_SIZE_BYTES: Final = 128 * 1024
+"""The maximum size of the changes in one reply. A single change that is larger is sent on its own."""
 
 ANSWERS_MAX: Final = 100
 """The maximum number of queries answered in one tick, so that the node can also process its other input."""
 
 BEGINNING: Final = Place(0, 0)
+"""The cursor of a replica that has received nothing from its peer."""
 
 
 @dataclass(slots=True)
@@ -46,25 +56,26 @@ class GossipPeer:
 
     # We poll the peer.
     cursor: Place = BEGINNING  # up to which we have its changes
-    asked: int = 0  # the number of our unanswered query, or 0
-    asked_ms: int = 0
+    awaited_query: int = 0  # the number of our unanswered query, or 0
+    asked_ms: int = 0  # when we sent our last query
 
     # The peer polls us.
     query: GossipQuery | None = None  # its query, while that waits for our reply
-    queried_ms: int = 0
-    has: int = 0  # the last of our changes that the peer has received
+    queried_ms: int = 0  # when that query arrived
+    received_up_to: int = 0  # the last of our changes that the peer has received
     is_behind: bool = False  # our last reply did not hold all changes
     partial_up_to: int = 0  # the end of the last such reply
     reported_flush: int = 0  # the last change that we have asked the peer to make durable
 
     # Only clients use these.
     active_ms: int = 0  # when we last received from it, replied to it, or chose it
-    synced: tuple[int, int] = (-1, 0)  # `synced_ms` in its last reply, and when that value changed
+    synced_ms: int = -1  # when it was last in sync, according to its last reply
+    synced_changed_ms: int = 0  # when we last saw `synced_ms` change
     # How far we have downloaded each map. Once a map is loaded, `cursor` applies to it instead.
     downloads: dict[bytes, Place] = field(default_factory=dict)
 
     # Only members use these.
-    run: int = 0
+    run: int = 0  # of the peer's process
     is_deferred: bool = False  # our reply to this client is waiting in the scheduler
     last_at_query: int = 0  # the number of our last change when its query arrived
     has_read_all: bool = False  # it has acknowledged a complete reply
@@ -147,7 +158,7 @@ class Gossip(ABC):
         """Start or resume polling for changes, now that the member `name` is connected."""
         self.reschedule()
         if name in self._peers:
-            self._peers[name].asked = 0  # the query or its reply may have been lost
+            self._peers[name].awaited_query = 0  # the query or its reply may have been lost
         self._ask_members(now)
 
     def link_down(self, source: Source) -> None:
@@ -168,11 +179,13 @@ class Gossip(ABC):
             self._acknowledged.pop(source, None)  # it may have lost the latest changes in a crash
 
     def _peer(self, source: Source, now: int) -> GossipPeer:
+        """Return the state of the exchange with `source`. For a new peer, create it and begin its first round."""
         peer = self._peers.get(source)
         if peer is None:
             cursor = self._cursors.get(source, BEGINNING) if isinstance(source, str) else BEGINNING
             self._last_number += 1
-            peer = self._peers[source] = GossipPeer(self._last_number, cursor=cursor)
+            peer = GossipPeer(timer=self._last_number, cursor=cursor)
+            self._peers[source] = peer
             heapq.heappush(self._timers, (now + peer.round_ms, peer.timer, source))
         return peer
 
@@ -186,7 +199,9 @@ class Gossip(ABC):
         self.reschedule()
         if isinstance(message, GossipQuery):
             self._receive_query(source, message, now)
-        elif (peer := self._peers.get(source)) and peer.asked and message.number == peer.asked:
+            return
+        peer = self._peers.get(source)
+        if peer is not None and peer.awaited_query and message.number == peer.awaited_query:
             self._receive_reply(source, peer, message, now)
 
     # -- polling a peer ------------------------------------------------------------------------------------
@@ -211,20 +226,28 @@ class Gossip(ABC):
         peer = self._peer(source, now)
         run = self.replica.run
         self._last_number += 1
-        peer.asked = self._last_number
+        peer.awaited_query = self._last_number
         peer.asked_ms = now
         skipped = () if self._resync else (Place(run, INT_MAX), *seen)  # a resync needs every key
-        since = peer.cursor if download_from is None else download_from
-        wait_ms = peer.round_ms if download_from is None else 0
-        self._out.send_to(source, GossipQuery(peer.asked, wait_ms, run, since, maps, skipped))
+        if download_from is None:
+            since = peer.cursor
+            wait_ms = peer.round_ms
+        else:
+            since = download_from
+            wait_ms = 0
+        self._out.send_to(source, GossipQuery(peer.awaited_query, wait_ms, run, since, maps, skipped))
 
     def _receive_reply(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
+        """Handle the reply to our query. A member's reply may also correct our clock, and raise our horizon."""
         replica = self.replica
-        peer.asked = 0
+        peer.awaited_query = 0
         if isinstance(source, str):
-            # The member read its clock at some point after we asked, so only a larger lag is certainly an error.
-            ahead_ms = reply.time_ms - replica.clock.now_ms()
-            self._correct_clock(source, ahead_ms if ahead_ms > 0 else min(0, ahead_ms + now - peer.asked_ms))
+            error_ms = reply.time_ms - replica.clock.now_ms()
+            if error_ms <= 0:
+                # The member read its clock after we asked, so it may seem to be behind by up to the round trip.
+                round_trip_ms = now - peer.asked_ms
+                error_ms = min(0, error_ms + round_trip_ms)
+            self._correct_clock(source, error_ms)
             if reply.horizon_ms > replica.horizon_ms and self._resync is None:
                 if replica.log.last and not self.horizon.has_deletions_before(reply.horizon_ms, reply.time_ms):
                     self._begin_resync(source, reply.horizon_ms, now)
@@ -289,11 +312,12 @@ class Gossip(ABC):
         peer.queried_ms = now
         peer.run = query.run
         peer.last_at_query = self.replica.log.last
-        peer.has = self.replica.number_of(query.since)
-        peer.has_read_all |= peer.has > 0 and not peer.is_behind
+        peer.received_up_to = self.replica.number_of(query.since)
+        if peer.received_up_to > 0 and not peer.is_behind:
+            peer.has_read_all = True
         if isinstance(source, str):
-            self._acknowledged[source] = peer.has
-        if not peer.asked:
+            self._acknowledged[source] = peer.received_up_to
+        if not peer.awaited_query:
             self._ask(source, now)
         if peer.is_behind or now >= self._batch_until_ms:
             self._answer(source, now)
@@ -312,6 +336,7 @@ class Gossip(ABC):
         return peer.query if self._resync is None or is_overdue else None
 
     def _has_unreported_flush(self, peer: GossipPeer) -> bool:
+        """Return True if a flush is waiting for changes that are not safe, and the peer has not been told about it."""
         return self._flush_target > max(self._safe, peer.reported_flush)
 
     def _send_changes(
@@ -325,11 +350,15 @@ class Gossip(ABC):
         """
         peer = self._peers[source]
         replica = self.replica
-        changes = replica.changes(peer.has, REPLY_SIZE_BYTES, maps=query.maps, seen=dict(query.seen), coming=coming)
+        changes = replica.changes(
+            peer.received_up_to, REPLY_SIZE_BYTES, maps=query.maps, seen=dict(query.seen), coming=coming
+        )
         if not changes.rows and changes.is_complete and not even_if_empty:
-            peer.has = changes.up_to  # it already has these changes, or does not want them
+            peer.received_up_to = changes.up_to  # it already has these changes, or does not want them
             return 0
-        peer.query, peer.active_ms, peer.reported_safe = None, now, peer.safe
+        peer.query = None
+        peer.active_ms = now
+        peer.reported_safe = peer.safe
         peer.is_behind = not changes.is_complete
         if changes.is_complete:
             peer.reported_flush = self._flush_target
@@ -371,14 +400,20 @@ class Gossip(ABC):
         if not (replica.maps or self._timers):
             return NEVER  # eventual maps are not in use
         expiry_ms = replica.next_ms
-        return min(
-            self._timers[0][0] if self._timers else NEVER,
-            self._batch_until_ms if replica.has_news or self._due or horizon.is_forgetting else NEVER,
-            NEVER if expiry_ms is None else expiry_ms,
-            horizon.next_checkpoint_ms if replica.log.last else NEVER,
-        )
+        deadline = NEVER
+        if self._timers:
+            round_end_ms, _, _ = self._timers[0]
+            deadline = round_end_ms
+        if replica.has_news or self._due or horizon.is_forgetting:
+            deadline = min(deadline, self._batch_until_ms)
+        if expiry_ms is not None:
+            deadline = min(deadline, expiry_ms)
+        if replica.log.last:
+            deadline = min(deadline, horizon.next_checkpoint_ms)
+        return deadline
 
     def tick(self, now: int) -> None:
+        """Expire keys, answer the peers for which there may be something new, and end the rounds that are over."""
         self.replica.expire()
         if now >= self._batch_until_ms:
             if self.replica.has_news:
@@ -404,5 +439,6 @@ class Gossip(ABC):
         heapq.heappush(self._timers, (now + peer.round_ms, peer.timer, source))
         if peer.query is not None and now - peer.queried_ms >= peer.query.wait_ms:
             self._answer(source, now, is_overdue=True)
-        if now - peer.asked_ms >= 2 * peer.round_ms + LOST_MS and self._node.can_reach(source):
+        seems_lost = now - peer.asked_ms >= 2 * peer.round_ms + LOST_MS
+        if seems_lost and self._node.can_reach(source):
             self._ask(source, now)

@@ -1,4 +1,21 @@
-"""Decides when a replica may forget deletions. The package's docstring explains the rules."""
+"""
+Decides when a replica may forget deletions.
+
+A replica remembers that a key was deleted for `eventual_memory_ms`. A replica that was away for longer may still have
+the key, and must not bring it back. Each replica therefore has a *horizon*: a time before which deletions may have been
+forgotten somewhere. It advances in two ways:
+
+* A member raises its horizon to a time that is old enough, provided that a majority then had all of this member's
+  changes. Only deletions among those changes are forgotten, and only if their stamps are also before the horizon.
+* A replica adopts a peer's higher horizon if it has been in sync with a majority since that time, because it has then
+  received all of those deletions. Otherwise it resyncs: it reads everything the peer has, and then deletes the keys
+  that are older than the horizon and that the peer does not have.
+
+Invariant: a replica only accepts changes from peers that have received every deletion it has forgotten, so that they
+cannot bring a deleted key back. That is true of a peer whose horizon is at least its own. It is also true of a member
+that has been in sync since the horizon, which matters to a client: the member that gave it its horizon may have died
+before passing that on.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +81,7 @@ class Horizon:
 
     def has_deletions_before(self, horizon_ms: int, now_ms: int) -> bool:
         """Return True if this replica has received all deletions made before `horizon_ms`, allowing for clock skew."""
+        # For a safety margin, the replica must have been in sync at least halfway from the horizon to the present.
         return self.synced_ms() > (horizon_ms + now_ms) // 2
 
     def shift_clock(self, error_ms: int) -> None:
@@ -91,7 +109,8 @@ class Horizon:
         now_ms = replica.clock.now_ms()
         if now_ms <= replica.horizon_ms:
             return False
-        self.checkpoints += ((now_ms, self._reached_by_quorum(acknowledged, own=replica.log.last)),)
+        number = self._reached_by_quorum(acknowledged, own=replica.log.last)
+        self.checkpoints = (*self.checkpoints, (now_ms, number))
         return True
 
     def inherit(self, checkpoints: Iterable[tuple[int, int]]) -> None:
@@ -113,13 +132,18 @@ class Horizon:
         this replica has received all deletions before it.
         """
         now_ms = self._replica.clock.now_ms()
-        old = [time for time, _ in self.checkpoints if time <= now_ms - self._memory_ms]
-        return old[-1] if old and self.has_deletions_before(old[-1], now_ms) else None
+        old_times = [time_ms for time_ms, _ in self.checkpoints if time_ms <= now_ms - self._memory_ms]
+        if old_times and self.has_deletions_before(old_times[-1], now_ms):
+            return old_times[-1]
+        return None
 
     def release_checkpoints(self) -> None:
         """Remove the checkpoints up to `Replica.horizon_ms`, and let `forget` discard the deletions that they cover."""
-        while self.checkpoints and self.checkpoints[0][0] <= self._replica.horizon_ms:
-            self._forgettable = max(self._forgettable, self.checkpoints[0][1])
+        while self.checkpoints:
+            time_ms, number = self.checkpoints[0]
+            if time_ms > self._replica.horizon_ms:
+                break
+            self._forgettable = max(self._forgettable, number)
             self.checkpoints = self.checkpoints[1:]
             self.is_forgetting = True
 

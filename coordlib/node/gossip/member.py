@@ -2,7 +2,12 @@
 The member's side of the gossip protocol.
 
 A member exchanges changes with the other members and with its own clients, saves its replica, and decides when
-deletions may be forgotten.
+deletions may be forgotten. The package's docstring defines the terms.
+
+A flush passes through the members as follows. While it waits, the client sets `is_flushing` in its replies, and its
+member then does the same in its replies to the other members. Each of them saves immediately, and reports back which of
+the sender's changes are safe, so the fastest disk completes the flush. A backlog that takes several replies only counts
+once the last one has arrived, because a key that is overwritten moves to the end of the backlog.
 """
 
 from __future__ import annotations
@@ -87,8 +92,10 @@ class MemberGossip(Gossip):
 
     def has_read_all(self, name: str) -> bool:
         """Return True if the member `name` has received this replica's contents, except possibly the latest changes."""
+        if not self.replica.log.last:
+            return True  # there is nothing to read
         peer = self._peers.get(name)
-        return not self.replica.log.last or (peer is not None and peer.has_read_all)
+        return peer is not None and peer.has_read_all
 
     def is_kept_by(self, name: str) -> bool:
         """Return True if all of this replica's changes have been saved, or have been received by the member `name`."""
@@ -108,7 +115,7 @@ class MemberGossip(Gossip):
     def _ask_members(self, now: int) -> None:
         if self._is_in_use:
             for name in list(self._node.reachable_members()):
-                if not self._peer(name, now).asked:
+                if not self._peer(name, now).awaited_query:
                     self._ask(name, now)
 
     def _ask(self, source: Source, now: int) -> None:
@@ -116,13 +123,14 @@ class MemberGossip(Gossip):
         self._send_query(source, now, seen=(*self._saving.past_runs, *from_members))
 
     def _receive_reply(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
-        if not (self._is_sealed and reply.changes):
-            super()._receive_reply(source, peer, reply, now)
+        if self._is_sealed and reply.changes:
+            return
+        super()._receive_reply(source, peer, reply, now)
 
     def _correct_clock(self, member: str, error_ms: int) -> None:
         """Record a member's clock offset, and shift this replica's clock to the median of all members' clocks."""
         self._clock_errors[member] = error_ms
-        errors = sorted([*self._clock_errors.values(), 0])
+        errors = sorted([*self._clock_errors.values(), 0])  # the 0 stands for our own clock
         median_ms = errors[(len(errors) - 1) // 2]
         self._clock_errors = {name: error - median_ms for name, error in self._clock_errors.items()}
         self.horizon.shift_clock(median_ms)
@@ -134,22 +142,33 @@ class MemberGossip(Gossip):
         peer.cursor = reply.since
         last = self.replica.log.last
         if reply.is_flushing and reply.is_complete:
-            # Keep the oldest flush, so that it completes even if more keep coming,
-            # and the newest, which covers the rest.
-            self._peer_flushes.setdefault(source, [])[1:] = [(last, reply.since)]
-            if isinstance(source, bytes):
-                self._flush_target = last
-            self._complete_flushes()
+            self._add_flush(source, last, reply.since)
         if isinstance(source, bytes):
             self._last_from_client = last
         else:
-            if (safe := self.replica.number_of(reply.safe)) > self._safe_at_peer:
-                self._safe_at_peer = safe
-                self._complete_flushes()
-            if reply.is_complete:
-                self.horizon.note_caught_up(source, reply.time_ms)
-            self._record_progress(source, reply)
+            self._note_member_progress(source, reply)
         self._pass_on_and_ask_again(source, reply, now)
+
+    def _add_flush(self, source: Source, number: int, place: Place) -> None:
+        """Record that a peer waits for its changes up to `place` to be safe, as they are with ours up to `number`."""
+        # Keep only the oldest flush, so that it completes even if more keep coming, and the newest, which covers the
+        # rest.
+        flushes = self._peer_flushes.setdefault(source, [])
+        del flushes[1:]
+        flushes.append((number, place))
+        if isinstance(source, bytes):
+            self._flush_target = number  # ask the other members to save a client's changes too
+        self._complete_flushes()
+
+    def _note_member_progress(self, member: str, reply: GossipReply) -> None:
+        """Record which of our changes another member reports as safe, and how far we have read its changes."""
+        safe = self.replica.number_of(reply.safe)
+        if safe > self._safe_at_peer:
+            self._safe_at_peer = safe
+            self._complete_flushes()
+        if reply.is_complete:
+            self.horizon.note_caught_up(member, reply.time_ms)
+        self._record_progress(member, reply)
 
     # -- answering -----------------------------------------------------------------------------------------
 
@@ -165,21 +184,27 @@ class MemberGossip(Gossip):
         query = self._answerable_query(peer, is_overdue)
         if query is None:
             return
-        if isinstance(source, bytes):
-            if self._scheduler.admits(WorkKind.ANSWER, source):
-                self._answer_client(source, peer, is_overdue, now)
-            elif not peer.is_deferred:
-                self._defer_answer(source, peer, is_overdue)
-            return
-        is_urgent = is_overdue or peer.safe != peer.reported_safe
+        if isinstance(source, str):
+            self._answer_member(source, peer, query, is_overdue, now)
+        elif self._scheduler.admits(WorkKind.ANSWER, source):
+            self._answer_client(source, peer, is_overdue, now)
+        elif not peer.is_deferred:
+            self._defer_answer(source, peer, is_overdue)
+
+    def _answer_member(self, member: str, peer: GossipPeer, query: GossipQuery, is_overdue: bool, now: int) -> None:
+        has_flush_news = peer.safe != peer.reported_safe or self._has_unreported_flush(peer)
         # A sealed member needs the peer's next query, which says what the peer has.
-        is_urgent |= self._has_unreported_flush(peer) or (self._is_sealed and not self.is_kept_by(source))
-        # The peer gets other members' changes directly from them, but its query may be too old to show that.
+        needs_acknowledgement = self._is_sealed and not self.is_kept_by(member)
+        is_urgent = is_overdue or has_flush_news or needs_acknowledgement
+
+        # The peer gets other members' changes directly from them, but its query may be too old to show that. So unless
+        # it lacks changes from our own clients, do not answer such a query yet.
         is_query_outdated = self.replica.log.last > peer.last_at_query
-        if is_query_outdated and self._last_from_client <= peer.has and not is_urgent:
+        has_our_clients_changes = peer.received_up_to >= self._last_from_client
+        if is_query_outdated and has_our_clients_changes and not is_urgent:
             return
         coming = {other.run: peer.last_at_query for name, other in self._peers.items() if isinstance(name, str)}
-        self._send_changes(source, query, now, even_if_empty=is_urgent, coming=coming)
+        self._send_changes(member, query, now, even_if_empty=is_urgent, coming=coming)
 
     def _defer_answer(self, route: bytes, peer: GossipPeer, is_overdue: bool) -> None:
         def try_later(error: Overloaded) -> None:
@@ -191,12 +216,14 @@ class MemberGossip(Gossip):
 
     def _answer_client(self, route: bytes, peer: GossipPeer, is_overdue: bool, now: int) -> None:
         peer.is_deferred = False
-        if (query := self._answerable_query(peer, is_overdue)) is not None:
-            # While a client loads its maps, the application is waiting for the last reply.
-            is_loading = not query.wait_ms or query.since == BEGINNING or peer.is_behind
-            is_urgent = is_loading or is_overdue or peer.safe != peer.reported_safe
-            size_bytes = self._send_changes(route, query, now, even_if_empty=is_urgent, coming={})
-            self._scheduler.charge(route, size_bytes)
+        query = self._answerable_query(peer, is_overdue)
+        if query is None:
+            return
+        # While a client loads its maps, the application is waiting for the last reply.
+        is_loading = not query.wait_ms or query.since == BEGINNING or peer.is_behind
+        is_urgent = is_loading or is_overdue or peer.safe != peer.reported_safe
+        size_bytes = self._send_changes(route, query, now, even_if_empty=is_urgent, coming={})
+        self._scheduler.charge(route, size_bytes)
 
     # -- saving --------------------------------------------------------------------------------------------
 
@@ -224,10 +251,15 @@ class MemberGossip(Gossip):
         return max(self._saving.safe, self._safe_at_peer)
 
     def _complete_flushes(self) -> None:
+        """Remove the peers' flushes whose changes are now safe, and schedule the replies that report this."""
         safe = self._safe
         for source, flushes in list(self._peer_flushes.items()):
-            while flushes and flushes[0][0] <= safe:
-                _, self._peers[source].safe = flushes.pop(0)
+            while flushes:
+                number, place = flushes[0]
+                if number > safe:
+                    break
+                del flushes[0]
+                self._peers[source].safe = place
                 self._due[source] = None
             if not flushes:
                 del self._peer_flushes[source]

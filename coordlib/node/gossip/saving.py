@@ -1,4 +1,10 @@
-"""Tracks which changes to eventual maps a member has saved, and prepares batches for the driver to write to disk."""
+"""
+Tracks which changes to eventual maps a member has saved, and prepares batches for the driver to write to disk.
+
+Each batch is saved together with *notes*, from which gossip resumes after a restart. They are encoded as
+``[runs, peer notes]``, where `runs` lists the last saved change of this run of the process and of earlier ones. The
+peer notes are an encoded `_PeerNotes`, or empty.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +13,7 @@ from typing import Final, NamedTuple
 
 from coordlib import cbor
 from coordlib.eventual.log import Place
-from coordlib.eventual.replica import Replica
+from coordlib.eventual.replica import NumberedState, Replica
 from coordlib.node.actions import SaveStates
 from coordlib.node.gossip.horizon import Horizon
 from coordlib.node.timers import NEVER
@@ -30,13 +36,22 @@ PAST_RUNS_MAX: Final = 16
 class SavedMaps(NamedTuple):
     """The eventual maps as they were read from the disk. See `SaveStates`."""
 
-    states: Sequence[tuple[bytes, bytes, int, bytes]]
+    states: Sequence[NumberedState]
     notes: bytes  # empty if nothing was ever saved
 
     @staticmethod
     def first_notes() -> bytes:
         """Return the initial replication metadata to store with eventual maps that were restored from a backup."""
         return cbor.encode([[], b""])
+
+
+class _PeerNotes(NamedTuple):
+    """What a member knows about its peers. This is stored on disk, so the order of the fields must not change."""
+
+    horizon_ms: int
+    synced_ms: int
+    cursors: Sequence[tuple[str, int, int]]  # a member's name, then the run and number of our cursor in its changes
+    checkpoints: Sequence[tuple[int, int]]  # see `Horizon.checkpoints`
 
 
 class SaveProgress:
@@ -60,7 +75,7 @@ class SaveProgress:
         self._forgotten: list[tuple[bytes, bytes]] = []  # forgotten deletions that are still on the disk
         self._is_saving = False
         self._next_save_ms = 0
-        self._retry_ms = 0
+        self._retry_ms = 0  # after a failed save, even an urgent one waits until this time
 
     def restore(self, saved: SavedMaps) -> dict[str, Place]:
         """
@@ -74,10 +89,11 @@ class SaveProgress:
         self.up_to = self._replica.log.last
         if not self._peer_notes:
             return {}
-        self._replica.horizon_ms, synced_ms, cursors, checkpoints = cbor.decode(self._peer_notes)
-        self._horizon.note_synced(synced_ms)
-        self._horizon.checkpoints = tuple((time, min(number, self.up_to)) for time, number in checkpoints)
-        return {name: Place(run, number) for name, run, number in cursors}
+        notes = _PeerNotes(*cbor.decode(self._peer_notes))
+        self._replica.horizon_ms = notes.horizon_ms
+        self._horizon.note_synced(notes.synced_ms)
+        self._horizon.checkpoints = tuple((time, min(number, self.up_to)) for time, number in notes.checkpoints)
+        return {name: Place(run, number) for name, run, number in notes.cursors}
 
     @property
     def safe(self) -> int:
@@ -89,6 +105,7 @@ class SaveProgress:
         self._are_notes_stale = True
 
     def add_forgotten(self, deletions: list[tuple[bytes, bytes]]) -> None:
+        """Record that the deletions of these (map, key) pairs were forgotten, so that a later batch removes them."""
         if self._has_disk:
             self._forgotten += deletions
 
@@ -106,12 +123,14 @@ class SaveProgress:
         return self.take_batch(cursors, SAVE_SIZE_BYTES)
 
     def finish(self, batch: SaveStates, is_durable: bool, now: int) -> None:
+        """Record that a batch from `begin` was written, or schedule another attempt if the write failed."""
         self._is_saving = False
         if is_durable:
             self.up_to = batch.up_to
         else:
             self._forgotten += batch.gone
-            self._next_save_ms = self._retry_ms = now + SAVE_AGAIN_MS
+            self._retry_ms = now + SAVE_AGAIN_MS
+            self._next_save_ms = self._retry_ms
 
     def take_batch(self, cursors: Mapping[str, Place], size_bytes_max: int) -> SaveStates:
         """Return a batch of up to `size_bytes_max` bytes of unsaved changes, together with the replication metadata."""
@@ -120,11 +139,13 @@ class SaveProgress:
         states, up_to, is_complete = replica.unsaved(self.up_to, size_bytes_max)
         if is_complete:
             # Cursors must not be saved ahead of the states, or a query after a restart would skip the unsaved changes.
-            places = [[name, *place] for name, place in cursors.items()]
-            checkpoints = [[*checkpoint] for checkpoint in horizon.checkpoints]
-            self._peer_notes = cbor.encode([replica.horizon_ms, horizon.synced_ms(), places, checkpoints])
+            places = [(name, place.run, place.number) for name, place in cursors.items()]
+            self._peer_notes = cbor.encode(
+                _PeerNotes(replica.horizon_ms, horizon.synced_ms(), places, horizon.checkpoints)
+            )
         else:
             self._partial_up_to = up_to
-        runs = [[replica.run, up_to], *([*past] for past in self.past_runs[: PAST_RUNS_MAX - 1])]
-        forgotten, self._forgotten, self._are_notes_stale = self._forgotten, [], False
+        runs = [Place(replica.run, up_to), *self.past_runs[: PAST_RUNS_MAX - 1]]
+        forgotten, self._forgotten = self._forgotten, []
+        self._are_notes_stale = False
         return SaveStates(states, forgotten, cbor.encode([runs, self._peer_notes]), up_to)
