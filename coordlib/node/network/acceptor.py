@@ -103,6 +103,7 @@ class Acceptor:
         self._faults.report("", error.code, f"dropped a bad message: {error}", now)
 
     def _add(self, route: bytes, channel: Channel) -> None:
+        """Register a connection whose handshake is done, and drop an idle one if there are too many."""
         connections = self.connections
         previous = connections.pop(route, None)
         if previous is not None and previous.channel.claims != channel.claims:
@@ -147,13 +148,15 @@ class Acceptor:
 
     def _admit(self, route: bytes, messages: Batch, now: int) -> None:
         connection = self.connections[route]
-        admit = self._admit_member if connection.channel.peer.is_member else self._admit_client
-        admit(connection, messages, now)
+        if connection.channel.peer.is_member:
+            self._admit_member(connection, messages, now)
+        else:
+            self._admit_client(connection, messages, now)
 
     def _admit_client(self, connection: PeerConnection[bytes], messages: Batch, now: int) -> None:
         kernel = self._kernel
         route = connection.address
-        if not kernel.can_reach(route):
+        if not kernel.can_reach(route):  # the kernel does not know this client yet
             if not self._transport.has_room():
                 text = "refused a client: there are too many for this process's limit of open files (ulimit -Hn)"
                 self._faults.report("", "no-room", text, now)
@@ -168,7 +171,7 @@ class Acceptor:
         if claims is not None and claims.expires_ms:
             self._next_expiry_ms = min(self._next_expiry_ms, claims.expires_ms)
             self.drop_expired(now)  # the key may have expired since the HELLO
-        if route in self.connections:
+        if route in self.connections:  # unless it has just been dropped
             connection.handler(route, messages, now)
 
     def defers(self, route: bytes, plaintext: bytes) -> bool:
@@ -203,17 +206,22 @@ class Acceptor:
 
     def drop_expired(self, now: int) -> None:
         """Disconnect the clients whose keys have expired."""
-        if self._next_expiry_ms == NEVER or (wall_ms := self._wall_clock()) < self._next_expiry_ms:
+        if self._next_expiry_ms == NEVER:
+            return
+        wall_ms = self._wall_clock()
+        if wall_ms < self._next_expiry_ms:
             return
         self._next_expiry_ms = NEVER
         for route, connection in list(self.connections.items()):
             claims = connection.channel.claims
-            if claims is not None and claims.has_expired(wall_ms):
+            if claims is None:
+                continue
+            if claims.has_expired(wall_ms):
                 text = f"disconnected {connection.channel.peer.node!r}, because its key {claims.name!r} has expired"
                 self._faults.report(claims.name, ExpiredKey.code, text, now)
                 self._transport.drop_route(route)
                 self.drop(route)
-            elif claims is not None and claims.expires_ms:
+            elif claims.expires_ms:
                 self._next_expiry_ms = min(self._next_expiry_ms, claims.expires_ms)
 
     def _admit_member(self, connection: PeerConnection[bytes], messages: Batch, now: int) -> None:
@@ -229,14 +237,16 @@ class Acceptor:
             self._faults.counters["strangers"] += 1
             kernel.stranger_messages(name, connection.address, messages)
             return
-        newest, hello_number = self._incarnations.get(name, (incarnation, 0))
-        if incarnation != newest and channel.hello_number < hello_number:
+        # An incarnation identifies one run of the member's process. The run with the later handshake is the newer one.
+        known_incarnation, hello_number = self._incarnations.get(name, (incarnation, 0))
+        is_other_run = incarnation != known_incarnation
+        if is_other_run and channel.hello_number < hello_number:
             self._faults.counters["stale-incarnation"] += 1  # sent by an earlier run of the member
             self.drop(connection.address)
             return
         self._incarnations[name] = incarnation, max(hello_number, channel.hello_number)
         kernel.peer_incarnation(name, incarnation)
-        if incarnation != newest:
+        if is_other_run:
             self.recheck_members()
             self._on_restart(name)
         connection.handler = kernel.peer_messages

@@ -13,26 +13,28 @@ forward the call only to their own clients, so it cannot loop. A call is retried
 definitely not delivered. A call that may have been delivered is never resent, because only the caller can judge whether
 that is safe.
 
-A member *drains* before it stops. It reports new calls as undelivered, so that they take another route, and waits for
-the answers to those that it has forwarded. That alone would lose the messages that are in transit when its connections
-close, so it also sends each possible caller a *stop notice*: a call to session 0, which no application has. The
-receiver stops using this member for calls, and answers "unreachable". Connections preserve order, so the answer proves
-that the receiver has all earlier replies, and that none of its calls is in transit. Every later reply is followed by
-another notice. Version 0.1.0 answers a notice in the same way, but continues to try the member, so it can still lose a
-call that it sends at the last moment.
+Invariant: an application receives a call at most once, and only for its current session.
 
-An *early call* is the COMMIT that a client sends to the leader together with a transaction's DECIDE. The leader *holds*
-it until it has applied the decision, and then forwards it like any other call. It gives up after `HOLD_MS` and answers
-"unreachable". Nothing depends on an early call, because the client then sends an ordinary one. On the wire, it is
-wrapped in a call to session 0. Members before version 0.3 answer that with "unreachable" at once, so there is nothing
-to negotiate.
+Invariant: a call fails as "unreachable" only if no application has received it or ever will. A lost connection does not
+prove that, since the call may still arrive.
+
+Two special messages are sent as calls to session 0, which no application has:
+
+**Stop notices.** A member *drains* before it stops: it reports new calls as undelivered, so that they take another
+route, and waits for the answers to those that it has forwarded. That alone would lose the messages that are in transit
+when its connections close, so it also sends a stop notice to each possible caller. The receiver stops using this member
+for calls, and answers "unreachable". Connections preserve order, so the answer proves that the receiver has all earlier
+replies, and that none of its calls is in transit. Every later reply is followed by another notice. Version 0.1.0
+answers a notice in the same way, but continues to try the member, so it can still lose a call that it sends at the last
+moment.
+
+**Early calls.** An early call is the COMMIT that a client sends to the leader together with a transaction's DECIDE. The
+leader *holds* it until it has applied the decision, and then forwards it like any other call. It gives up after
+`HOLD_MS` and answers "unreachable". Nothing depends on an early call, because the client then sends an ordinary one.
+Members before version 0.3 answer "unreachable" at once, so there is nothing to negotiate.
 
 Invariant (T15): a member forwards an early call only if it has applied a decision that commits the call's branch.
 Applied entries are committed, so it does not matter whether the member still leads.
-
-Invariant: an application receives a call at most once, and only for its current session. Invariant: a call fails as
-"unreachable" only if no application has received it or ever will. A lost connection does not prove that, since the call
-may still arrive.
 """
 
 from __future__ import annotations
@@ -91,8 +93,9 @@ The rest is reserved for running it.
 """
 
 _NO_SESSION: Final = 0  # the target of a stop notice or an early call
-_EARLY_SIZE_BYTES_MAX: Final = 2048
-_STALE_MAX: Final = 64
+_THIS_PROCESS: Final = ""  # the route of a call that an application makes to itself
+_EARLY_SIZE_BYTES_MAX: Final = 2048  # a member does not hold a larger early call
+_STALE_MAX: Final = 64  # the deadlines of finished calls that may be kept, in addition to one for each open call
 
 
 CallHandler: TypeAlias = Callable[[InboundCall], None]
@@ -116,7 +119,7 @@ class _Pending:
     def __init__(self, call: Request, deadline_ms: int) -> None:
         self.call = call
         self.deadline_ms = deadline_ms
-        self.via: Source = ""
+        self.via: Source = ""  # the route of the current attempt
         self.routes_tried: list[Source] = []
 
 
@@ -125,7 +128,7 @@ class _Forward(NamedTuple):
 
     asker: Source
     asked_id: int  # the asker's id for the call
-    via: Source
+    via: Source  # the member or client to which the call was forwarded
     call: RoutedCall
     deadline_ms: int
     routes_left: list[Source]  # to try if `via` does not deliver the call
@@ -175,7 +178,7 @@ class _Numbered:
         self._pending_max = pending_max  # for each table
         self.timer = Timer()  # for `tick`
         self._last_id = 0  # 0 until the first number is assigned
-        self._tables: dict[str, Collection[int]] = {}  # open calls, keyed by `_number`
+        self._tables: dict[str, Collection[int]] = {}  # the tables of open calls, each keyed by call id
         self._deadlines: list[tuple[int, int]] = []  # a heap of (ms, number), including finished calls
         # The highest call_id from each source. Lower ids are duplicates.
         self._newest_from: dict[Source, int] = {}
@@ -190,6 +193,7 @@ class _Numbered:
         return [name for name in self._node.reachable_members() if name not in self._stopping]
 
     def _is_new(self, source: Source, call_id: int) -> bool:
+        """Record that a call has arrived, and return False if it is a duplicate."""
         if call_id <= self._newest_from.get(source, 0):
             self.counters["calls_repeated"] += 1
             return False
@@ -201,7 +205,7 @@ class _Numbered:
         error = Overloaded(f"{why}; back off and retry")
         return RoutedReply(call_id, CallStatus.ERROR, commands.encode_error(error))
 
-    def _number(self, deadline_ms: int) -> int:
+    def _new_id(self, deadline_ms: int) -> int:
         """Allocate a new call id, and schedule the call to time out at `deadline_ms`."""
         if not self._last_id:
             # Start at a random value, so that a late answer to an earlier run of this process cannot match a call of
@@ -211,18 +215,26 @@ class _Numbered:
         deadlines = self._deadlines
         tables = self._tables.values()
         if len(deadlines) > 2 * sum(map(len, tables)) + _STALE_MAX:
-            deadlines[:] = [entry for entry in deadlines if any(entry[1] in table for table in tables)]
+            # Most deadlines belong to finished calls, so keep only those of the open ones.
+            deadlines[:] = [(at_ms, id) for at_ms, id in deadlines if any(id in table for table in tables)]
             heapq.heapify(deadlines)
         heapq.heappush(deadlines, (deadline_ms, self._last_id))
         self.timer.no_later_than(deadline_ms)
         return self._last_id
 
     def _take_overdue(self, now: int) -> list[int]:
+        """Return the ids whose deadlines have passed, including those of finished calls, and set the timer again."""
         deadlines = self._deadlines
         overdue = []
-        while deadlines and deadlines[0][0] <= now:
-            overdue.append(heapq.heappop(deadlines)[1])
-        self.timer.set(deadlines[0][0] if deadlines else NEVER)
+        next_ms = NEVER
+        while deadlines:
+            deadline_ms, id = deadlines[0]
+            if deadline_ms > now:
+                next_ms = deadline_ms
+                break
+            heapq.heappop(deadlines)
+            overdue.append(id)
+        self.timer.set(next_ms)
         return overdue
 
 
@@ -251,7 +263,7 @@ class CallRouter(_Numbered):
         self._notices: dict[int, Source] = {}  # the receiver of each unanswered stop notice
         self._tables.update(forwards=self._forwards, held=self._held)
         self._callers: dict[Source, None] = {}  # the clients that may send calls
-        self._to_notify: dict[Source, None] = {}
+        self._to_notify: dict[Source, None] = {}  # the peers to which a stop notice is due
         self._drain_deadline_ms: int | None = None  # set once this member is stopping
         self._route_to: dict[int, Source] = {}  # session -> the route of its client
         self._session_at: dict[Source, int] = {}  # the reverse
@@ -264,7 +276,7 @@ class CallRouter(_Numbered):
     def receive(self, source: Source, message: Serving | RoutedCall | RoutedReply, now: int) -> None:
         """Handle a call-related message from a member or client of this cluster."""
         if type(message) is RoutedCall:
-            self._called(source, message, now)
+            self._receive_call(source, message, now)
         elif type(message) is RoutedReply:
             self._replied(source, message, now)
         else:
@@ -272,6 +284,7 @@ class CallRouter(_Numbered):
             self._learn_route(source, message.session)
 
     def _learn_route(self, source: Source, session: int) -> None:
+        """Record that the client at `source` accepts calls for `session`, or that it accepts none if that is 0."""
         before = self._session_at.get(source, 0)
         if before == session:
             return
@@ -287,19 +300,20 @@ class CallRouter(_Numbered):
         self._route_to[session] = source
         self._session_at[source] = session
 
-    def _called(self, source: Source, call: RoutedCall, now: int) -> None:
+    def _receive_call(self, source: Source, call: RoutedCall, now: int) -> None:
         if not self._is_new(source, call.call_id):
             return
         if call.target != _NO_SESSION:
             self._forward(source, call, now)
-        elif isinstance(source, bytes):
+        elif isinstance(source, bytes):  # an early call from a client
             self._hold(source, call, now)
-        else:
+        else:  # a stop notice from another member
             self._stopping.add(source)
             # Bypass `_reply`, or two draining members would exchange notices endlessly.
             self._out.send_to(source, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
 
     def _forward(self, source: Source, call: RoutedCall, now: int) -> None:
+        """Forward a new call to the client of its target if this member has a route, or else to another member."""
         known = self._route_to.get(call.target)
         routes: list[Source] = [] if known is None else [known]
         if isinstance(source, bytes) and source != known:  # a call from a member is only forwarded to clients
@@ -309,7 +323,8 @@ class CallRouter(_Numbered):
             why = f"this member is already forwarding {self._pending_max} calls"
             self._reply(source, self._refusal(call.call_id, why))
         else:
-            self._pass_on(source, call, now + min(call.budget_ms, BUDGET_MS_MAX), routes, now)
+            deadline_ms = now + min(call.budget_ms, BUDGET_MS_MAX)
+            self._pass_on(source, call, deadline_ms, routes, now)
 
     def _pass_on(self, asker: Source, call: RoutedCall, deadline_ms: int, routes: list[Source], now: int) -> None:
         """
@@ -332,7 +347,7 @@ class CallRouter(_Numbered):
             # Do not keep large arguments while the call runs. The caller can try the other members itself.
             kept = call._replace(body=b"")
             routes_left = []
-        id = self._number(deadline_ms)
+        id = self._new_id(deadline_ms)
         self._forwards[id] = _Forward(asker, call.call_id, via, kept, deadline_ms, routes_left)
         self.counters["calls_forwarded"] += 1
         self._out.send_to(via, call._replace(call_id=id, budget_ms=max(1, deadline_ms - now)))
@@ -389,7 +404,7 @@ class CallRouter(_Numbered):
             self._forwards.pop(id, None)  # the asker has the same deadline
             self._notices.pop(id, None)
             if id in self._held:
-                self._give_back(id)
+                self._refuse_held(id)
         if self._drain_deadline_ms is not None:
             self._drain(self._drain_deadline_ms, now)
 
@@ -397,10 +412,11 @@ class CallRouter(_Numbered):
 
     def _hold(self, source: Source, wrapper: RoutedCall, now: int) -> None:
         held = _Held.unwrap(source, wrapper)
-        if held is None or len(self._held) >= self._pending_max or self._drain_deadline_ms is not None:
+        can_hold = len(self._held) < self._pending_max and self._drain_deadline_ms is None
+        if held is None or not can_hold:
             self._report_undelivered(source, wrapper)
             return
-        id = self._number(now + HOLD_MS)
+        id = self._new_id(now + HOLD_MS)
         self._held[id] = held
         self._release_if_committed(id, now)  # the decision may have taken a faster route
 
@@ -416,7 +432,7 @@ class CallRouter(_Numbered):
             self.counters["early_calls_released"] += 1
             self._forward(held.asker, held.call, now)
 
-    def _give_back(self, id: int) -> None:
+    def _refuse_held(self, id: int) -> None:
         held = self._held.pop(id)
         self._report_undelivered(held.asker, held.call)
 
@@ -435,7 +451,7 @@ class CallRouter(_Numbered):
         if self._route_to or self.counters["calls_forwarded"]:  # otherwise there are no services to call
             self._to_notify = dict.fromkeys([*self._callers, *self._node.reachable_members()])
         for id in list(self._held):
-            self._give_back(id)
+            self._refuse_held(id)
         self._drain(deadline_ms, now)
 
     @property
@@ -454,9 +470,10 @@ class CallRouter(_Numbered):
         if now < deadline_ms:
             self.timer.no_later_than(deadline_ms)
             for receiver in filter(self._node.can_reach, receivers):
-                id = self._number(now + NOTICE_MS)
+                id = self._new_id(now + NOTICE_MS)
                 self._notices[id] = receiver
-                self._out.send_to(receiver, RoutedCall(id, _NO_SESSION, 0, NOTICE_MS, b""))
+                notice = RoutedCall(id, target=_NO_SESSION, caller=0, budget_ms=NOTICE_MS, body=b"")
+                self._out.send_to(receiver, notice)
             return
         if self._forwards:
             text = (
@@ -475,11 +492,11 @@ class Calls(_Numbered):
         super().__init__(node, out, random_bytes, pending_max)
         self.session = 0  # this application's session, or 0
         self.is_serving = False
-        self._next_serving = NEVER
-        self._pending: dict[int, _Pending] = {}
-        self._inbound: dict[int, InboundCall] = {}
-        self._waiting: dict[int, _Pending] = {}  # for room in their window
-        self._windows: dict[tuple[int, str], Window] = {}  # by host and service
+        self._next_serving = NEVER  # when to resend `Serving`
+        self._pending: dict[int, _Pending] = {}  # outgoing calls that have been sent
+        self._inbound: dict[int, InboundCall] = {}  # incoming calls that the application has yet to answer
+        self._waiting: dict[int, _Pending] = {}  # outgoing calls that wait for room in their window
+        self._windows: dict[tuple[int, str], Window] = {}  # by the target's session and the service
         self._tables.update(pending=self._pending, inbound=self._inbound, waiting=self._waiting)
         outcomes = ("calls_delivered", "calls_unreachable", "calls_lost", "calls_timed_out")
         self.counters.update(dict.fromkeys(("calls", *outcomes, "answers_late"), 0))
@@ -497,16 +514,17 @@ class Calls(_Numbered):
             return
         if len(call.body) > BODY_SIZE_BYTES_MAX:
             error = too_large("the call", "call_size_bytes_max", BODY_SIZE_BYTES_MAX, len(call.body))
-            self._end(call, None, error)
+            self._finish(call, None, error)
         elif len(self._pending) >= self._pending_max or self._is_queue_full(call):
             message = f"{self._pending_max} calls from this process are already waiting for answers; back off and retry"
-            self._end(call, None, Overloaded(message))
+            self._finish(call, None, Overloaded(message))
         elif now >= call.deadline_ms:
             self._unreachable(call, "its deadline passed before it could be sent")
         else:
             pending = _Pending(call, min(call.deadline_ms, now + BUDGET_MS_MAX))
             if isinstance(call, QueuedCall) and not self._window_of(call).enter(call):
-                call.request_id = self._number(now + (pending.deadline_ms - now) * WAIT_PERCENT // 100)
+                wait_ms = (pending.deadline_ms - now) * WAIT_PERCENT // 100
+                call.request_id = self._new_id(now + wait_ms)
                 self._waiting[call.request_id] = pending
             else:
                 self._try_routes(pending, now)
@@ -515,18 +533,23 @@ class Calls(_Numbered):
         """Ask the leader to hold `call`, unless this application is the callee or has too many unanswered calls."""
         members = self._usable_members()
         if members and call.target != self.session and len(self._pending) < self._pending_max:
-            id = self._begin(_Pending(call, call.deadline_ms), members[0])
+            member = members[0]  # the leader, if it is usable
+            id = self._record_attempt(_Pending(call, call.deadline_ms), member)
             body = cbor.encode((call.gtid, call.bqual, call.target, call.body))
-            self._out.send(members[0], RoutedCall(id, _NO_SESSION, self.session, max(1, call.deadline_ms - now), body))
+            budget_ms = max(1, call.deadline_ms - now)
+            self._out.send(member, RoutedCall(id, _NO_SESSION, self.session, budget_ms, body))
 
     def _resume(self, call: ResumedCall) -> bool:
         """Give `call` the answer to its early call, now or when that arrives. Return False if it has to be sent."""
         if call.early.reply is not None:
-            self._end(call, call.early.reply, None)
+            self._finish(call, call.early.reply, None)
             return True
         pending = self._pending.get(call.early.request_id)
-        if pending is None or [pending.via] != self._usable_members()[:1]:
-            return False  # a former leader may never answer
+        if pending is None:
+            return False
+        members = self._usable_members()
+        if not members or pending.via != members[0]:
+            return False  # the early call went to a former leader, which may never answer
         pending.call = call
         pending.routes_tried.clear()  # a member that gives the call back can still relay an ordinary one
         return True
@@ -545,26 +568,27 @@ class Calls(_Numbered):
             return
         target = call.target
         tried = pending.routes_tried
-        if target and target == self.session and self.is_serving and not tried:
-            id = self._begin(pending, "")
-            self._deliver("", id, self.session, pending.deadline_ms - now, call.body, now)
+        is_for_this_process = target != _NO_SESSION and target == self.session and self.is_serving
+        if is_for_this_process and not tried:
+            id = self._record_attempt(pending, _THIS_PROCESS)
+            self._deliver(_THIS_PROCESS, id, self.session, pending.deadline_ms - now, call.body, now)
             return
         for route in self._usable_members():
             if route not in tried:
-                id = self._begin(pending, route)
+                id = self._record_attempt(pending, route)
                 budget_ms = max(1, pending.deadline_ms - now)
                 self._out.send(route, RoutedCall(id, target, self.session, budget_ms, call.body))
                 return
-        self._unreachable(
-            call,
-            "no member knows a route to it. Its process has ended, or has a new session"
-            if tried
-            else "this node knows no route to it, and is connected to no member that relays calls",
-        )
+        if tried:
+            why = "no member knows a route to it. Its process has ended, or has a new session"
+        else:
+            why = "this node knows no route to it, and is connected to no member that relays calls"
+        self._unreachable(call, why)
 
-    def _begin(self, pending: _Pending, route: Source) -> int:
-        # Use a new number for each route, because a receiver drops numbers below the highest that it has seen.
-        id = self._number(pending.deadline_ms)
+    def _record_attempt(self, pending: _Pending, route: Source) -> int:
+        """Record that the call is about to be sent on `route`, and return the id to send it with."""
+        # Use a new id for each route, because a receiver drops ids below the highest that it has seen.
+        id = self._new_id(pending.deadline_ms)
         pending.via = route
         pending.routes_tried.append(route)
         pending.call.attempts += 1
@@ -577,7 +601,8 @@ class Calls(_Numbered):
         """Start or stop accepting calls. Calls that have already been delivered still need to be answered."""
         if is_serving != self.is_serving:
             self.is_serving = is_serving
-            self._send_serving(self.session if is_serving else 0)
+            session = self.session if is_serving else 0
+            self._send_serving(session)
             self._plan_serving(now)
 
     def session_changed(self, session: int, now: int) -> None:
@@ -601,10 +626,10 @@ class Calls(_Numbered):
         self._reply(inbound.source, RoutedReply(inbound.call_id, status, body), now)
 
     def _reply(self, source: Source, reply: RoutedReply, now: int) -> None:
-        if source:
-            self._out.send_to(source, reply)
+        if source == _THIS_PROCESS:
+            self._replied(source, reply, now)
         else:
-            self._replied("", reply, now)
+            self._out.send_to(source, reply)
 
     # -- from members --------------------------------------------------------------------------------------
 
@@ -612,15 +637,16 @@ class Calls(_Numbered):
         if isinstance(message, RoutedReply):
             self._replied(member, message, now)
             return
-        call_id, target, caller, budget_ms, body = message
-        if not self._is_new(member, call_id):
+        if not self._is_new(member, message.call_id):
             return
-        if target == _NO_SESSION:
+        is_stop_notice = message.target == _NO_SESSION
+        if is_stop_notice:
             self._stopping.add(member)
-        if target and target == self.session and self.is_serving:
-            self._deliver(member, call_id, caller, min(budget_ms, BUDGET_MS_MAX), body, now)
+        if not is_stop_notice and message.target == self.session and self.is_serving:
+            budget_ms = min(message.budget_ms, BUDGET_MS_MAX)
+            self._deliver(member, message.call_id, message.caller, budget_ms, message.body, now)
         else:
-            self._out.send(member, RoutedReply(call_id, CallStatus.UNREACHABLE, b""))
+            self._out.send(member, RoutedReply(message.call_id, CallStatus.UNREACHABLE, b""))
 
     def _deliver(self, source: Source, call_id: int, caller: int, budget_ms: int, body: bytes, now: int) -> None:
         if len(self._inbound) >= self._pending_max:
@@ -628,7 +654,7 @@ class Calls(_Numbered):
             self._reply(source, self._refusal(call_id, why), now)
             return
         deadline_ms = now + budget_ms
-        number = self._number(deadline_ms)
+        number = self._new_id(deadline_ms)
         inbound = InboundCall(number, source, call_id, caller, budget_ms, deadline_ms, body)
         self._inbound[number] = inbound
         self.counters["calls_delivered"] += 1
@@ -644,10 +670,10 @@ class Calls(_Numbered):
         del self._pending[id]
         call = pending.call
         if status == CallStatus.OK:
-            self._end(call, body, None)
+            self._finish(call, body, None)
         elif status == CallStatus.ERROR:
             error = commands.error_reply(body)
-            self._end(call, None, error or RemoteProtocolError("received an error reply that contains no error"))
+            self._finish(call, None, error or RemoteProtocolError("received an error reply that contains no error"))
         elif status == CallStatus.UNREACHABLE:
             if not isinstance(call, EarlyCall):  # without a decision, it must not become an ordinary call
                 self._try_routes(pending, now)
@@ -682,7 +708,7 @@ class Calls(_Numbered):
                 self._timed_out(self._pending.pop(id).call)
             elif id in self._waiting:
                 text = "earlier calls to this service have not finished, so this one was not sent; back off and retry"
-                self._end(self._waiting.pop(id).call, None, Overloaded(text))
+                self._finish(self._waiting.pop(id).call, None, Overloaded(text))
         for window in list(self._windows.values()):
             while (call := window.admit_next()) is not None:
                 self._try_routes(self._waiting.pop(call.request_id), now)
@@ -703,40 +729,40 @@ class Calls(_Numbered):
 
     def fail_all(self, error: CoordError) -> None:
         """Fail all calls when the node stops: with `CallLost` if they have been sent, and otherwise with `error`."""
-        for one in self._waiting.values():
-            self._end(one.call, None, error)
+        for outgoing in self._waiting.values():
+            self._finish(outgoing.call, None, error)
         self._waiting.clear()
         pending = list(self._pending.values())
         self._pending.clear()
         self._inbound.clear()
-        for one in pending:
-            self._lost(one.call, f"the node stopped before the answer came ({error})")
+        for outgoing in pending:
+            self._lost(outgoing.call, f"the node stopped before the answer came ({error})")
         self._deadlines.clear()
         self.is_serving = False
         self._next_serving = NEVER
         self.timer.set(NEVER)
 
     def _cancelled(self, call: Request) -> None:
-        self._end(call, None, ServiceUnreachable("the call was cancelled before it was sent", target=call.target))
+        self._finish(call, None, ServiceUnreachable("the call was cancelled before it was sent", target=call.target))
 
     def _unreachable(self, call: Request, why: str) -> None:
         self.counters["calls_unreachable"] += 1
         message = f"the application with session {call.target} cannot be reached: {why}. The call was not delivered"
-        self._end(call, None, ServiceUnreachable(message, target=call.target))
+        self._finish(call, None, ServiceUnreachable(message, target=call.target))
 
     def _lost(
         self, call: Request, why: str = "the connection to the called application broke before its answer came"
     ) -> None:
         self.counters["calls_lost"] += 1
         message = f"{why}. It may have acted on the call"
-        self._end(call, None, CallLost(message, request_id=call.request_id, target=call.target))
+        self._finish(call, None, CallLost(message, request_id=call.request_id, target=call.target))
 
     def _timed_out(self, call: Request) -> None:
         self.counters["calls_timed_out"] += 1
         message = "the called application did not answer in time. It may have acted on the call, or still may"
-        self._end(call, None, CallTimeout(message, request_id=call.request_id, target=call.target))
+        self._finish(call, None, CallTimeout(message, request_id=call.request_id, target=call.target))
 
-    def _end(self, call: Request, reply: bytes | None, error: CoordError | None) -> None:
+    def _finish(self, call: Request, reply: bytes | None, error: CoordError | None) -> None:
         call.reply = reply
         call.error = error
         self._out.completed.append(call)

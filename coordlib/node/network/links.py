@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import islice
 from typing import Final, cast
 
 from coordlib.errors import LocalProtocolError, ProtocolError
@@ -48,6 +47,7 @@ Each HELLO invalidates the previous one, so with a fixed interval a busy member 
 """
 
 CLIENTS_NAMED_MAX: Final = 20
+"""The maximum number of clients that `Links.keys_status` lists."""
 
 _HANDSHAKE_TEXTS: Final = {
     "wrong-key": "it ends the connection during the handshake. Either COORDLIB_SECRET or the name of the cluster "
@@ -72,8 +72,8 @@ class _Dialer:
         self.initiator = initiator
         self.is_up = False  # the transport is connected
         self.is_established = False  # the handshake is done
-        self.hello_ms = 0
-        self.hello_wait_ms = HELLO_AGAIN_MS
+        self.hello_ms = 0  # when the last HELLO, which begins a handshake, was sent
+        self.hello_wait_ms = HELLO_AGAIN_MS  # how long to wait for its answer
         self.established_ms = 0
 
     @property
@@ -120,7 +120,8 @@ class Links:
         self._identity = identity
         self._kernel = kernel
         self._random_bytes = random_bytes
-        self._frames_received = self._frames_sent = 0
+        self._frames_received = 0
+        self._frames_sent = 0
         self._dialers: dict[int, _Dialer] = {}
         self._dialed: dict[int, PeerConnection[int]] = {}  # by the id of their dialer
         # The connection on which messages are sent to each peer.
@@ -155,17 +156,19 @@ class Links:
             elif type(event) is HandshakeFailed:
                 self._handshake_failed(event, now)
             elif event.connection in self._dialers:
-                self._transport_changed(self._dialers[event.connection], type(event) is ConnectionUp, now)
+                is_up = type(event) is ConnectionUp
+                self._transport_changed(self._dialers[event.connection], is_up, now)
         for route in ended_routes:  # last, because frames of a route may follow the report of its end
             self._acceptor.route_ended(route)
 
     def _receive_frame(self, id: int, route: bytes, frame: bytes, now: int) -> None:
+        """Handle a frame from the dialer with this `id`, or from the accepted connection at `route` if `id` is 0."""
         self._frames_received += 1
         connection = self._dialed.get(id) if id else self._accepted.get(route)
         if connection is not None and frame.startswith(connection.channel.prefix):
             try:
                 plaintext = connection.channel.open(frame)
-                is_from_client = not (id or connection.channel.peer.is_member)
+                is_from_client = not id and not connection.channel.peer.is_member
                 if is_from_client and self._acceptor.defers(route, plaintext):
                     return
                 messages = decode_messages(plaintext, is_from_client=is_from_client)
@@ -191,7 +194,8 @@ class Links:
         """
         if self.on_send is not None:
             self.on_send(name, messages)
-        connection = (self._bulk if is_bulk else self._control).get(name)
+        connections = self._bulk if is_bulk else self._control
+        connection = connections.get(name)
         if connection is not None:
             try:
                 plaintext = encode_messages(messages)
@@ -232,7 +236,9 @@ class Links:
             self.faults.counters["unsendable"] += 1
             return False
         middle = len(messages) // 2
-        return all([send(messages[:middle]), send(messages[middle:])])
+        is_first_sent = send(messages[:middle])
+        is_second_sent = send(messages[middle:])
+        return is_first_sent and is_second_sent
 
     # -- opening and closing connections -------------------------------------------------------------------
 
@@ -247,7 +253,8 @@ class Links:
 
     def redirect(self, name: str, redirect: Redirect) -> None:
         """Close this member's connections to the member `name`, and open new ones if `redirect` has an endpoint."""
-        for dialer in [dialer for dialer in self._dialers.values() if dialer.name == name]:
+        dialers = [dialer for dialer in self._dialers.values() if dialer.name == name]
+        for dialer in dialers:
             self._disconnect(dialer)
         if redirect.is_new_member:
             self._acceptor.forget_member(name)
@@ -256,7 +263,8 @@ class Links:
 
     def _reconnect_now(self, name: str) -> None:
         """Reconnect immediately to a member that has restarted, instead of waiting for the transport's next retry."""
-        for dialer in [dialer for dialer in self._dialers.values() if dialer.name == name and not dialer.is_up]:
+        disconnected = [dialer for dialer in self._dialers.values() if dialer.name == name and not dialer.is_up]
+        for dialer in disconnected:
             self._disconnect(dialer)
             self.connect(dialer.endpoint, name, (dialer.lane,))
 
@@ -292,27 +300,28 @@ class Links:
         self._transport.disconnect(dialer.id)
         self.names.pop(dialer.endpoint, None)
         self.problems.pop(dialer.name, None)
-        self._lost(dialer)
+        self._mark_lost(dialer)
 
     def _transport_changed(self, dialer: _Dialer, is_up: bool, now: int) -> None:
         dialer.is_up = is_up
         if is_up:
             dialer.initiator.use_epoch(0)  # the peer may have restarted with our newest secret
-            self._start_over(dialer, now)
+            self._restart_handshake(dialer, now)
             return
-        if dialer.is_established and not self._identity.is_member and now - dialer.established_ms < HELLO_AGAIN_MS:
+        was_just_established = dialer.is_established and now - dialer.established_ms < HELLO_AGAIN_MS
+        if was_just_established and not self._identity.is_member:
             self.problems[dialer.label] = (
                 f"member {dialer.name!r} closed the connection right after the handshake. It may have stopped, or have "
                 "too many clients for its limit of open files (ulimit -Hn): see its log"
             )
-        self._lost(dialer)
+        self._mark_lost(dialer)
 
-    def _lost(self, dialer: _Dialer) -> None:
+    def _mark_lost(self, dialer: _Dialer) -> None:
         """Stop sending on a lost connection. Frames that are already queued in the transport can still be received."""
         dialer.is_established = False
         table = self._bulk if dialer.lane == Lane.BULK else self._control
         if dialer.name not in table or table[dialer.name].address != dialer.id:
-            return
+            return  # messages were not being sent on this connection
         del table[dialer.name]
         if dialer.lane == Lane.CONTROL:
             self._kernel.peer_down(dialer.name)
@@ -342,23 +351,23 @@ class Links:
                 dialer.initiator.forget_previous_keys()
                 is_old = dialer.initiator.needs_rekey((now - dialer.established_ms) / 1000)
                 if is_old and now - dialer.hello_ms >= HELLO_AGAIN_MS:
-                    self._hello(dialer, now, is_rekey=True)
+                    self._send_hello(dialer, now, is_rekey=True)
             elif now - dialer.hello_ms >= dialer.hello_wait_ms:
                 if not self._identity.is_member:
                     dialer.hello_wait_ms = min(2 * dialer.hello_wait_ms, HELLO_AGAIN_MS_MAX)
-                self._hello(dialer, now)
+                self._send_hello(dialer, now)
 
-    def _start_over(self, dialer: _Dialer, now: int) -> None:
+    def _restart_handshake(self, dialer: _Dialer, now: int) -> None:
         """
         Start a new handshake.
 
         Because this discards the old keys, the peer is first reported to the kernel as down.
         """
-        self._lost(dialer)
+        self._mark_lost(dialer)
         dialer.hello_wait_ms = HELLO_AGAIN_MS
-        self._hello(dialer, now)
+        self._send_hello(dialer, now)
 
-    def _hello(self, dialer: _Dialer, now: int, *, is_rekey: bool = False) -> None:
+    def _send_hello(self, dialer: _Dialer, now: int, *, is_rekey: bool = False) -> None:
         dialer.hello_ms = now
         if not is_rekey:
             self._dialed.pop(dialer.id, None)
@@ -375,35 +384,42 @@ class Links:
         if isinstance(result, Opened):
             self._kernel.peer_messages(dialer.name, messages, now)
         elif isinstance(result, Channel):
-            self._established(dialer, result, now)
+            self._finish_handshake(dialer, result, now)
         elif not isinstance(result, Rejected):
-            self._start_over(dialer, now)
+            self._restart_handshake(dialer, now)
         elif result.retry_epoch_index is not None:
             dialer.initiator.use_epoch(result.retry_epoch_index)
-            self._start_over(dialer, now)
+            self._restart_handshake(dialer, now)
         else:
-            self.problems[dialer.label] = self.refusals[dialer.label] = result.message
+            self.problems[dialer.label] = result.message
+            self.refusals[dialer.label] = result.message
             self.faults.report(dialer.label, result.code, result.message, now)
 
-    def _established(self, dialer: _Dialer, channel: Channel, now: int) -> None:
+    def _finish_handshake(self, dialer: _Dialer, channel: Channel, now: int) -> None:
         if not dialer.is_up:
             self.faults.counters["late-welcome"] += 1  # its connection has been lost since
             return
-        name = dialer.name = self.names[dialer.endpoint] = channel.peer.node
-        was_established, dialer.is_established, dialer.established_ms = dialer.is_established, True, now
+        name = channel.peer.node
+        was_established = dialer.is_established  # if so, this handshake has only renewed the keys
+        dialer.name = name
+        self.names[dialer.endpoint] = name
+        dialer.is_established = True
+        dialer.established_ms = now
         self.problems.pop(name, None)
         self.problems.pop(dialer.endpoint, None)
         self.refusals.clear()
-        connection = self._dialed[dialer.id] = PeerConnection(dialer.id, channel, self._kernel.peer_messages, name)
+        connection = PeerConnection(dialer.id, channel, self._kernel.peer_messages, name)
+        self._dialed[dialer.id] = connection
         if dialer.lane == Lane.BULK:
             self._bulk[name] = connection
-        # A client may reach one member at two addresses. Then it keeps using the first connection.
-        elif self._control.get(name, connection).address == dialer.id:
-            self._control[name] = connection
-            if not was_established:
-                self._kernel.peer_up(name, channel.peer.incarnation, now)
-                if not self._identity.is_member:
-                    self._greet(connection)
+            return
+        if name in self._control and self._control[name].address != dialer.id:
+            return  # a client may reach one member at two addresses, and then keeps using the first connection
+        self._control[name] = connection
+        if not was_established:
+            self._kernel.peer_up(name, channel.peer.incarnation, now)
+            if not self._identity.is_member:
+                self._greet(connection)
 
     def _greet(self, connection: PeerConnection[int]) -> None:
         """Send an empty batch, which makes the member register this client and reply with the leader's name."""
@@ -417,24 +433,28 @@ class Links:
     def _handshake_failed(self, event: HandshakeFailed, now: int) -> None:
         """Record and log an explanation for a failed transport-level handshake."""
         if not event.connection:
-            is_about_keys = event.reason in ("wrong-key", "refused-key")
-            why = (
-                "a wrong secret, or another cluster"
-                if is_about_keys
-                else "not a member or client, perhaps a port probe"
-            )
-            text = f"refused a connection from {event.address or 'an unknown address'} ({event.reason}): {why}"
-            self.faults.report("", f"refused-{event.reason}", text, now)
-        elif (dialer := self._dialers.get(event.connection)) is not None:
-            member = f"member {dialer.name!r}" if dialer.name else "the member"
-            reason = _HANDSHAKE_TEXTS.get(event.reason, event.reason)
-            is_first = dialer.label not in self.problems
-            text = self.problems[dialer.label] = f"cannot talk to {member} at {dialer.endpoint}: {reason}"
-            # A member that exits during the handshake looks like one with another secret, but only once.
-            if event.reason != "wrong-key" or not is_first:
-                self.faults.report(dialer.label, f"handshake-{event.reason}", text, now)
-                if event.reason in ("wrong-key", "refused-key", "protocol"):
-                    self.refusals[dialer.label] = text
+            self._report_incoming_failure(event, now)
+        elif event.connection in self._dialers:
+            self._report_outgoing_failure(self._dialers[event.connection], event.reason, now)
+
+    def _report_incoming_failure(self, event: HandshakeFailed, now: int) -> None:
+        if event.reason in ("wrong-key", "refused-key"):
+            why = "a wrong secret, or another cluster"
+        else:
+            why = "not a member or client, perhaps a port probe"
+        text = f"refused a connection from {event.address or 'an unknown address'} ({event.reason}): {why}"
+        self.faults.report("", f"refused-{event.reason}", text, now)
+
+    def _report_outgoing_failure(self, dialer: _Dialer, reason: str, now: int) -> None:
+        member = f"member {dialer.name!r}" if dialer.name else "the member"
+        text = f"cannot talk to {member} at {dialer.endpoint}: {_HANDSHAKE_TEXTS.get(reason, reason)}"
+        is_first = dialer.label not in self.problems
+        self.problems[dialer.label] = text
+        if reason == "wrong-key" and is_first:
+            return  # a member that exits during the handshake looks like one with another secret, but only once
+        self.faults.report(dialer.label, f"handshake-{reason}", text, now)
+        if reason in ("wrong-key", "refused-key", "protocol"):
+            self.refusals[dialer.label] = text
 
     # -- status --------------------------------------------------------------------------------------------
 
@@ -455,9 +475,13 @@ class Links:
         """Return the progress of a secret rotation: this node's secret ids, and some clients with an older secret."""
         ids = self._keys.epoch_ids
         older_ids = ids[1:]
-        older = [each for each in self._accepted.values() if each.channel.epoch_id in older_ids]
-        # A member may only detect that a client has gone by sending something, so send an empty batch.
-        names = (
-            each.channel.peer.node for each in older if not each.channel.peer.is_member and self.reply(each.address, [])
-        )
-        return {"ids": [id.hex() for id in ids], "old_clients": list(islice(names, CLIENTS_NAMED_MAX))}
+        older = [connection for connection in self._accepted.values() if connection.channel.epoch_id in older_ids]
+        old_clients: list[str] = []
+        for connection in older:
+            if len(old_clients) >= CLIENTS_NAMED_MAX:
+                break
+            peer = connection.channel.peer
+            # A member may only detect that a client has gone by sending something, so send an empty batch.
+            if not peer.is_member and self.reply(connection.address, []):
+                old_clients.append(peer.node)
+        return {"ids": [id.hex() for id in ids], "old_clients": old_clients}

@@ -61,6 +61,9 @@ REQUEST_ROLES: Final[dict[int, KeyRole]] = {
 }
 
 
+_SHORT_ARRAY: Final = 0x80  # in CBOR, a short array starts with this byte plus its length
+
+
 class Denial(NamedTuple):
     """The refusal of a message or request: the error, and the reply to send back."""
 
@@ -82,12 +85,15 @@ class _Declarations:
         noun = "command" if kind is RequestKind.COMMAND else "query"
         self._unknown = _Need(KeyRole.MEMBER, f"a {noun} that this member does not know")
         self._by_number: dict[int, _Need] = {}
-        # The key is the head of the CBOR array and the number: two or three bytes.
+        # An encoded command is a CBOR array of its number and its arguments, so its first two or three bytes identify
+        # it: one for the length of the array, and the rest for the number.
         self._by_head: dict[bytes, _Need] = {}
         for number, declared in declarations.items():
             need = _Need(max(declared.role, REQUEST_ROLES[kind]), f"the {noun} {declared.name}")
-            head = bytes((0x81 + len(declared.checks),)) + cbor.encode(number)
-            self._by_number[number] = self._by_head[head] = need
+            length = 1 + len(declared.checks)  # the number, and one item for each argument
+            head = bytes((_SHORT_ARRAY + length,)) + cbor.encode(number)
+            self._by_number[number] = need
+            self._by_head[head] = need
 
     def needed_by(self, body: bytes) -> _Need:
         return self._by_head.get(body[:3]) or self._by_head.get(body[:2]) or self._read_heads(body)
@@ -102,13 +108,14 @@ class _Declarations:
         match list(islice(cbor.heads(body), 5)):
             case [(cbor.ARRAY, _), (cbor.UINT, number), *_]:
                 return self._by_number.get(number, self._unknown)
-            case [(cbor.ARRAY, _), (cbor.ARRAY, 2), (cbor.BYTES, _), (cbor.UINT, _), (cbor.UINT, number)]:  # guarded
+            # A guarded command has its guard, a pair of a lock's name and a token, in front of its number.
+            case [(cbor.ARRAY, _), (cbor.ARRAY, 2), (cbor.BYTES, _), (cbor.UINT, _), (cbor.UINT, number)]:
                 return self._by_number.get(number, self._unknown)
         return self._unknown
 
 
 @cache
-def _bodies() -> dict[int, _Declarations]:
+def _declarations_by_kind() -> dict[int, _Declarations]:
     """Return the tables for each kind of request. Only a member calls this, and it has imported every declaration."""
     return {
         RequestKind.COMMAND: _Declarations(RequestKind.COMMAND, commands.COMMANDS),
@@ -132,31 +139,39 @@ def screen(claims: Claims, messages: Batch) -> tuple[Batch, list[Denial]]:
         if type(message) is wire.Requests:
             requests = []
             for request in message.requests:
-                if (need := _needed_by_request(request)).role <= role:
+                need = _needed_by_request(request)
+                if need.role <= role:
                     requests.append(request)
                 else:
                     denials.append(_deny(claims, need, request))
             if requests:
                 allowed.append((group, wire.Requests(tuple(requests))))
-        elif (need := _needed_by_message(message)).role <= role:
-            allowed.append((group, message))
         else:
-            denials.append(_deny(claims, need, message))
+            need = _needed_by_message(message)
+            if need.role <= role:
+                allowed.append((group, message))
+            else:
+                denials.append(_deny(claims, need, message))
     return allowed, denials
 
 
 def _needed_by_request(request: wire.WireRequest) -> _Need:
-    bodies = _bodies().get(request.kind)
-    need = _REQUESTS.get(request.kind, _UNDECLARED) if bodies is None else bodies.needed_by(request.body)
+    declarations = _declarations_by_kind().get(request.kind)
+    if declarations is None:
+        need = _REQUESTS.get(request.kind, _UNDECLARED)
+    else:
+        need = declarations.needed_by(request.body)
     # Any request that names a session affects it, because the leader sends the session's notices to the client that
     # named it last.
-    return _SESSION if request.session and need.role is KeyRole.READ_ONLY else need
+    if request.session and need.role is KeyRole.READ_ONLY:
+        return _SESSION
+    return need
 
 
 def _needed_by_message(message: Any) -> _Need:
     match message:
         case wire.LocalQuery():
-            return _bodies()[RequestKind.QUERY].needed_by(message.body)
+            return _declarations_by_kind()[RequestKind.QUERY].needed_by(message.body)
         case wire.GossipReply() if message.changes:
             return _Need(KeyRole.CLIENT, "writing to an eventual map")
         case wire.ClientInfo() if message.wants_log:

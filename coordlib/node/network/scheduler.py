@@ -1,17 +1,23 @@
 """
 How a member shares its time and memory among its clients. This module performs no I/O.
 
-Work for a client runs immediately if `WorkScheduler.admits` it. Otherwise it waits in that client's queue, and the
-queues are served round-robin. Work that does not fit into the queues, or has waited too long, is refused. Messages
-between members and timers never wait here, and a keep-alive waits only for its frame to be decoded. There are three
-budgets:
+Before a member does any work for a client, it asks `WorkScheduler.admits`. Normally the answer is yes, and the work
+runs immediately. Under load the answer is no, and the member calls `defer`, which puts the work in that client's queue.
+The node's loop calls `serve` to run the queues in turn, so that one busy client cannot starve the others. Work that
+does not fit into the queues, or that has waited too long, is refused with `Overloaded`.
 
-* Time. Work stops at the end of a `Slice`, so that the event loop can poll its sockets and run its timers.
-* Replies. Their bytes count until the client confirms them with a *receipt*, because a transport does not reveal how
-  much it has buffered.
-* The log. Commands wait while too many earlier ones have not been applied.
+Work is admitted while three budgets last:
 
-A client whose work is waiting receives regular notices, so that it neither resends it nor switches to another member.
+* Time. The member works for one `Slice` at a time, so that its loop can poll the sockets and run the timers in between.
+* Memory for replies. A transport does not reveal how much it has buffered, so the scheduler keeps count itself. After
+  sending a certain amount to a client, it asks for a *receipt*, which the client sends once it has read that far. Until
+  then those replies are *unconfirmed*, and count against the budget.
+* Room in the log. Commands wait while too many earlier ones have not been applied.
+
+A *notice* is a reply that answers no request. The scheduler sends two kinds: WANTS_RECEIPT, and BUSY, which tells a
+client that its work is queued, so that it neither resends the work nor switches to another member.
+
+Timers and messages between members never wait here, and a keep-alive waits only for its frame to be decoded.
 """
 
 from __future__ import annotations
@@ -31,7 +37,10 @@ from coordlib.wire.messages import BUSY_MS, NOTICE_ID, Reply, ReplyStatus
 __all__ = ["RECEIPT_BYTES", "SMALL_BYTES", "Slice", "WorkKind", "WorkScheduler"]
 
 SLICE_MS: Final = 10
+"""How long a member works for its clients before it returns to its loop."""
+
 WAIT_MS_MAX: Final = 3000
+"""How long work may wait in a queue before it is refused."""
 
 SMALL_BYTES: Final = 512
 """The approximate overhead of a request. Commands and replies up to this size are limited only by their number."""
@@ -46,13 +55,13 @@ RECEIPT_MS_MAX: Final = 10_000
 """How long to wait for a receipt. The transport normally disconnects an unresponsive client sooner."""
 
 DOUBTFUL_RECEIPT_MS_MAX: Final = 1000
-"""How long to wait if the client has never sent this member a receipt, because it may be running version 0.1."""
+"""How long to wait for a client that is not known to send receipts. It may be running version 0.1, which sends none."""
 
 BUSY_SHARE: Final = 8
 """
-A client with unconfirmed replies gets no more once an eighth of the budget is in use.
+A client that owes a receipt gets no more replies once 1/BUSY_SHARE of the memory budget is in use.
 
-The rest is for other clients.
+The rest of the budget is reserved for the clients that keep up.
 """
 
 
@@ -69,10 +78,16 @@ class WorkKind(IntEnum):
 
 
 _QueueKey: TypeAlias = tuple[WorkKind, Asker]
+"""Identifies a queue by the kind of its work and by its client."""
 
 
 class Slice:
-    """A period of work, which begins when it is first used and ends after a time or a number of bytes."""
+    """
+    A period of work, which ends after `duration_ms` or when `size_bytes` have been processed.
+
+    Attributes:
+        left_bytes: The number of bytes that may still be processed. The caller subtracts what it processes.
+    """
 
     def __init__(self, clock: Callable[[], int], duration_ms: int, size_bytes: int = 1) -> None:
         self._clock = clock
@@ -81,10 +96,12 @@ class Slice:
         self.renew()
 
     def renew(self) -> None:
+        """Reset the slice. Its time starts to run at the next call of `has_room`."""
         self._end_ms: int | None = None
         self.left_bytes = self._size_bytes
 
     def has_room(self) -> bool:
+        """Return True if more work may be done in this slice, which is always the case at the first call."""
         if self._end_ms is None:
             self._end_ms = self._clock() + self._duration_ms
             return True
@@ -92,8 +109,10 @@ class Slice:
 
 
 class _Task(NamedTuple):
-    run: Callable[[int], None]
-    refuse: Callable[[Overloaded], None] | None  # None for a frame
+    """A piece of work that is waiting in a queue."""
+
+    run: Callable[[int], None]  # called with the current time
+    refuse: Callable[[Overloaded], None] | None  # None for a frame, which cannot be refused
     size_bytes: int
     queued_ms: int
 
@@ -101,7 +120,7 @@ class _Task(NamedTuple):
 class _Unconfirmed(NamedTuple):
     """Replies for which a receipt has been requested."""
 
-    number: int
+    number: int  # of the receipt that confirms them
     size_bytes: int
     sent_ms: int
 
@@ -113,7 +132,8 @@ class WorkScheduler:
     Attributes:
         clock: Returns the monotonic time in ms. Unlike `now`, it advances during an iteration of the loop.
         log_has_room: Returns True if a command of the given size may be appended now.
-        notices: The notices to send, after all replies that have been charged. The sender removes them.
+        notices: The notices to send. The sender removes them, and must send them after the replies that have been
+            passed to `charge`, because a receipt confirms the replies that came before the request for it.
         timers: The timers and their callbacks, to be added to the kernel's.
     """
 
@@ -125,37 +145,50 @@ class WorkScheduler:
         self._node_id = node_id
         self._tuning = tuning
         self._slice = Slice(clock, SLICE_MS, tuning.slice_size_bytes)
-        self._queues: OrderedDict[_QueueKey, deque[_Task]] = OrderedDict()  # the next one first
-        self._queue_bytes: Counter[_QueueKey] = Counter()
-        self._kind_bytes = [0] * len(WorkKind)
-        self._recent_bytes: dict[Asker, int] = {}  # sent since the last request for a receipt
-        self._unconfirmed: dict[Asker, deque[_Unconfirmed]] = {}
-        self._unconfirmed_bytes = self._last_number = 0
-        self._confirming: set[bytes] = set()  # the routes of the clients that are known to send receipts
+
+        # The work that is waiting. The queues are in the order in which they will be served, and none is empty.
+        self._queues: OrderedDict[_QueueKey, deque[_Task]] = OrderedDict()
+        self._queue_bytes: Counter[_QueueKey] = Counter()  # the size of each queue
+        self._kind_bytes = [0] * len(WorkKind)  # the total size of the queues of each kind
+
+        # The replies that may still be in the transport's buffers.
+        self._recent_bytes: dict[Asker, int] = {}  # sent to each client since the last request for a receipt
+        self._unconfirmed: dict[Asker, deque[_Unconfirmed]] = {}  # oldest first
+        self._unconfirmed_bytes = 0  # the total size of `_unconfirmed`
+        self._last_receipt = 0  # the number of the last receipt that was requested from any client
+        self._known_to_confirm: set[bytes] = set()  # the routes of the clients that have sent a receipt
+
         self._wake_timer = Timer()
-        self._review_timer = Timer()
+        self._reminder_timer = Timer()
         self.timers: dict[Timer, Callable[[int], None]] = {
             self._wake_timer: lambda now: None,  # the kernel calls `serve` in every iteration
-            self._review_timer: self._review,
+            self._reminder_timer: self._send_reminders,
         }
 
     # -- work ----------------------------------------------------------------------------------------------
 
     def admits(self, kind: WorkKind, client: Asker, size_bytes: int = 0) -> bool:
         """Return True if the caller may do this work now. Otherwise it must call `defer`."""
-        # A large request must not take the room that others have been waiting for.
-        if self._kind_bytes[kind] and (size_bytes > SMALL_BYTES or (kind, client) in self._queues):
-            return False
-        if not (self._has_memory(kind, client, size_bytes) and self._slice.has_room()):
+        if self._kind_bytes[kind]:  # work of this kind is waiting already
+            if size_bytes > SMALL_BYTES:
+                return False  # a large request must not take the room that others have been waiting for
+            if (kind, client) in self._queues:
+                return False  # it must not overtake the client's earlier work
+        if not self._has_memory(kind, client, size_bytes) or not self._slice.has_room():
             return False
         self._slice.left_bytes -= size_bytes
         return True
 
     def _has_memory(self, kind: WorkKind, client: Asker, size_bytes: int) -> bool:
-        if kind is WorkKind.ANSWER:
-            share = BUSY_SHARE if client in self._unconfirmed else 1
-            return self._unconfirmed_bytes * share < self._tuning.unconfirmed_size_bytes_max
-        return kind is WorkKind.FRAME or self.log_has_room(size_bytes)
+        """Return True if there is room for what the work produces: a reply, or an entry in the log."""
+        if kind is WorkKind.FRAME:
+            return True
+        if kind is WorkKind.COMMAND:
+            return self.log_has_room(size_bytes)
+        budget_bytes = self._tuning.unconfirmed_size_bytes_max
+        if client in self._unconfirmed:
+            return self._unconfirmed_bytes * BUSY_SHARE < budget_bytes
+        return self._unconfirmed_bytes < budget_bytes
 
     def defer(
         self,
@@ -171,7 +204,9 @@ class WorkScheduler:
         Either `run` or `refuse` is called, unless the client disconnects.
         """
         key = (kind, client)
-        if self._is_full(key) and (key in self._queues or size_bytes > SMALL_BYTES):
+        # Even if the queues are full, each client may have one small request waiting.
+        is_exempt = key not in self._queues and size_bytes <= SMALL_BYTES
+        if self._is_full(key) and not is_exempt:
             self._refuse(refuse)
         else:
             self._push(key, _Task(run, refuse, size_bytes, self.clock()))
@@ -197,14 +232,18 @@ class WorkScheduler:
             self._pop(key).run(now)
 
     def _is_full(self, key: _QueueKey) -> bool:
-        return max(self._kind_bytes[key[0]], 2 * self._queue_bytes[key]) >= self._tuning.queued_size_bytes_max
+        """Return True if the queues of this kind have reached their limit, or if this queue alone uses half of it."""
+        kind, _ = key
+        limit_bytes = self._tuning.queued_size_bytes_max
+        return self._kind_bytes[kind] >= limit_bytes or 2 * self._queue_bytes[key] >= limit_bytes
 
     def _push(self, key: _QueueKey, task: _Task) -> None:
+        kind, _ = key
         self.counters["work_deferred"] += 1
         self._queues.setdefault(key, deque()).append(task)
         self._queue_bytes[key] += task.size_bytes + SMALL_BYTES
-        self._kind_bytes[key[0]] += task.size_bytes + SMALL_BYTES
-        self._review_timer.no_later_than(task.queued_ms + BUSY_MS)
+        self._kind_bytes[kind] += task.size_bytes + SMALL_BYTES
+        self._reminder_timer.no_later_than(task.queued_ms + BUSY_MS)
 
     def _refuse(self, refuse: Callable[[Overloaded], None]) -> None:
         self.counters["work_refused"] += 1
@@ -217,7 +256,8 @@ class WorkScheduler:
         This way, light clients are answered quickly.
         """
         if self._queues:
-            self._serve_slice([key for key in self._queues if self._queue_bytes[key] <= SHORT_QUEUE_BYTES], now)
+            short_queues = [key for key in self._queues if self._queue_bytes[key] <= SHORT_QUEUE_BYTES]
+            self._serve_slice(short_queues, now)
             self._serve_slice(self._queues, now)
         self._slice.renew()
 
@@ -226,15 +266,21 @@ class WorkScheduler:
         self._slice.renew()
         rotation = deque(keys)
         while rotation and self._slice.has_room():
-            if self._serve_queue(key := rotation.popleft(), now):
+            key = rotation.popleft()
+            if self._serve_queue(key, now):
                 rotation.append(key)
 
     def _serve_queue(self, key: _QueueKey, now: int) -> bool:
-        """Give a queue up to a millisecond, or one large task. Return False if it could do nothing."""
+        """
+        Give a queue its turn, and return False if none of its tasks could proceed.
+
+        A turn ends when the clock reaches the next millisecond, or when the tasks have used `RECEIPT_BYTES` or the rest
+        of the slice.
+        """
         began_ms = self.clock()
-        left_bytes = self._slice.left_bytes
+        stop_at_bytes = max(0, self._slice.left_bytes - RECEIPT_BYTES)
         has_worked = False
-        while key in self._queues and self._is_due(key, now):
+        while key in self._queues and self._can_proceed(key, now):
             has_worked = True
             task = self._pop(key)
             # A frame runs however late it is, because it may contain a keep-alive.
@@ -243,18 +289,22 @@ class WorkScheduler:
                 task.run(now)
             else:
                 self._refuse(task.refuse)
-            if self.clock() > began_ms or self._slice.left_bytes <= max(0, left_bytes - RECEIPT_BYTES):
+            if self.clock() > began_ms or self._slice.left_bytes <= stop_at_bytes:
                 break
         return has_worked
 
-    def _is_due(self, key: _QueueKey, now: int) -> bool:
+    def _can_proceed(self, key: _QueueKey, now: int) -> bool:
+        """Return True if the queue's first task has the memory to run, or has waited so long that it is refused."""
+        kind, client = key
         task = self._queues[key][0]
-        return now - task.queued_ms >= WAIT_MS_MAX or self._has_memory(*key, task.size_bytes)
+        return now - task.queued_ms >= WAIT_MS_MAX or self._has_memory(kind, client, task.size_bytes)
 
     def _pop(self, key: _QueueKey) -> _Task:
+        """Remove and return the first task of a queue, and move that queue behind the others."""
+        kind, _ = key
         queue = self._queues[key]
         task = queue.popleft()
-        self._kind_bytes[key[0]] -= task.size_bytes + SMALL_BYTES
+        self._kind_bytes[kind] -= task.size_bytes + SMALL_BYTES
         self._queue_bytes[key] -= task.size_bytes + SMALL_BYTES
         self._queues.move_to_end(key)
         if not queue:
@@ -264,7 +314,7 @@ class WorkScheduler:
     def end_turn(self, now: int) -> None:
         """Prepare for the next iteration of the node's loop, and request it at once if waiting work can continue."""
         self._slice.renew()
-        if self._queues and any(self._is_due(key, now) for key in self._queues):
+        if self._queues and any(self._can_proceed(key, now) for key in self._queues):
             self._wake_timer.set(now)
 
     def forget(self, route: bytes) -> None:
@@ -272,61 +322,70 @@ class WorkScheduler:
         for kind in WorkKind:
             self._queues.pop((kind, route), None)
             self._kind_bytes[kind] -= self._queue_bytes.pop((kind, route), 0)
-        self._release(route, self._last_number)
-        self._confirming.discard(route)
+        self._confirm_up_to(route, self._last_receipt)
+        self._known_to_confirm.discard(route)
 
     # -- replies -------------------------------------------------------------------------------------------
 
     def charge(self, client: Asker, size_bytes: int) -> None:
-        """Count a reply that is about to be sent to `client`."""
+        """Count a reply that is about to be sent to `client`, and request a receipt once enough have been sent."""
         if size_bytes <= SMALL_BYTES:
             return
         now = self.clock()
         self._slice.left_bytes -= size_bytes
-        self._review_timer.no_later_than(now + BUSY_MS)
-        size_bytes += self._recent_bytes.pop(client, 0)
-        if size_bytes < min(RECEIPT_BYTES, self._tuning.unconfirmed_size_bytes_max // BUSY_SHARE):
-            self._recent_bytes[client] = size_bytes
+        self._reminder_timer.no_later_than(now + BUSY_MS)
+        recent_bytes = self._recent_bytes.pop(client, 0) + size_bytes
+        if recent_bytes < min(RECEIPT_BYTES, self._tuning.unconfirmed_size_bytes_max // BUSY_SHARE):
+            self._recent_bytes[client] = recent_bytes
             return
-        self._last_number += 1
-        self._unconfirmed.setdefault(client, deque()).append(_Unconfirmed(self._last_number, size_bytes, now))
-        self._unconfirmed_bytes += size_bytes
+        self._last_receipt += 1
+        self._unconfirmed.setdefault(client, deque()).append(_Unconfirmed(self._last_receipt, recent_bytes, now))
+        self._unconfirmed_bytes += recent_bytes
         self._request_receipt(client)
 
     def admits_call(self, callee: bytes, size_bytes: int) -> bool:
-        """Count a relayed call like a reply and return True, unless `callee` is behind and half the budget is used."""
+        """
+        Return True if a call may be relayed to the client `callee`, and if so, count it like a reply.
+
+        The call is refused if the callee owes a receipt and half of the memory budget is in use.
+        """
         if callee in self._unconfirmed and 2 * self._unconfirmed_bytes >= self._tuning.unconfirmed_size_bytes_max:
             return False
         self.charge(callee, size_bytes)
         return True
 
     def _request_receipt(self, client: Asker) -> None:
-        body = cbor.encode((0, self._node_id, self._last_number))
+        body = cbor.encode((0, self._node_id, self._last_receipt))  # see `ReplyStatus.WANTS_RECEIPT`
         self.notices.append((client, Reply(NOTICE_ID, ReplyStatus.WANTS_RECEIPT, body)))
 
     def take_receipt(self, client: Asker, number: int) -> None:
         """Stop counting the replies that `client` received before the request for the receipt `number`."""
-        if isinstance(client, bytes):
-            self._confirming.add(client)
-        self._release(client, number)
+        if isinstance(client, bytes):  # it is connected to this member, and not forwarded by another one
+            self._known_to_confirm.add(client)
+        self._confirm_up_to(client, number)
 
-    def _release(self, client: Asker, number: int) -> None:
+    def _confirm_up_to(self, client: Asker, number: int) -> None:
         replies = self._unconfirmed.get(client)
         while replies and replies[0].number <= number:
             self._unconfirmed_bytes -= replies.popleft().size_bytes
         if not replies:
             self._unconfirmed.pop(client, None)
 
-    def _review(self, now: int) -> None:
-        """Notify the clients whose work is waiting, and repeat or give up the requests for overdue receipts."""
+    def _send_reminders(self, now: int) -> None:
+        """Send the periodic notices. This runs every `BUSY_MS` for as long as work or receipts are outstanding."""
         self._recent_bytes.clear()
-        for client in dict.fromkeys(client for _, client in self._queues):
+        waiting_clients = dict.fromkeys(client for _, client in self._queues)
+        for client in waiting_clients:
             self.notices.append((client, Reply(NOTICE_ID, ReplyStatus.BUSY, cbor.encode((0,)))))
         for client, replies in list(self._unconfirmed.items()):
-            patience_ms = RECEIPT_MS_MAX if client in self._confirming else DOUBTFUL_RECEIPT_MS_MAX
-            while replies and now - replies[0].sent_ms >= patience_ms:
-                self._release(client, replies[0].number)
-            if replies and now - replies[-1].sent_ms >= BUSY_MS:
-                self._request_receipt(client)
+            self._chase_receipts(client, replies, now)
         if self._queues or self._unconfirmed:
-            self._review_timer.set(now + BUSY_MS)
+            self._reminder_timer.set(now + BUSY_MS)
+
+    def _chase_receipts(self, client: Asker, replies: deque[_Unconfirmed], now: int) -> None:
+        """Stop waiting for the client's receipts that are long overdue, and ask again for those that are only late."""
+        timeout_ms = RECEIPT_MS_MAX if client in self._known_to_confirm else DOUBTFUL_RECEIPT_MS_MAX
+        while replies and now - replies[0].sent_ms >= timeout_ms:
+            self._confirm_up_to(client, replies[0].number)  # this removes it from `replies`
+        if replies and now - replies[-1].sent_ms >= BUSY_MS:
+            self._request_receipt(client)

@@ -38,9 +38,13 @@ class Window:
 
     def admit_next(self) -> Request | None:
         """Admit and return the request that has waited longest, if there is room for it."""
-        if self.waiting and self._admit(next(iter(self.waiting))):
-            return self.waiting.popitem(last=False)[0]
-        return None
+        if not self.waiting:
+            return None
+        oldest = next(iter(self.waiting))
+        if not self._admit(oldest):
+            return None
+        del self.waiting[oldest]
+        return oldest
 
     def _admit(self, request: Request) -> bool:
         sizes = self._sizes
