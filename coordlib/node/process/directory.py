@@ -1,6 +1,9 @@
 """
 The files through which the processes on a host share one member.
 
+Each cluster object that needs the member *attaches* to it with a *version*: a fingerprint of the code and settings that
+it expects the member to have. The member runs with the version that `wanted` chooses among the attached ones.
+
 The files are kept in the member's `data_dir`, or in a private runtime directory if the log is in etcd::
 
     lock             locked by the process that is running the member, or is about to start it
@@ -47,7 +50,12 @@ ATTACHMENTS_LOCK_NAME: Final = "turns"  # processes of all versions must agree o
 ATTACHED_PREFIX: Final = "attached-"
 LOCK_WAIT_SECONDS_MAX: Final = 1.0  # see `MemberDirectory._locking_attachments`
 
+# These settings affect only clients, so they are no part of a `MemberVersion`.
 _CLIENT_TIMES: Final = ("session_ttl_ms", "request_timeout_ms", "start_timeout_ms", "transaction_timeout_ms")
+
+# The values of `MemberVersion.claim`. A container that arrives after one with at least the same claim gets one less.
+_CLAIM_WITH_ADDRESS: Final = 3
+_CLAIM_WITHOUT_ADDRESS: Final = 1
 
 
 @dataclass(frozen=True)
@@ -77,14 +85,17 @@ class MemberVersion:
     @classmethod
     def of(cls, settings: MemberSettings, made_ms: int, *, is_pinned: bool = False) -> MemberVersion:
         values = asdict(settings)
-        values.update(values.pop("timing"), **values.pop("tuning"), code=_code_digest())
-        values.update(network=system.identify_network())
+        values.update(values.pop("timing"))
+        values.update(values.pop("tuning"))
+        values["code"] = _code_digest()
+        values["network"] = system.identify_network()
         for name in ("secrets", "is_restart", "data_dir", "runtime_dir", *_CLIENT_TIMES):
             del values[name]
         keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster)
         key_ids = [key_id.hex() for key_id in keys.epoch_ids]
         keys.wipe()
-        return cls({name: _digest(value) for name, value in values.items()}, key_ids, is_pinned, made_ms)
+        digests = {name: _digest(value) for name, value in values.items()}
+        return cls(digests, key_ids, is_pinned, made_ms)
 
     @fork.cached_property
     def name(self) -> str:
@@ -96,7 +107,9 @@ class MemberVersion:
     def differences(self, other: MemberVersion) -> str:
         """Return a comma-separated list of the settings in which the two versions differ, or "" if there are none."""
         names = {name for name, _ in self.digests.items() ^ other.digests.items()}
-        return ", ".join(sorted(names | {"secret"} if self.key_ids != other.key_ids else names))
+        if self.key_ids != other.key_ids:
+            names.add("secret")
+        return ", ".join(sorted(names))
 
 
 def wanted(attached: Sequence[MemberVersion]) -> MemberVersion | None:
@@ -110,16 +123,23 @@ def wanted(attached: Sequence[MemberVersion]) -> MemberVersion | None:
     then lock out the older cluster objects. A version that has failed to start is chosen only if there is no
     alternative.
     """
-    strongest = max((version.claim for version in attached), default=0)
+    if not attached:
+        return None
+    strongest = max(version.claim for version in attached)
     entitled = [version for version in attached if version.claim == strongest]
     usable = [version for version in entitled if not version.has_failed] or entitled
-    ordered = sorted(usable, key=lambda version: (version.made_ms, version.name))
-    fitting = [
-        version
-        for place, version in enumerate(ordered)
-        if all(set(version.key_ids) & set(older.key_ids) for older in ordered[:place])
-    ]
-    return next((version for version in ordered if version.is_pinned), fitting[-1] if fitting else None)
+    oldest_first = sorted(usable, key=lambda version: (version.made_ms, version.name))
+    newest = None
+    for index, version in enumerate(oldest_first):
+        if version.is_pinned:
+            return version
+        if all(_share_a_secret(version, older) for older in oldest_first[:index]):
+            newest = version
+    return newest
+
+
+def _share_a_secret(version: MemberVersion, other: MemberVersion) -> bool:
+    return not set(version.key_ids).isdisjoint(other.key_ids)
 
 
 def _digest(value: object) -> str:
@@ -134,7 +154,8 @@ def _code_digest() -> str:
     A forked child inherits the cached value along with the code.
     """
     digest = hashlib.sha256()
-    for path in sorted(Path(__file__).parents[2].rglob("*.py")):
+    package_root = Path(__file__).parents[2]
+    for path in sorted(package_root.rglob("*.py")):
         with contextlib.suppress(FileNotFoundError):  # the package is being reinstalled
             digest.update(path.read_bytes())
     return digest.hexdigest()
@@ -175,7 +196,9 @@ class MemberDirectory:
         assert settings.directory is not None
         self.path = settings.directory
         self._settings = settings
-        self._top = os.path.dirname(self.path) if place_of(settings.group)[1] > 1 else self.path
+        _, self._shard_count = place_of(settings.group)
+        # With shards, each has a directory of its own inside this one.
+        self._top = os.path.dirname(self.path) if self._shard_count > 1 else self.path
 
     def make(self) -> None:
         """
@@ -193,7 +216,7 @@ class MemberDirectory:
             return
         if problem := self.owner_problem():
             raise StartError(problem)
-        count = place_of(settings.group)[1]
+        count = self._shard_count
         top = self._top
         check_shards(top, count)
         # Create them all, because `mark_shard` writes into another shard's directory.
@@ -220,9 +243,11 @@ class MemberDirectory:
         if neighbours := [other for other in attached if other.shares_network(version)]:
             return replace(version, claim=max(other.claim for other in neighbours))
         host = host_of(self._settings.endpoint)
-        claim = 3 if not host or system.is_own_host(host) else 1
-        is_visitor = not is_pinned and any(other.claim >= claim for other in attached)
-        return replace(version, claim=claim - 1 if is_visitor else claim)
+        owns_address = not host or system.is_own_host(host)
+        claim = _CLAIM_WITH_ADDRESS if owns_address else _CLAIM_WITHOUT_ADDRESS
+        if not is_pinned and any(other.claim >= claim for other in attached):
+            claim -= 1
+        return replace(version, claim=claim)
 
     def modified_ns(self) -> int:
         """Return the time at which a file was last added or removed, or 0 if the directory cannot be read."""
@@ -285,7 +310,9 @@ class MemberDirectory:
         try:
             with open(f"{self.path}/{RUN_NAME}", "rb") as file:
                 values = _decode(file.read())
-            return Run(**{**values, "version": values["version"] and MemberVersion(**values["version"])})
+            if values["version"]:
+                values["version"] = MemberVersion(**values["version"])
+            return Run(**values)
         except (OSError, ValueError, TypeError, KeyError):
             return Run()
 
@@ -362,11 +389,11 @@ class MemberDirectory:
         """Return True if no process keeps the member running, or a command does so with our code and settings."""
         with self._locking_attachments():
             attached = self._attached()
-            if self._settings.data_dir is None or attached != [MemberVersion.of(self._settings, 0)]:
+            if self._settings.data_dir is None or attached != [MemberVersion.of(self._settings, made_ms=0)]:
                 return not attached
             mark = self._open(".", os.O_RDONLY)
             try:
-                return not system.try_lock(mark.fileno())
+                return not system.try_lock(mark.fileno())  # it is locked by `mark_standby`
             finally:
                 mark.release()
 
@@ -377,7 +404,9 @@ class MemberDirectory:
         Call this before starting a member, while holding the directory lock.
         """
         with self._locking_attachments():
-            for name in set(self._attached_names()) - {ATTACHED_PREFIX + one.name for one in self._attached()}:
+            names = set(self._attached_names())
+            in_use = {ATTACHED_PREFIX + version.name for version in self._attached()}
+            for name in names - in_use:
                 os.unlink(f"{self.path}/{name}")
 
     def _attached_names(self) -> list[str]:
@@ -388,8 +417,10 @@ class MemberDirectory:
         for name in self._attached_names():
             lock = self._open(name, os.O_RDONLY)
             try:
-                if not system.try_lock(lock.fileno()):
-                    versions.append(MemberVersion(**_decode(os.pread(lock.fileno(), 1 << 16, 0))))
+                is_in_use = not system.try_lock(lock.fileno())
+                if is_in_use:
+                    content = os.pread(lock.fileno(), 1 << 16, 0)
+                    versions.append(MemberVersion(**_decode(content)))
             except (ValueError, TypeError):
                 pass  # the file is damaged, or the first process to attach could not write it
             finally:
@@ -420,7 +451,8 @@ class MemberDirectory:
 def owner_problem(data_dir: str) -> str:
     """Return the reason why the current user must not create files in `data_dir`, or "" if there is none."""
     owners = _owners(data_dir)
-    for owner in owners - {os.geteuid()}:
+    if other_users := owners - {os.geteuid()}:
+        owner = next(iter(other_users))
         return (
             f"{data_dir} belongs to the user {system.describe_user(owner)}, so only that user can run or change its "
             f"member. Run this as that user. If the service runs as {system.describe_user(os.geteuid())}, run "

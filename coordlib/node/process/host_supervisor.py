@@ -8,8 +8,9 @@ the previous member stopped, and starts the next one (see `server`):
 * with backoff after kill -9, a failed write, or a port that was in use;
 * never after corruption, removal from the cluster, or a violated invariant.
 
-Only the first cluster object with a given version ignores a backoff or a permanent failure, because its arrival means
-that the application has been restarted.
+A version is a fingerprint of a cluster object's code and settings (see `MemberVersion`). Only the first cluster object
+with a given version ignores a backoff or a permanent failure, because its arrival means that the application has been
+restarted.
 
 Invariant: once a cluster object has seen its member in a cluster, it never starts a member that could form another
 cluster.
@@ -49,6 +50,7 @@ BACKOFF_MS_MAX: Final = 5000
 STABLE_MS: Final = 30_000
 """The backoff is reset once a member has been running for this length of time."""
 
+_NEVER_MS: Final = 1 << 62
 _KILLED: Final = "the member's process was killed, or has crashed"
 _EMPTIED: Final = (
     "{} has lost its data, and an automatic restart forms no new cluster. Stop the applications of this host. Then put "
@@ -80,7 +82,7 @@ class HostSupervisor(Supervisor):
         self._is_inherited = is_inherited
         self._make_server = make_server
         self._version: MemberVersion
-        self._attachment: PosixLock | None = None
+        self._attachment: PosixLock | None = None  # the lock that marks this cluster object as a user of the member
         self._is_first = False  # the first with its version, until it starts or finds a member
         self._server: Server | None = None  # a member running on a thread of this process
         self._process: _Process | None = None  # a member process started by this supervisor
@@ -88,7 +90,7 @@ class HostSupervisor(Supervisor):
         self._not_before_ms = 0  # a backoff that could not be recorded in the directory
         self._listening: object = None  # identifies the socket that the client was last told to use
         self._reported = ""  # the last problem that could not be recorded in the directory
-        self._has_compared = False
+        self._has_compared = False  # `_compare_versions` has reached a final result, or is not needed
 
     def _check_member(self, now: int) -> bool:
         try:
@@ -99,9 +101,11 @@ class HostSupervisor(Supervisor):
             if now >= self._not_before_ms:
                 self._attach()
                 if self._server is None and self._process is None:
-                    self._take_over(now)
+                    self._restart_if_stopped(now)
             self._reconnect_if_replaced()
-            return now >= self._not_before_ms and (self._has_compared or self._compare_versions())
+            if now < self._not_before_ms:
+                return False
+            return self._has_compared or self._compare_versions()
         except (CoordError, OSError) as error:
             if isinstance(error, OSError):
                 error = directory_error(self._directory.path, error)
@@ -124,12 +128,14 @@ class HostSupervisor(Supervisor):
         if not problem:
             return False
         self.problem = problem
-        if not (self._is_inherited or self.settled.is_set() or self._directory.read_run().is_running):
+        is_starting = not self._is_inherited and not self.settled.is_set()
+        if is_starting and not self._directory.read_run().is_running:
             raise StartError(problem)
         self.settled.set()
         return True
 
     def _attach(self) -> None:
+        """Register this cluster object in the directory, or register it again if its file there has been removed."""
         if self._attachment is not None and self._directory.has_lock(self._attachment, self._version):
             return
         if self.has_run and self._settings.data_dir is not None:
@@ -140,7 +146,9 @@ class HostSupervisor(Supervisor):
         if is_new:
             self._version = self._directory.version_for(self._made_ms)
         self._attachment, is_first = self._directory.attach(self._version)
-        self._is_first = is_first and not (self.has_run and (self._is_inherited or not is_new))
+        # Attaching after a fork, or for a second time, does not mean that the application has been restarted.
+        is_continuing = self.has_run and (self._is_inherited or not is_new)
+        self._is_first = is_first and not is_continuing
         if not self._is_first:
             self._has_compared = self.has_run
             self.settled.set()  # the local member is only the nearest route, so don't wait for it
@@ -149,13 +157,14 @@ class HostSupervisor(Supervisor):
         """Check whether the member that this supervisor started has exited, and record its error if so."""
         is_recorded = True
         if self._process is not None and self._process.has_ended():
-            self._error, is_recorded = self._process.error, self._process.is_recorded
+            self._error = self._process.error
+            is_recorded = self._process.is_recorded
             self._process = None
         elif self._server is not None and self._server.should_stop():
             self._error, is_recorded = self._finish_server(self._server)
             if isinstance(self._error, StorageFailed):
                 # A write has failed in this process, so it must not open the directory again.
-                self._not_before_ms = 1 << 62
+                self._not_before_ms = _NEVER_MS
                 self._report_here(f'{self._error}. With isolation="thread", restart this process', is_final=True)
                 self._fail_start(self._error)
         if self._error is not None and not is_recorded:
@@ -167,12 +176,14 @@ class HostSupervisor(Supervisor):
         server.release()
         return outcome
 
-    def _take_over(self, now: int) -> None:
+    def _restart_if_stopped(self, now: int) -> None:
         """If no member is running, report why the previous one stopped, and start a new one once a restart is due."""
         error, self._error = self._error, None
         lock = self._directory.try_lock()
         try:
-            run = self._directory.read_run() if lock is None else self._review(self._directory.read_run(), error)
+            run = self._directory.read_run()
+            if lock is not None:  # no member is running
+                run = self._update_record(run, error)
             if run.problem and not self._is_first:
                 self.problem = run.problem
                 self.final_problem = run.problem if run.is_final else ""
@@ -182,13 +193,13 @@ class HostSupervisor(Supervisor):
                 self._fail_start(StartError(_EMPTIED.format(self._directory.path)))
             elif error is not None:
                 self._fail_start(error)
-            elif lock is not None and self._is_due(run, now):
+            elif lock is not None and self._is_start_due(run, now):
                 self._start(lock, run, now)
         finally:
             if lock is not None and self._server is None:
                 lock.release()
 
-    def _review(self, last: Run, error: CoordError | None) -> Run:
+    def _update_record(self, last: Run, error: CoordError | None) -> Run:
         """
         Return the record of the member's last run, updated with the reason why the member stopped.
 
@@ -198,7 +209,8 @@ class HostSupervisor(Supervisor):
         """
         run = replace(last)
         if run.is_running:
-            run.is_running, run.problem = False, _KILLED if error is None else str(error)
+            run.is_running = False  # the lock was free, so the member has stopped without recording it
+            run.problem = _KILLED if error is None else str(error)
         if self._is_emptied():
             run.problem = _EMPTIED.format(self._directory.path)
             run.is_final = True
@@ -212,19 +224,20 @@ class HostSupervisor(Supervisor):
         return run
 
     def _is_emptied(self) -> bool:
+        """Return True if the directory has lost its data since the member was last seen in a cluster."""
         return self.has_run and self._settings.data_dir is not None and not self._directory.has_identity()
 
-    def _is_due(self, run: Run, now: int) -> bool:
-        is_held_back = run.is_final or (run.problem and run.next_ms - BACKOFF_MS_MAX <= now < run.next_ms)
-        return (self._is_first or not is_held_back) and wanted(self._directory.attached()) == self._version
+    def _is_start_due(self, run: Run, now: int) -> bool:
+        """Return True if this supervisor should start a member now, given the record of the last `run`."""
+        # A time that is further ahead than the longest backoff comes from another clock, as after a reboot.
+        is_backing_off = run.problem and run.next_ms - BACKOFF_MS_MAX <= now < run.next_ms
+        if (run.is_final or is_backing_off) and not self._is_first:
+            return False
+        return wanted(self._directory.attached()) == self._version
 
     def _start(self, lock: PosixLock, last: Run, now: int) -> None:
-        is_failing = bool(last.problem) and not self._is_first and now < last.next_ms + STABLE_MS
-        failures = last.failures + 1 if is_failing else 0
-        backoff_ms = backoff(failures, BACKOFF_MS_MIN, BACKOFF_MS_MAX)
-        # Every kill is logged. Any other problem is logged only once, however long it persists.
-        reported = last.reported if is_failing and last.reported != _KILLED else ""
-        run = Run(self._version, True, reported=reported, next_ms=now + backoff_ms, failures=failures)
+        """Record a new run in the directory, and start a member that takes over `lock`."""
+        run = self._next_run(last, now)
         differences = self._version.differences(last.version or self._version)
         if differences and (self.has_run or last.version in self._directory.attached()):
             text = "%s: the member of this host is replaced by one that differs in: %s"
@@ -240,18 +253,33 @@ class HostSupervisor(Supervisor):
             self._server = self._make_server(settings, self._version, lock)
             self._server.driver.begin()
 
+    def _next_run(self, last: Run, now: int) -> Run:
+        """Return the record of a run that starts now, with the backoff that applies if this run fails too."""
+        is_failing = bool(last.problem) and not self._is_first and now < last.next_ms + STABLE_MS
+        failures = last.failures + 1 if is_failing else 0
+        backoff_ms = backoff(failures, BACKOFF_MS_MIN, BACKOFF_MS_MAX)
+        # Every kill is logged. Any other problem is logged only once, however long it persists.
+        reported = last.reported if is_failing and last.reported != _KILLED else ""
+        return Run(self._version, is_running=True, reported=reported, next_ms=now + backoff_ms, failures=failures)
+
     def _reconnect_if_replaced(self) -> None:
         """Make the client reconnect if a new member has started listening on the local socket."""
-        listening: object = None
-        if self._settings.local_socket is None:
-            listening = self._server is not None and self._server.driver.has_opened and id(self._server)
-        else:
-            with contextlib.suppress(FileNotFoundError, PermissionError):
-                status = os.stat(self._settings.local_socket.removeprefix("ipc://"))
-                listening = status.st_ino, status.st_mtime_ns
+        listening = self._identify_listener()
         if listening != self._listening:
             self._listening = listening
             self._client.connect_to_member()
+
+    def _identify_listener(self) -> object:
+        """Return a value that changes whenever a new member starts listening for this host's clients."""
+        if self._settings.local_socket is None:
+            if self._server is not None and self._server.driver.has_opened:
+                return id(self._server)
+            return False
+        try:
+            status = os.stat(self._settings.local_socket.removeprefix("ipc://"))
+        except (FileNotFoundError, PermissionError):
+            return None
+        return status.st_ino, status.st_mtime_ns
 
     def _compare_versions(self) -> bool:
         """
@@ -266,18 +294,7 @@ class HostSupervisor(Supervisor):
         chosen = wanted(self._directory.attached()) or self._version
         if chosen != self._version:
             self._is_first = False
-            if differences := chosen.differences(self._version):
-                if not chosen.shares_network(self._version):
-                    why = "another container with the same data_dir runs it. Set COORDLIB_MODE=client in this one"
-                elif chosen.is_pinned:
-                    why = "`coordlib serve` runs it: restart that"
-                elif chosen.made_ms > self._made_ms:
-                    why = "newer processes have started it: restart this one"
-                else:
-                    why = "other processes still use it: it is replaced when they have ended"
-                self.problem = f"it differs from this cluster object in: {differences}. {why[0].upper()}{why[1:]}"
-                text = "%s: the member of this host keeps its version, although %s"
-                log.warning(text, self._client.label, self.problem, extra={"event": "member.differs"})
+            self._warn_of_differences(chosen)
             self.settled.set()
         elif not running.is_running or running.version != self._version:
             return False
@@ -285,6 +302,23 @@ class HostSupervisor(Supervisor):
             return False  # any member that answers now has the same port but another directory
         self._has_compared = True
         return True
+
+    def _warn_of_differences(self, chosen: MemberVersion) -> None:
+        """Log how the member's version, `chosen`, differs from this cluster object's, and why it takes precedence."""
+        differences = chosen.differences(self._version)
+        if not differences:
+            return
+        if not chosen.shares_network(self._version):
+            why = "Another container with the same data_dir runs it. Set COORDLIB_MODE=client in this one"
+        elif chosen.is_pinned:
+            why = "`coordlib serve` runs it: restart that"
+        elif chosen.made_ms > self._made_ms:
+            why = "Newer processes have started it: restart this one"
+        else:
+            why = "Other processes still use it: it is replaced when they have ended"
+        self.problem = f"it differs from this cluster object in: {differences}. {why}"
+        text = "%s: the member of this host keeps its version, although %s"
+        log.warning(text, self._client.label, self.problem, extra={"event": "member.differs"})
 
     def _note_member(self, now: int) -> None:
         self._is_first = False  # the member may have been started by a process that was since killed
@@ -307,8 +341,10 @@ class HostSupervisor(Supervisor):
         try:
             if self._server is not None:
                 self._finish_server(self._server)
-            if self._attachment is not None and self._directory.detach(self._version, self._attachment):
-                self._wait_for_member()
+            if self._attachment is not None:
+                was_last = self._directory.detach(self._version, self._attachment)
+                if was_last:
+                    self._wait_for_member()
         except OSError:
             pass  # the directory is gone; the member will notice and stop
         finally:
@@ -321,8 +357,8 @@ class HostSupervisor(Supervisor):
         """Wait until the member has exited and freed its directory and port, or another cluster object attaches."""
         deadline = time.monotonic() + END_SECONDS - 1
         while (lock := self._directory.try_lock()) is None:
-            is_member = self._process is not None or self._directory.read_run().is_running
-            if not is_member or self._directory.attached():
+            is_locked_by_member = self._process is not None or self._directory.read_run().is_running
+            if not is_locked_by_member or self._directory.attached():
                 return
             if time.monotonic() >= deadline:
                 text = "%s: the member of this host has not stopped yet: is it paused, or does its disk hang?"
@@ -383,7 +419,7 @@ class _Process:
         for line in lines:
             text = line.decode(errors="replace")
             log.warning("%s: the member's process wrote: %s", self._name, text, extra={"event": "member.output"})
-        if data != b"":
+        if data != b"":  # only the end of the pipe reads as b""
             return False
         self.close()
         try:
@@ -425,9 +461,15 @@ def _interpreter() -> str:
         StartError: No interpreter was found.
     """
     name = f"python{sys.version_info.major}.{sys.version_info.minor}"
-    known = (sys.executable, getattr(sys, "_base_executable", ""), f"{sys.exec_prefix}/bin/{name}")
-    for path in (*known, f"{sys.base_exec_prefix}/bin/{name}"):
-        if path and re.match("python|pypy", os.path.basename(path), re.I) and os.access(path, os.X_OK):
+    candidates = (
+        sys.executable,
+        getattr(sys, "_base_executable", ""),
+        f"{sys.exec_prefix}/bin/{name}",
+        f"{sys.base_exec_prefix}/bin/{name}",
+    )
+    for path in candidates:
+        is_python = path and re.match("python|pypy", os.path.basename(path), re.IGNORECASE)
+        if is_python and os.access(path, os.X_OK):
             return path
     raise StartError(
         f"no Python interpreter was found to run the member's process: install {name}, or give isolation='thread'"

@@ -35,7 +35,8 @@ class MemorySupervisor(Supervisor):
     def __init__(self, settings: MemberSettings, disk: MemoryDisk, *, has_run: bool, is_inherited: bool) -> None:
         super().__init__(settings, has_run=has_run, is_inherited=is_inherited)
         self.member = MemberDriver(settings, disk.storage, disk.maps)
-        self._has_begun = self._is_announced = False
+        self._has_begun = False
+        self._is_announced = False  # the client has been told to connect to the member
 
     def _check_member(self, now: int) -> bool:
         member = self.member
@@ -46,7 +47,8 @@ class MemorySupervisor(Supervisor):
             self._is_announced = True
             self._client.connect_to_member()
         if member.error is not None and not self.final_problem:
-            self.problem = self.final_problem = str(member.error)
+            self.problem = str(member.error)
+            self.final_problem = self.problem
             self._report(self.problem, is_final=True)
             self._fail_start(member.error)
         return member.error is None

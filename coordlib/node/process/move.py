@@ -7,6 +7,10 @@ repeated.
 Invariant: the source is disabled before the target is enabled. After a crash, at most one of them can run, and
 repeating the same command completes the move.
 
+A directory is disabled by changing the cluster name in its identity file. A cluster in etcd is disabled by writing the
+`closed` key, whose value is a *note* for the operator. The note also says which command wrote it, so that a repeated
+command recognises its own unfinished work. `node.etcd_log.layout` lists the other keys.
+
 A move to etcd works like one last election in the old cluster. Each member permanently closes its directory, and then
 casts a vote in etcd that contains the position of its last log entry. A member copies its state once a quorum has voted
 with logs no newer than its own. That member therefore has every acknowledged write (Raft §5.4.1), and the remaining
@@ -46,6 +50,7 @@ from coordlib.node.etcd_log.layout import (
     TAIL,
     VOTES,
     Archive,
+    EtcdGen,
     Position,
     members_in,
     record_key,
@@ -53,7 +58,7 @@ from coordlib.node.etcd_log.layout import (
 from coordlib.node.etcd_log.records import Records
 from coordlib.node.etcd_log.requests import Compare, DeleteOp, GetOp, PutOp, Txn
 from coordlib.node.member.backup import EVENTS_MAX, event_pieces
-from coordlib.node.process.restore import check_clock, load_backup, needs_repair, restore, skip_ahead
+from coordlib.node.process.restore import BackupHeader, check_clock, load_backup, needs_repair, restore, skip_ahead
 from coordlib.storage.base import RecoveredDisk
 from coordlib.storage.eventual import EventualFile, SavedState
 from coordlib.storage.files import PosixFileSystem
@@ -65,7 +70,7 @@ from coordlib.wire.messages import Piece
 __all__ = ["StoredCluster"]
 
 REQUEST_SECONDS: Final = 30.0
-RECORDS_READ_MAX: Final = 128
+RECORDS_READ_MAX: Final = 128  # the number of log records that one request reads
 _LOST: Final = b"etcd has lost"  # the prefix of the text that members write to `closed`
 _RESTORING: Final = b"a restore has not ended. Run `coordlib restore` again"
 _CHANGED: Final = "another process has used this cluster in etcd in the meantime. Stop that process and try again"
@@ -91,13 +96,21 @@ class StoredCluster:
         self.client.close()
 
     def _read(self, *gets: GetOp) -> dict[bytes, bytes]:
-        return dict(self.client.ask(Txn((), gets)).items)
+        """Read keys in one transaction, and return the values of those that exist."""
+        return dict(self.client.ask(Txn(conditions=(), operations=gets)).items)
 
-    def _change(self, conditions: Sequence[Compare], *operations: PutOp | DeleteOp) -> None:
-        if not self.client.ask(Txn(tuple(conditions), operations)).is_done:
+    def _write_if(self, conditions: Sequence[Compare], *operations: PutOp | DeleteOp) -> None:
+        """Perform `operations` in one transaction, or raise UsageError if one of the `conditions` does not hold."""
+        reply = self.client.ask(Txn(tuple(conditions), operations))
+        if not reply.is_done:
             raise UsageError(_CHANGED)
 
-    def _closed(self, text: bytes) -> UsageError:
+    def _run(self, steps: EtcdGen[bool]) -> None:
+        """Read or write an archive, and raise UsageError if another process interferes."""
+        if not self.client.run(steps):
+            raise UsageError(_CHANGED)
+
+    def _closed_error(self, text: bytes) -> UsageError:
         return UsageError(f"this cluster in etcd is closed: {text.decode(errors='replace')}")
 
     def exists(self) -> bool:
@@ -106,12 +119,12 @@ class StoredCluster:
 
     def endpoints(self) -> list[str]:
         """Return the endpoints of the members that are currently running."""
-        found = self._read(*HEAD)
-        if CLOSED in found:
-            raise self._closed(found[CLOSED])
-        if CLUSTER in found:
-            self._keyring.read(found[CLUSTER])
-        return [member.endpoint for member in members_in(found, self._keyring).values()]
+        stored = self._read(*HEAD)
+        if CLOSED in stored:
+            raise self._closed_error(stored[CLOSED])
+        if CLUSTER in stored:
+            self._keyring.read(stored[CLUSTER])
+        return [member.endpoint for member in members_in(stored, self._keyring).values()]
 
     # -- to etcd -------------------------------------------------------------------------------------------
 
@@ -121,7 +134,7 @@ class StoredCluster:
 
         See `skip_ahead` for the meaning of `now_ms` and `not_before_ms`.
         """
-        kind, original, *_ = cbor.decode(next(pieces))
+        kind, original_uuid, *_ = cbor.decode(next(pieces))  # a `BackupHeader`, unless the backup has shards
         if kind != Piece.HEADER:
             raise UsageError("the backup has shards, and a log in etcd has none. Nothing was changed")
         events = MemoryEvents()
@@ -130,7 +143,7 @@ class StoredCluster:
         _check_events(machine, events, events_limit)
         self._reserve(_RESTORING)
         skip_ahead(machine, now_ms, not_before_ms)
-        self._fill(_RESTORING, original, machine, events, states)
+        self._write_cluster(_RESTORING, original_uuid, machine, events, states)
 
     def move_in(
         self,
@@ -155,39 +168,52 @@ class StoredCluster:
         group = found.groups[0]
         check_clock(machine.date_ms, now_ms, not_before_ms)
         _check_events(machine, events, events_limit)
-        original = identity.cluster_uuid.hex().encode()
-        note = b"the move of cluster %s has not ended. Run `coordlib move` at its other members, or again" % original
-        folder = VOTES + original + b"/"
-        all_votes = GetOp(folder, folder + b"\xff")
-        present = self._read(GetOp(CLOSED), all_votes)
-        is_complete = bool(present) and CLOSED not in present
+        uuid_hex = identity.cluster_uuid.hex().encode()
+        note = b"the move of cluster %s has not ended. Run `coordlib move` at its other members, or again" % uuid_hex
+        votes_folder = VOTES + uuid_hex + b"/"
+
+        # 1. Reserve the target, and disable this directory. If there are votes although the target is open, the move
+        # has been completed already.
+        stored = self._read(GetOp(CLOSED), _get_folder(votes_folder))
+        is_complete = bool(stored) and CLOSED not in stored
         if not is_complete:
             self._reserve(note)
         write_identity(PosixFileSystem(), directory, identity._replace(cluster_name=self.moved_name))
         if is_complete:
             return []
 
+        # 2. Vote, and stop here unless a quorum has voted with logs no newer than ours.
         last = group.entries[-1] if group.entries else group.snapshot
         assert last is not None
-        self._change(
-            [Compare(CLOSED, note)],
-            PutOp(folder + identity.node_id.encode(), cbor.encode((identity.disk_id, last.term, last.index))),
-        )
-        disks = {name: disk_id for name, _, disk_id in machine.members()}
-        voters = set()
-        for key, value in self._read(all_votes).items():
-            name = key.removeprefix(folder).decode()
-            disk_id, term, index = cbor.decode(value)
-            if disks.get(name) in (disk_id, b"") and (term, index) <= (last.term, last.index):
-                voters.add(name)
-        if needs_repair(found, voters):
-            return sorted(disks.keys() - voters) or [identity.node_id]
+        vote = cbor.encode((identity.disk_id, last.term, last.index))
+        self._write_if([Compare(CLOSED, note)], PutOp(votes_folder + identity.node_id.encode(), vote))
+        disk_ids = {name: disk_id for name, _, disk_id in machine.members()}
+        voters = self._voters_up_to(votes_folder, disk_ids, last.term, last.index)
+        lacks_quorum = needs_repair(found, voters)
+        if lacks_quorum:
+            return sorted(disk_ids.keys() - voters) or [identity.node_id]
 
+        # 3. Copy this member's state, which opens the target.
         with closing(EventualFile(directory)) as file:
             states, _ = file.load()
         skip_ahead(machine, now_ms, not_before_ms)
-        self._fill(note, identity.cluster_uuid, machine, events, states)
+        self._write_cluster(note, identity.cluster_uuid, machine, events, states)
         return []
+
+    def _voters_up_to(self, folder: bytes, disk_ids: dict[str, bytes], last_term: int, last_index: int) -> set[str]:
+        """
+        Return the members whose votes in `folder` show a log that ends at or before the given entry.
+
+        A vote counts only if it came from the member's disk in `disk_ids`, in which b"" stands for any disk.
+        """
+        voters = set()
+        for key, vote in self._read(_get_folder(folder)).items():
+            name = key.removeprefix(folder).decode()
+            disk_id, term, index = cbor.decode(vote)
+            is_member = disk_ids.get(name) in (disk_id, b"")
+            if is_member and (term, index) <= (last_term, last_index):
+                voters.add(name)
+        return voters
 
     def _reserve(self, note: bytes) -> None:
         """
@@ -195,15 +221,17 @@ class StoredCluster:
 
         This keeps members from forming an empty cluster there while the data is being copied.
         """
-        self.client.ask(Txn((Compare(CLUSTER, b""), Compare(CLOSED, b"")), (PutOp(CLOSED, note),)))
+        if_unused = (Compare(CLUSTER, b""), Compare(CLOSED, b""))  # b"" means that the key does not exist
+        self.client.ask(Txn(if_unused, (PutOp(CLOSED, note),)))
+        # The write does nothing if an earlier attempt has reserved the prefix, which is just as good.
         if self._read(GetOp(CLOSED)).get(CLOSED) != note:
             raise UsageError(
                 f"etcd has a cluster under {self.address.prefix.decode()} already. Nothing was changed. Put another "
                 "path after the servers in the address"
             )
 
-    def _fill(
-        self, note: bytes, original: bytes, machine: Machine, events: EventSource, states: list[SavedState]
+    def _write_cluster(
+        self, note: bytes, original_uuid: bytes, machine: Machine, events: EventSource, states: list[SavedState]
     ) -> None:
         """
         Write the state of a new cluster to the reserved key prefix, and open the prefix to members as the last step.
@@ -211,20 +239,29 @@ class StoredCluster:
         Anything that an earlier attempt wrote is replaced, and further writes from that attempt are refused.
         """
         keyring = self._keyring
-        keyring.read(keyring.first(successor_of(original, machine.date_ms, os.urandom(2))))
-        first = (PutOp(CLUSTER, keyring.value), PutOp(TAIL, Position().encode()))
-        self._change([Compare(CLOSED, note)], DeleteOp(RECORDS, TAIL), *first)
-        machine.kind(MemberRegistry).found([])
-        guard = Compare(CLUSTER, keyring.value)
-        notes = [machine.applied_index, 0, *Position()]
+        cluster_uuid = successor_of(original_uuid, machine.date_ms, os.urandom(2))
+        keyring.read(keyring.first(cluster_uuid))
+        log_start = Position()
+        self._write_if(
+            [Compare(CLOSED, note)],
+            DeleteOp(RECORDS, TAIL),  # this range holds the log and both archives
+            PutOp(CLUSTER, keyring.value),
+            PutOp(TAIL, log_start.encode()),
+        )
+        machine.kind(MemberRegistry).found([])  # in etcd, members register themselves
+        guard = Compare(CLUSTER, keyring.value)  # a later attempt would replace this value
+
+        # Each archive is stored with a few values that describe it.
+        horizon_ms = 0
+        term = 0
+        maps_notes = [horizon_ms]
+        state_notes = [machine.applied_index, term, *log_start]
         with closing(machine.begin_snapshot()) as state:
             blocks = snapshot_blocks(machine, state, events, PIECE_SIZE_BYTES)
-            for steps in (
-                Archive(REPLICA, keyring).write_gen(guard, _blocks(states), [0]),
-                Archive(STATE, keyring).write_gen(guard, blocks, notes, [DeleteOp(CLOSED)]),
-            ):
-                if not self.client.run(steps):
-                    raise UsageError(_CHANGED)
+            write_maps = Archive(REPLICA, keyring).write_gen(guard, _eventual_blocks(states), maps_notes)
+            write_state = Archive(STATE, keyring).write_gen(guard, blocks, state_notes, [DeleteOp(CLOSED)])
+            self._run(write_maps)
+            self._run(write_state)
 
     # -- from etcd -----------------------------------------------------------------------------------------
 
@@ -234,83 +271,100 @@ class StoredCluster:
 
         Return the state machine of the new cluster.
         """
-        found = self._read(*HEAD, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL))
+        stored = self._read(*HEAD, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL))
         target = os.fsencode(f"{directory} of member {node}")
         note = b"a move to %s has begun. If it was interrupted, run `coordlib move` there again" % target
-        closed = found.get(CLOSED, b"")
-        if closed not in (b"", note) and not closed.startswith(_LOST):
-            raise self._closed(closed)
-        if CLUSTER not in found:
+
+        # 1. Check and read everything before the cluster is changed.
+        self._check_movable(stored, note)
+        _make_empty_directory(directory)
+        machine, events = self._load_machine(stored)
+        eventual_blocks: list[bytes] = []
+        self._read_archive(REPLICA, stored, eventual_blocks.append)
+        check_clock(machine.date_ms, now_ms, not_before_ms)
+
+        # 2. Close the cluster, provided that it has not changed and has no leader. Only a leader writes, and no member
+        # can become leader while the `closed` key exists.
+        unchanged = [Compare(key, stored.get(key, b"")) for key in (CLOSED, REPLICA, TAIL)]
+        self._write_if([*unchanged, Compare(LEADER, b"")], PutOp(CLOSED, note))
+
+        # 3. Restore the state into the directory as if it were a backup, and record where the cluster has gone.
+        pieces = _backup_pieces(self._keyring.cluster_uuid, machine, events, eventual_blocks)
+        restored = restore(pieces, directory, self._cluster, node, now_ms, not_before_ms)
+        self._write_if([], PutOp(CLOSED, b"it has moved to %s. Give the members data_dir instead of log" % target))
+        return restored
+
+    def _check_movable(self, stored: dict[bytes, bytes], note: bytes) -> None:
+        """Load the cluster's keyring, and raise UsageError unless the cluster exists, has stopped, and may be moved."""
+        reason = stored.get(CLOSED, b"")
+        # A closed cluster may be moved if this same move has closed it, or if etcd has lost some of its data.
+        if reason not in (b"", note) and not reason.startswith(_LOST):
+            raise self._closed_error(reason)
+        if CLUSTER not in stored:
             raise UsageError(
                 f"etcd has no cluster under {self.address.prefix.decode()}: check the address and the cluster's name"
             )
-        self._keyring.read(found[CLUSTER])
-        if running := members_in(found, self._keyring):
+        self._keyring.read(stored[CLUSTER])
+        if running := members_in(stored, self._keyring):
             raise UsageError(
                 f"the cluster is running. Nothing was changed. Stop {', '.join(running)}, and wait a few seconds"
             )
-        PosixFileSystem().make_directory(directory)
-        if set(os.listdir(directory)) - {"lost+found"}:
-            raise UsageError(
-                f"{directory} is not empty. Nothing was changed. If its member starts, an earlier move is complete. "
-                "Otherwise move the directory aside"
-            )
-        machine, events = self._load(found)
-        blocks: list[bytes] = []
-        self._read_archive(REPLICA, found, blocks.append)
-        check_clock(machine.date_ms, now_ms, not_before_ms)
 
-        # Only a leader writes, and no member can become leader while the `closed` key exists.
-        unchanged = [Compare(key, found.get(key, b"")) for key in (CLOSED, REPLICA, TAIL)]
-        self._change([*unchanged, Compare(LEADER, b"")], PutOp(CLOSED, note))
-        streams = machine.kind(Streams)
-        header = (Piece.HEADER.value, self._keyring.cluster_uuid, machine.applied_index, machine.date_ms)
-        pieces = chain(
-            [cbor.encode(header)],
-            (cbor.encode((Piece.STATE.value, data)) for data in _snapshot(machine)),
-            event_pieces(events, streams.first, streams.next, PIECE_SIZE_BYTES),
-            (cbor.encode((Piece.EVENTUAL.value, rows_of(block))) for block in blocks),
-        )
-        restored = restore(pieces, directory, self._cluster, node, now_ms, not_before_ms)
-        self._change([], PutOp(CLOSED, b"it has moved to %s. Give the members data_dir instead of log" % target))
-        return restored
-
-    def _read_archive(self, key: bytes, found: dict[bytes, bytes], take: Callable[[bytes], None]) -> Sequence[Any]:
+    def _read_archive(self, key: bytes, stored: dict[bytes, bytes], take: Callable[[bytes], None]) -> Sequence[Any]:
         """Read the archive stored at `key` in etcd, call `take` with each block, and return the archive's metadata."""
         archive = Archive(key, self._keyring)
-        archive.take(found.get(key, b""))
-        if not self.client.run(archive.read_gen(take)):
-            raise UsageError(_CHANGED)
+        archive.take(stored.get(key, b""))
+        self._run(archive.read_gen(take))
         return archive.notes
 
-    def _load(self, found: dict[bytes, bytes]) -> tuple[Machine, MemoryEvents]:
+    def _load_machine(self, stored: dict[bytes, bytes]) -> tuple[Machine, MemoryEvents]:
         """Rebuild the state machine and its events from the snapshot and the log records in etcd."""
         events = MemoryEvents()
         machine = Machine(events=events)
         records = Records(self._keyring)
-        if STATE in found:
+        if STATE in stored:
             sink = machine.begin_restore()
             loader = SnapshotLoader(sink)
-            index, term, *position = self._read_archive(STATE, found, loader.feed)
+            index, term, *position = self._read_archive(STATE, stored, loader.feed)
             loader.install_events(events)
             sink.finish()
             records.restart(index, term, Position(*position))
-        values: dict[bytes, bytes] = {}
-        while records.position.encode() != found.get(TAIL):
+        page: dict[bytes, bytes] = {}  # the records that were read last
+        while records.position.encode() != stored.get(TAIL):
             key = records.next_key
-            if key not in values:
-                values = self._read(GetOp(key, record_key(records.position.number + RECORDS_READ_MAX)))
-            if not records.take(values.get(key, b"")):
+            if key not in page:
+                end_key = record_key(records.position.number + RECORDS_READ_MAX)
+                page = self._read(GetOp(key, end_key))
+            if not records.take(page.get(key, b"")):
                 raise damaged(key)
             for entry in records.committed:
-                if entry.data:
-                    for consequence in machine.apply(entry.index, entry.data).consequences:
-                        if isinstance(consequence, EventsAppended):
-                            events.append(consequence.position, consequence.events)
-                else:
-                    machine.skip(entry.index)
+                _apply(machine, events, entry.index, entry.data)
             records.committed.clear()
         return machine, events
+
+
+def _get_folder(folder: bytes) -> GetOp:
+    """Return the operation that reads all keys that start with `folder`."""
+    return GetOp(folder, folder + b"\xff")
+
+
+def _make_empty_directory(directory: str) -> None:
+    PosixFileSystem().make_directory(directory)
+    if set(os.listdir(directory)) - {"lost+found"}:
+        raise UsageError(
+            f"{directory} is not empty. Nothing was changed. If its member starts, an earlier move is complete. "
+            "Otherwise move the directory aside"
+        )
+
+
+def _apply(machine: Machine, events: MemoryEvents, index: int, data: bytes) -> None:
+    """Apply a log entry to `machine`, and append any events that it produces to `events`."""
+    if not data:
+        machine.skip(index)
+        return
+    for consequence in machine.apply(index, data).consequences:
+        if isinstance(consequence, EventsAppended):
+            events.append(consequence.position, consequence.events)
 
 
 def _check_events(machine: Machine, events: EventSource, limit_bytes: int) -> None:
@@ -320,8 +374,8 @@ def _check_events(machine: Machine, events: EventSource, limit_bytes: int) -> No
     size_bytes = 0
     while position < end:
         page = events.read(position, min(end - position, EVENTS_MAX), PIECE_SIZE_BYTES)
-        position = position + len(page)
-        size_bytes = size_bytes + sum(map(len, page))
+        position += len(page)
+        size_bytes += sum(map(len, page))
         if size_bytes > limit_bytes:
             raise UsageError(
                 f"the retained events exceed etcd_events_limit ({limit_bytes} bytes). Nothing was changed. Raise "
@@ -329,15 +383,31 @@ def _check_events(machine: Machine, events: EventSource, limit_bytes: int) -> No
             )
 
 
-def _snapshot(machine: Machine) -> Iterator[bytes]:
+def _backup_pieces(
+    cluster_uuid: bytes, machine: Machine, events: MemoryEvents, eventual_blocks: list[bytes]
+) -> Iterator[bytes]:
+    """Return the pieces of a backup of this state, in the form that `restore` reads."""
+    streams = machine.kind(Streams)
+    header = BackupHeader(Piece.HEADER.value, cluster_uuid, machine.applied_index, machine.date_ms)
+    return chain(
+        [cbor.encode(header)],
+        _snapshot_pieces(machine),
+        event_pieces(events, streams.first, streams.next, PIECE_SIZE_BYTES),
+        (cbor.encode((Piece.EVENTUAL.value, rows_of(block))) for block in eventual_blocks),
+    )
+
+
+def _snapshot_pieces(machine: Machine) -> Iterator[bytes]:
     with closing(machine.begin_snapshot()) as state:
-        yield from iter(lambda: state.next(PIECE_SIZE_BYTES), None)
+        while (data := state.next(PIECE_SIZE_BYTES)) is not None:
+            yield cbor.encode((Piece.STATE.value, data))
 
 
-def _blocks(states: Iterable[SavedState]) -> Iterator[bytes]:
+def _eventual_blocks(states: Iterable[SavedState]) -> Iterator[bytes]:
+    """Encode the keys of the eventual maps as blocks for their archive, which does not store change numbers."""
     rows = []
     size_bytes = 0
-    for id, key, _, state in states:
+    for id, key, _number, state in states:
         rows.append((id, key, state))
         size_bytes += len(id) + len(key) + len(state)
         if size_bytes > PIECE_SIZE_BYTES // 2:

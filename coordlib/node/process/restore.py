@@ -16,7 +16,7 @@ import os
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing
 from itertools import chain, groupby
-from typing import Final
+from typing import Final, NamedTuple
 
 from coordlib import cbor
 from coordlib.errors import UsageError
@@ -46,6 +46,7 @@ from coordlib.storage.shards import mark_shard
 from coordlib.wire.messages import Piece
 
 __all__ = [
+    "BackupHeader",
     "check_clock",
     "known_endpoints",
     "load_backup",
@@ -71,6 +72,15 @@ UNFINISHED: Final = "(unfinished restore: empty this directory, and restore agai
 """The cluster name that a directory carries until it is fully restored, so that no member starts with partial data."""
 
 
+class BackupHeader(NamedTuple):
+    """The piece with which the backup of each shard begins. See `Piece`."""
+
+    kind: int  # always `Piece.HEADER`
+    cluster_uuid: bytes
+    applied_index: int
+    date_ms: int  # of the last write
+
+
 def open_directory(directory: str, cluster: str, node: str) -> SegmentStorage:
     return SegmentStorage(PosixFileSystem(), directory, node_id=node, cluster_name=cluster, new_disk_id=os.urandom(16))
 
@@ -94,15 +104,13 @@ def restore(
             wrong.
         StartError, FatalError, OSError: The directory cannot be written, or the backup was made by a newer version.
     """
-    first = next(pieces)
-    kind, count, *_ = cbor.decode(first)
-    first, count = (next(pieces), count) if kind == Piece.SHARDS else (first, 1)
+    count, first_header = _read_start(pieces)
     if count != shards:
         raise UsageError(
             f"the backup is of a cluster with shards={count}, not with shards={shards}. Nothing was changed. Set "
             f"COORDLIB_SHARDS={count}, or shards in the settings file"
         )
-    check_clock(cbor.decode(first)[3], now_ms, not_before_ms)
+    check_clock(BackupHeader(*cbor.decode(first_header)).date_ms, now_ms, not_before_ms)
     names = os.listdir(directory) if os.path.isdir(directory) else []
     if IDENTITY_NAME in names or counts_in(names):
         raise UsageError(
@@ -113,21 +121,32 @@ def restore(
         # Create every directory first, because a shard without one could start empty alongside the restored shards.
         storages = [stack.enter_context(closing(open_directory(path, UNFINISHED, node))) for path in paths]
         identities = [storage.open().identity for storage in storages]
-        for index, part in _by_shard(chain([first], pieces)):
+        for index, shard_pieces in _by_shard(chain([first_header], pieces)):
             storage = storages[index]
             identity = identities[index]
             group = group_of(index, count)
             mark_shard(paths[index], group, identity.disk_id)
-            _, original, _, _ = cbor.decode(next(part))
-            machine, states = load_backup(part, storage.events(group))
+            header = BackupHeader(*cbor.decode(next(shard_pieces)))
+            machine, states = load_backup(shard_pieces, storage.events(group))
             skip_ahead(machine, now_ms, not_before_ms)
-            _save_alone(storage, machine, identity, 1, group)
+            _save_as_only_member(storage, machine, identity, term=1, group=group)
             with closing(EventualFile(paths[index])) as file:
                 file.load()
                 file.write(states, (), SavedMaps.first_notes())
-            identity = _alone(identity, successor_of(original, machine.date_ms, identity.disk_id))
+            # The directory gets the cluster's real name last, because that allows a member to start in it.
+            cluster_uuid = successor_of(header.cluster_uuid, machine.date_ms, identity.disk_id)
+            identity = _identity_of_only_member(identity, cluster_uuid)
             write_identity(PosixFileSystem(), paths[index], identity._replace(cluster_name=cluster))
     return machine
+
+
+def _read_start(pieces: Iterator[bytes]) -> tuple[int, bytes]:
+    """Read a backup up to its first header, and return the number of shards and that header."""
+    piece = next(pieces)
+    kind, count, *_ = cbor.decode(piece)
+    if kind == Piece.SHARDS:
+        return count, next(pieces)
+    return 1, piece
 
 
 def _by_shard(pieces: Iterable[bytes]) -> Iterator[tuple[int, Iterator[bytes]]]:
@@ -140,7 +159,8 @@ def _by_shard(pieces: Iterable[bytes]) -> Iterator[tuple[int, Iterator[bytes]]]:
 
     def shard_of_piece(piece: bytes) -> int:
         nonlocal index
-        if cbor.decode(piece)[0] == Piece.HEADER:
+        kind = cbor.decode(piece)[0]
+        if kind == Piece.HEADER:
             index += 1
         return index
 
@@ -164,8 +184,8 @@ def repair(storage: LogStorage, found: RecoveredDisk, machine: Machine, now_ms: 
     # old state.
     storage.set_identity(identity._replace(cluster_uuid=cluster_uuid))
     ((number, group),) = found.groups.items()
-    _save_alone(storage, machine, identity, group.hard_state.term + 1, number)
-    storage.set_identity(_alone(identity, cluster_uuid))
+    _save_as_only_member(storage, machine, identity, term=group.hard_state.term + 1, group=number)
+    storage.set_identity(_identity_of_only_member(identity, cluster_uuid))
 
 
 def load_backup(pieces: Iterable[bytes], events: EventStorage) -> tuple[Machine, list[SavedState]]:
@@ -180,7 +200,10 @@ def load_backup(pieces: Iterable[bytes], events: EventStorage) -> tuple[Machine,
         elif kind == Piece.EVENTS:
             events.append(*fields)
         elif kind == Piece.EVENTUAL:
-            states += [(id, key, number, state) for number, (id, key, state) in enumerate(fields[0], len(states) + 1)]
+            rows = fields[0]
+            for id, key, state in rows:
+                number = len(states) + 1  # a backup has no change numbers, so they start again from 1
+                states.append((id, key, number, state))
     sink.finish()
     events.resume(*sink.events())
     return machine, states
@@ -200,7 +223,8 @@ def load_directory(storage: LogStorage, found: RecoveredDisk) -> Machine:
     if group is None or not (group.snapshot or group.entries):
         raise UsageError("this member has no data. Repair another survivor, or use `coordlib restore`")
     events = storage.events(number)
-    machine = Machine(events=events, initial_members=tuple((name, "", disk) for name, disk in found.identity.disks))
+    founders = tuple((name, "", disk_id) for name, disk_id in found.identity.disks)
+    machine = Machine(events=events, initial_members=founders)
     if group.snapshot is not None:
         sink = machine.begin_restore()
         for data in DiskAgent(storage, number).read_snapshot():
@@ -228,9 +252,13 @@ def known_endpoints(identity: DiskIdentity, machine: Machine) -> set[tuple[str, 
     The identity file is consulted as well as the log, because the log does not have the endpoints of the founding
     members, and may not have the newest members.
     """
-    _, rows, hints = cbor.decode(identity.member_list) if identity.member_list else (0, (), ())
-    records = (*machine.kind(MemberRegistry).records().values(), *map(MemberRecord._make, rows))
-    return {(name, endpoint) for name, endpoint, *_ in (*records, *hints) if endpoint}
+    pairs = {(record.name, record.endpoint) for record in machine.kind(MemberRegistry).records().values()}
+    if identity.member_list:
+        _, rows, other_endpoints = cbor.decode(identity.member_list)
+        records = [MemberRecord._make(row) for row in rows]
+        pairs.update((record.name, record.endpoint) for record in records)
+        pairs.update((name, endpoint) for name, endpoint, *_ in other_endpoints)
+    return {(name, endpoint) for name, endpoint in pairs if endpoint}
 
 
 def needs_repair(found: RecoveredDisk, alive: Iterable[str]) -> bool:
@@ -245,8 +273,9 @@ def needs_repair(found: RecoveredDisk, alive: Iterable[str]) -> bool:
     if group.snapshot is not None:
         is_identity_old = bool(identity.member_list) or configuration != group.snapshot.configuration
         configuration = group.snapshot.configuration
-        if is_identity_old and configuration == Configuration((identity.node_id,)) and not group.entries:
-            return True
+        is_log_repaired = configuration == Configuration((identity.node_id,)) and not group.entries
+        if is_identity_old and is_log_repaired:
+            return True  # `repair` was interrupted before its last step
     for entry in group.entries:
         if entry.kind == EntryKind.CONFIGURATION:
             configuration = ConfigurationEntry.decode(entry.data).configuration
@@ -254,6 +283,7 @@ def needs_repair(found: RecoveredDisk, alive: Iterable[str]) -> bool:
 
 
 def check_clock(date_ms: int, now_ms: int, not_before_ms: int) -> None:
+    """Raise UsageError if the times for `skip_ahead` are implausible for a state that was last written at `date_ms`."""
     if max(now_ms, not_before_ms) + SLACK_MS < max(date_ms, DEFAULT_EPOCH_MS):
         raise UsageError(
             "the clock of this machine is behind the last write, so tokens and ids could repeat. Nothing was changed. "
@@ -280,17 +310,23 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
         now_ms = not_before_ms  # this clock is no guide to when the original stopped
     now_ms = max(now_ms, machine.date_ms + 1)
     age_ms = now_ms - DEFAULT_EPOCH_MS
+
+    # Skip log indexes, which are also the maps' revisions, and the positions of events.
     expire = Sessions.expire.encode([live.session for live in machine.sessions.live()])
     index = max(machine.applied_index + 1, age_ms * ENTRIES_PER_MS)
     machine.kind(Maps).gaps.append([machine.applied_index, index - 1])
     machine.kind(Streams).skip_to(age_ms * EVENTS_PER_MS)
-    # Elapsed time has been paused since the last write, but the date and the original's transactions have advanced.
+
+    # Expire the sessions with an entry at the new index, and advance the clocks. Elapsed time has been paused since the
+    # last write, but the date and the original's transactions have advanced.
     transactions = machine.kind(Transactions)
     transaction_ms = max(now_ms, not_before_ms, transactions.now_ms + now_ms - machine.date_ms)
-    machine.apply(index, commands.pack_entry(machine.elapsed_ms or now_ms, 0, 0, 0, expire))
+    entry = commands.pack_entry(machine.elapsed_ms or now_ms, session=0, sequence=0, acknowledged=0, command=expire)
+    machine.apply(index, entry)
     MemberRegistry.log_time.function(machine.kind(MemberRegistry), now_ms - machine.elapsed_ms)
     transactions.advance(transaction_ms)
 
+    # Skip fencing tokens, ids and transactions.
     locks = machine.kind(Locks)
     ids = machine.kind(IdWindows)
     limits = machine.limits
@@ -301,7 +337,7 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
     Transactions.skip.function(transactions, transaction_ms + limits.tx_lifetime_ms)
 
 
-def _save_alone(storage: LogStorage, machine: Machine, identity: DiskIdentity, term: int, group: int) -> None:
+def _save_as_only_member(storage: LogStorage, machine: Machine, identity: DiskIdentity, term: int, group: int) -> None:
     """Replace the log with a snapshot of `machine`, in which this member is the cluster's only member."""
     machine.kind(MemberRegistry).found([(identity.node_id, "", identity.disk_id)])
     meta = SnapshotMeta(machine.applied_index, term, Configuration((identity.node_id,)))
@@ -314,5 +350,13 @@ def _save_alone(storage: LogStorage, machine: Machine, identity: DiskIdentity, t
     storage.write([Persist(group, None, (), meta)])
 
 
-def _alone(identity: DiskIdentity, cluster_uuid: bytes) -> DiskIdentity:
-    return DiskIdentity(*identity[:4], cluster_uuid, ((identity.node_id, identity.disk_id),))
+def _identity_of_only_member(identity: DiskIdentity, cluster_uuid: bytes) -> DiskIdentity:
+    """Return the identity of the same disk as the sole founder of the cluster `cluster_uuid`."""
+    return DiskIdentity(
+        format_version=identity.format_version,
+        node_id=identity.node_id,
+        disk_id=identity.disk_id,
+        cluster_name=identity.cluster_name,
+        cluster_uuid=cluster_uuid,
+        disks=((identity.node_id, identity.disk_id),),
+    )

@@ -102,9 +102,10 @@ class Server:
             lock.sign()
         self._version = version
         self._directory = MemberDirectory(settings)
-        self._needed_ms = monotonic_ms()
+        self._needed_ms = monotonic_ms()  # when the member was last known to be needed
         # When this member last found cluster objects attached, and the directory's modification time at that point.
-        self._in_use = (0, -1)
+        self._found_attached_ms = 0
+        self._found_modified_ns = -1
 
     def should_stop(self) -> bool:
         """Return True if the member has stopped or is no longer needed. Call this a few times a second."""
@@ -112,7 +113,9 @@ class Server:
             return True
         now = monotonic_ms()
         modified_ns = self._directory.modified_ns()
-        if modified_ns == self._in_use[1] and now - self._in_use[0] < READ_DIRECTORY_MS and self.linger_ms:
+        is_unchanged = modified_ns == self._found_modified_ns
+        was_read_recently = now - self._found_attached_ms < READ_DIRECTORY_MS
+        if is_unchanged and was_read_recently and self.linger_ms:
             self._needed_ms = now
             return False  # reading the directory would take the GIL from the node thread for a millisecond
         if self._is_removed():
@@ -125,15 +128,23 @@ class Server:
         if own is not None:
             self._version = own
             self._needed_ms = now
-            self._in_use = (now, modified_ns)
-        successor = wanted(attached) or self._version
-        is_preferred = (successor.claim, successor.made_ms) >= (self._version.claim, self._version.made_ms)
-        if successor != self._version and (successor.is_pinned or is_preferred):
+            self._found_attached_ms = now
+            self._found_modified_ns = modified_ns
+        if self._has_successor(attached):
             return True
-        is_late = monotonic_ms() - self._needed_ms >= self.linger_ms
-        return own is None and (is_late or self._directory.was_closed(self._version))
+        has_lingered = monotonic_ms() - self._needed_ms >= self.linger_ms
+        return own is None and (has_lingered or self._directory.was_closed(self._version))
+
+    def _has_successor(self, attached: list[MemberVersion]) -> bool:
+        """Return True if the member should make way for one with another of the `attached` versions."""
+        successor = wanted(attached)
+        if successor is None or successor == self._version:
+            return False
+        is_preferred = (successor.claim, successor.made_ms) >= (self._version.claim, self._version.made_ms)
+        return successor.is_pinned or is_preferred
 
     def _is_removed(self) -> bool:
+        """Return True if the directory, or at least its lock file, has been deleted or replaced."""
         with contextlib.suppress(OSError):  # if the disk is failing, the member's next write will show it
             return not self._directory.has_lock(self._lock)
         return False
@@ -152,7 +163,10 @@ class Server:
         run = replace(self._directory.read_run(), is_running=False, problem=str(error or ""))
         if error is not None:
             # A port or disk space may soon be available again, but corruption, removal and bugs are permanent.
-            run.is_final = not isinstance(error, StorageFailed) and (driver.has_opened or isinstance(error, FatalError))
+            if isinstance(error, StorageFailed):
+                run.is_final = False
+            else:
+                run.is_final = driver.has_opened or isinstance(error, FatalError)
             if isinstance(error, StartError | ConfigError) and not driver.has_opened:
                 with contextlib.suppress(OSError):  # its cluster objects have detached
                     self._directory.mark_failed(self._version)
@@ -174,16 +188,20 @@ class _LogForwarder(logging.Handler):
     def __init__(self, driver: ServerDriver) -> None:
         super().__init__()
         self._driver = driver
-        self._standard = vars(logging.makeLogRecord({})).keys() | {"message"}
+        self._standard_fields = vars(logging.makeLogRecord({})).keys() | {"message"}
 
     def emit(self, record: logging.LogRecord) -> None:
-        text = self.format(record)[:LOG_TEXT_MAX].encode(errors="replace").decode()
-        fields = {
-            name: value if isinstance(value, int) else str(value)[:LOG_FIELD_MAX].encode(errors="replace").decode()
-            for name, value in vars(record).items()
-            if name not in self._standard
-        }
+        text = _sendable(self.format(record), LOG_TEXT_MAX)
+        fields = {}  # those that were given as `extra`
+        for name, value in vars(record).items():
+            if name not in self._standard_fields:
+                fields[name] = value if isinstance(value, int) else _sendable(str(value), LOG_FIELD_MAX)
         self._driver.forward_log(LogLine(record.levelno, text, cbor.encode(fields)))
+
+
+def _sendable(text: str, length_max: int) -> str:
+    """Truncate `text`, and replace any characters that cannot be encoded as UTF-8."""
+    return text[:length_max].encode(errors="replace").decode()
 
 
 def main() -> None:
@@ -202,8 +220,9 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # it is inherited from the thread that started this process
     given = json.loads(sys.stdin.buffer.readline())
-    settings = _decode(given["settings"])
-    server = Server(settings, MemberVersion(**given["version"]), PosixLock(given["lock"]), driver_maker(settings))
+    settings = _decode_settings(given["settings"])
+    version = MemberVersion(**given["version"])
+    server = Server(settings, version, PosixLock(given["lock"]), driver_maker(settings))
     logging.basicConfig(handlers=[_LogForwarder(server.driver)], format="%(message)s")
     log.setLevel(logging.INFO)
     server.driver.begin()
@@ -215,16 +234,22 @@ def main() -> None:
     with contextlib.suppress(OSError):  # the process that started this one may have exited
         MemberDirectory(settings).remove_if_unused()
     with contextlib.suppress(OSError):
-        for line in server.driver.unsent_log_lines():
-            if line.level >= logging.WARNING:
-                sys.stderr.write(f"{line.text}\n")
-        code, message = ("", "") if error is None else (error.code, error.message)
-        sys.stderr.write(json.dumps([code, message, is_recorded]))
-        sys.stderr.flush()
-    os._exit(error is not None)  # exiting releases the lock, even if a thread is stuck in a write
+        _report_exit(server.driver, error, is_recorded)
+    exit_status = 0 if error is None else 1
+    os._exit(exit_status)  # exiting releases the lock, even if a thread is stuck in a write
 
 
-def _decode(values: dict[str, Any]) -> MemberSettings:
+def _report_exit(driver: ServerDriver, error: CoordError | None, is_recorded: bool) -> None:
+    """Write the warnings that no application has received to standard error, followed by the outcome of the run."""
+    for line in driver.unsent_log_lines():
+        if line.level >= logging.WARNING:
+            sys.stderr.write(f"{line.text}\n")
+    code, message = ("", "") if error is None else (error.code, error.message)
+    sys.stderr.write(json.dumps([code, message, is_recorded]))
+    sys.stderr.flush()
+
+
+def _decode_settings(values: dict[str, Any]) -> MemberSettings:
     values["timing"] = Timing(**values["timing"])
     values["tuning"] = Tuning(**values["tuning"])
     values["secrets"] = tuple(values["secrets"])
