@@ -1,6 +1,9 @@
 """
 The client's side of local queries: choosing a member to ask, and switching to another if it does not respond.
 
+A local query is one that any member answers from its own state, without the leader. The request's `sequence` holds the
+log index that the member must have applied first. Requests that ask the same question share one query.
+
 This module performs no I/O. The member's side is in `node.member.local_queries`.
 """
 
@@ -27,14 +30,14 @@ POLL_MS_MIN: Final = 2 * SILENCE_MS
 """The minimum timeout of a long poll, which leaves time to give up on one member and get an answer from the next."""
 
 
-class _Asked:
+class _OpenQuery:
     """An outstanding local query, together with the requests that are waiting for its answer."""
 
     __slots__ = ("late_ms", "query", "requests")
 
     def __init__(self, query: LocalQuery, late_ms: int) -> None:
         self.query = query
-        self.late_ms = late_ms
+        self.late_ms = late_ms  # when the member counts as unresponsive, unless it has answered
         self.requests: dict[Request, None] = {}
 
 
@@ -65,19 +68,22 @@ class LocalClient:
         self.pending_count = 0
         self._members: list[str] = []
         self.member: str | None = None
-        self._leader = self._preferred = ""
+        self._leader = ""
+        self._preferred = ""
         self._choice = choice
-        self._number = self._busy_until = 0
-        self._asked: dict[int, _Asked] = {}
-        self._by_question: dict[tuple[int, bytes], _Asked] = {}
+        self._last_number = 0
+        self._busy_until = 0  # until this time, the member is known to have queued this client's work
+        # The open queries, by their number and by their (log index, body).
+        self._by_number: dict[int, _OpenQuery] = {}
+        self._by_question: dict[tuple[int, bytes], _OpenQuery] = {}
 
     def submit(self, request: Request, now: int) -> None:
         """Queue a local query for sending to a member. The request completes no later than its deadline."""
         if isinstance(request, Interruption):
             request = request.query
-            asked = self._by_question.get((request.sequence, request.body))
-            if asked is not None and request in asked.requests:
-                self._end(asked, request, b"", None)
+            open_query = self._by_question.get((request.sequence, request.body))
+            if open_query is not None and request in open_query.requests:
+                self._finish(open_query, request, b"", None)
             return
         if len(request.body) > BODY_SIZE_BYTES_MAX:
             request.error = too_large("the query", "entry_size_bytes_max", BODY_SIZE_BYTES_MAX, len(request.body))
@@ -89,42 +95,49 @@ class LocalClient:
             self._out.completed.append(request)
             return
         question = (request.sequence, request.body)
-        asked = self._by_question.get(question)
-        if asked is None:
-            self._number += 1
-            asked = _Asked(LocalQuery(self._number, *question), now + SILENCE_MS)
-            self._asked[self._number] = self._by_question[question] = asked
-            self.outgoing.append(asked.query)
-        asked.requests[request] = None
+        open_query = self._by_question.get(question)
+        if open_query is None:
+            self._last_number += 1
+            open_query = _OpenQuery(LocalQuery(self._last_number, *question), now + SILENCE_MS)
+            self._by_number[self._last_number] = open_query
+            self._by_question[question] = open_query
+            self.outgoing.append(open_query.query)
+        open_query.requests[request] = None
         self.pending_count += 1
-        self.timer.no_later_than(min(request.deadline_ms, asked.late_ms))
+        self.timer.no_later_than(min(request.deadline_ms, open_query.late_ms))
 
     def receive(self, member: str, reply: LocalReply, now: int) -> None:
-        asked = self._asked.get(reply.number)
-        if asked is None:
+        open_query = self._by_number.get(reply.number)
+        if open_query is None:
             return  # another member has answered, or no request is waiting any more
         if reply.body:
             is_success = commands.is_success(reply.body)
-            for request in list(asked.requests):
-                self._end(asked, request, reply.body, None if is_success else commands.error_reply(reply.body))
-        elif member == self.member and not self._switch_member(now):
-            asked.late_ms = now + SILENCE_MS
-            self.outgoing.append(asked.query)
+            for request in list(open_query.requests):
+                error = None if is_success else commands.error_reply(reply.body)
+                self._finish(open_query, request, reply.body, error)
+            return
+        # An empty reply means that the member cannot answer now. Ask another one, or the same one if there is no other.
+        if member == self.member and not self._switch_member(now):
+            open_query.late_ms = now + SILENCE_MS
+            self.outgoing.append(open_query.query)
 
-    def _end(self, asked: _Asked, request: Request, reply: bytes | None, error: CoordError | None) -> None:
+    def _finish(self, open_query: _OpenQuery, request: Request, reply: bytes | None, error: CoordError | None) -> None:
         request.reply = reply
         request.error = error
         self._out.completed.append(request)
         self.pending_count -= 1
-        del asked.requests[request]
-        if not asked.requests:
-            del self._asked[asked.query.number], self._by_question[asked.query[1:]]
+        del open_query.requests[request]
+        if not open_query.requests:
+            query = open_query.query
+            del self._by_number[query.number]
+            del self._by_question[query.applied_index, query.body]
 
     # -- choosing the member
 
     def choose(self, members: Collection[str], leader: str, preferred: str, now: int) -> None:
         """Reconsider which member receives local queries, given the reachable `members` and the current `leader`."""
-        has_more = len(members) > len(self._members)
+        has_new_member = len(members) > len(self._members)
+        is_on_leader = self.member == leader and leader != preferred
         chose_blindly = not self._leader and not preferred  # the leader was not known yet
         is_preferred_new = preferred in members and (preferred not in self._members or preferred != self._preferred)
         self._members = list(members)
@@ -136,17 +149,18 @@ class LocalClient:
         elif self.member not in members:
             self.member = None
             self._switch_member(now)
-        elif (has_more or chose_blindly) and self.member == leader != preferred:
-            self._switch_member(now)
+        elif is_on_leader and (has_new_member or chose_blindly):
+            self._switch_member(now)  # spare the leader, if there is a follower
 
     def _switch_member(self, now: int) -> bool:
         """Switch all queries to another member. Return False if there is no other member."""
         others = [name for name in self._members if name != self.member]
-        others = [name for name in others if name != self._leader] or others
         if not others:
             return False
+        followers = [name for name in others if name != self._leader]
+        candidates = followers or others
         self._choice += 1
-        self.member = others[self._choice % len(others)]
+        self.member = candidates[self._choice % len(candidates)]
         self.ask_again(now)
         return True
 
@@ -156,9 +170,9 @@ class LocalClient:
 
     def ask_again(self, now: int) -> None:
         """Resend all open queries, because the member has lost them or has been replaced by another member."""
-        self.outgoing = [asked.query for asked in self._asked.values()]
-        for asked in self._asked.values():
-            asked.late_ms = now + SILENCE_MS
+        self.outgoing = [open_query.query for open_query in self._by_number.values()]
+        for open_query in self._by_number.values():
+            open_query.late_ms = now + SILENCE_MS
 
     # -- time
 
@@ -166,21 +180,22 @@ class LocalClient:
         """Fail the requests whose deadline has passed, and switch members if the current one is not responding."""
         is_silent = False
         self.timer.set(NEVER)
-        for asked in list(self._asked.values()):
-            for request in list(asked.requests):
+        for open_query in list(self._by_number.values()):
+            for request in list(open_query.requests):
                 if now >= request.deadline_ms:
                     text = "no member could answer in time; nothing was changed. Check `coordlib status`"
-                    self._end(asked, request, None, NoQuorum(text))
+                    self._finish(open_query, request, None, NoQuorum(text))
                 else:
                     self.timer.no_later_than(request.deadline_ms)
-            asked.late_ms = max(asked.late_ms, self._busy_until)
-            is_silent = is_silent or (bool(asked.requests) and now >= asked.late_ms)
+            open_query.late_ms = max(open_query.late_ms, self._busy_until)
+            if open_query.requests and now >= open_query.late_ms:
+                is_silent = True
         if is_silent and not self._switch_member(now):
             self.ask_again(now)
-        for asked in self._asked.values():
-            self.timer.no_later_than(asked.late_ms)
+        for open_query in self._by_number.values():
+            self.timer.no_later_than(open_query.late_ms)
 
     def fail_all(self, error: CoordError) -> None:
-        for asked in list(self._asked.values()):
-            for request in list(asked.requests):
-                self._end(asked, request, None, error)
+        for open_query in list(self._by_number.values()):
+            for request in list(open_query.requests):
+                self._finish(open_query, request, None, error)

@@ -113,31 +113,12 @@ class Supervisor:
             join(self._thread, QUIET_SECONDS)  # the flag is set just before the thread exits
 
     def _main(self) -> None:
-        seen_ms = monotonic_ms()
-        settle_ms = seen_ms + SETTLE_MS
         try:
-            while not self._stopping.is_set():
-                now = monotonic_ms()
-                is_right = self._check_member(now)
-                is_up = is_right and self._client.leader_of_member is not None
-                if is_up:
-                    self._note_member(now)
-                elif is_right and self._client.mismatch_of_member:
-                    self.problem = self._client.mismatch_of_member
-                    self._fail_start(StartError(self.problem))
-                if not self._client.view.session_id:
-                    settle_ms = now + SETTLE_MS
-                elif now >= settle_ms:
-                    self.settled.set()
-                if is_up and self.settled.is_set():
-                    seen_ms = now
-                    pause_seconds = CHECK_SECONDS_MAX
-                else:
-                    pause_seconds = min(max(CHECK_SECONDS_MIN, (now - seen_ms) / 20_000), CHECK_SECONDS_MAX)
-                self._stopping.wait(pause_seconds)
+            self._supervise()
         except Exception as error:
             log.exception("coordlib: the supervisor of the member failed", extra={"event": "node.bug"})
-            self.problem = self.final_problem = f"a bug in coordlib stopped its supervisor: {error!r}"
+            self.problem = f"a bug in coordlib stopped its supervisor: {error!r}"
+            self.final_problem = self.problem
             self._fail_start(InvariantViolation(self.problem))
             self._stopping.wait(threading.TIMEOUT_MAX)
         finally:
@@ -147,16 +128,47 @@ class Supervisor:
             finally:
                 self._stopped.set()
 
+    def _supervise(self) -> None:
+        """Check on the member repeatedly, until the supervisor is asked to stop."""
+        last_up_ms = monotonic_ms()
+        settle_ms = last_up_ms + SETTLE_MS
+        while not self._stopping.is_set():
+            now = monotonic_ms()
+            is_reliable = self._check_member(now)
+            is_up = is_reliable and self._client.leader_of_member is not None
+            if is_up:
+                self._note_member(now)
+            elif is_reliable and self._client.mismatch_of_member:
+                self.problem = self._client.mismatch_of_member
+                self._fail_start(StartError(self.problem))
+
+            # Once the client has had a session for `SETTLE_MS`, the start no longer waits for this host's member.
+            if not self._client.view.session_id:
+                settle_ms = now + SETTLE_MS
+            elif now >= settle_ms:
+                self.settled.set()
+
+            if is_up and self.settled.is_set():
+                last_up_ms = now
+                pause_seconds = CHECK_SECONDS_MAX
+            else:
+                # Pause for a twentieth of the time for which the member has been down.
+                down_seconds = (now - last_up_ms) / 1000
+                pause_seconds = min(max(CHECK_SECONDS_MIN, down_seconds / 20), CHECK_SECONDS_MAX)
+            self._stopping.wait(pause_seconds)
+
     def _note_member(self, now: int) -> None:
         """Record that the correct member is running and that the client is connected to it."""
-        self.has_run |= bool(self._client.cluster_uuid)
-        self.problem = "does its disk answer?"
+        if self._client.cluster_uuid:
+            self.has_run = True
+        self.problem = "does its disk answer?"  # the explanation in case the member stops answering
         self.final_problem = ""
         if self._client.leader_of_member:
             self.start_error = None
             self.settled.set()
 
     def _fail_start(self, error: CoordError) -> None:
+        """Make the cluster object's start fail with `error`, unless it has already stopped waiting for the member."""
         if not self.settled.is_set():
             self.start_error = error
             self.settled.set()

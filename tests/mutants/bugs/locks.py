@@ -128,7 +128,7 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.node.client.session:SessionClient._earliest_expiry",
-                "return sent_ms + ttl - (ttl * self._timing.drift_percent + 99) // 100",
+                "return sent_ms + ttl - drift_ms",
                 "return _mutant_hit(sent_ms + ttl)",
             )
         ],

@@ -142,7 +142,7 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.node.client.kernel:ClientKernel._begin_detour",
-                "if len(self._up) > 1 and",
+                "if len(self._connected) > 1 and",
                 "if _mutant_hit(False) and",
             )
         ],
@@ -155,7 +155,8 @@ MUTANTS = (
             Edit(
                 "coordlib.node.client.kernel:ClientKernel.collect",
                 "self.out.send(session.leader, Requests(",
-                "self.out.send(_mutant_hit(self.nearest) if self.nearest in self._up else session.leader, Requests(",
+                "self.out.send(_mutant_hit(self.nearest) if self.nearest in self._connected else session.leader, "
+                "Requests(",
             )
         ],
     ),
