@@ -9,6 +9,7 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from coordlib.errors import ConfigError
@@ -164,14 +165,13 @@ def dying_with_this_process() -> Callable[[], None] | None:
         return None
     # Look the function up now, because the child of a threaded process must not take the dynamic loader's lock.
     prctl = ctypes.CDLL(None).prctl
-    parent = os.getpid()
+    return partial(_die_with_parent, prctl, os.getpid())
 
-    def die_with_parent() -> None:
-        prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
-        if os.getppid() != parent:  # it died before the call
-            os._exit(1)
 
-    return die_with_parent
+def _die_with_parent(prctl: Callable[..., int], parent_pid: int) -> None:
+    prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+    if os.getppid() != parent_pid:  # it died before the call
+        os._exit(1)
 
 
 def seed_c_random() -> None:
