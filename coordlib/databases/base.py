@@ -204,7 +204,7 @@ class Failures:
         self.error: Exception | None = None
         self._dialect = dialect
         self._savepoints: list[str] = []  # their names, oldest first
-        self._savepoints_at_failure = 0  # how many existed when the statement failed
+        self._savepoints_at_failure = 0  # how many of them were set before the statement failed
 
     def note(self, error: Exception) -> None:
         """Record that a statement failed with `error`. Only the first failure is kept."""
@@ -233,6 +233,7 @@ class Failures:
         position = len(self._savepoints) - 1 - later_count
         if verb == "release":
             del self._savepoints[position:]
+            self._savepoints_at_failure = min(self._savepoints_at_failure, position)
             return
         del self._savepoints[position + 1 :]  # a rollback keeps the savepoint itself
         if self.error is not None and position < self._savepoints_at_failure:

@@ -157,6 +157,8 @@ def test_a_rollback_to_an_earlier_savepoint_clears_an_error(ledger: SQLite, path
         (["SAVEPOINT a", "!", "SAVEPOINT b", 'ROLLBACK TO "a"'], True),
         (["SAVEPOINT a", "SAVEPOINT a", "!", "ROLLBACK TO a", "ROLLBACK TO a"], True),
         (["SAVEPOINT a", "!", "RELEASE a"], False),
+        (["SAVEPOINT a", "!", "RELEASE a", "SAVEPOINT b", "ROLLBACK TO b"], False),
+        (["SAVEPOINT a", "SAVEPOINT b", "!", "RELEASE b", "ROLLBACK TO a"], True),
         (["SAVEPOINT a", "SAVEPOINT b", "RELEASE SAVEPOINT a", "!", "ROLLBACK TO [b]"], False),
         (["SAVEPOINT a", "!", "!", "ROLLBACK TO a", "!"], False),
         (["SELECT 'SAVEPOINT a'", "!"], False),
