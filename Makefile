@@ -37,12 +37,12 @@ shop: $(DEV) ## Run two web services that share transactions, until Ctrl-C (need
 	@$(PY) -m examples.shop
 
 # A broken link is an error. To preview pages while you edit them, run `.venv/bin/mkdocs serve`.
-docs: $(VENV)/.extra-docs ## Build the documentation site
+docs: $(VENV)/.group-docs ## Build the documentation site
 	NO_MKDOCS_2_WARNING=1 $(PY) -m mkdocs build --strict
 	@echo "Open build/site/index.html"
 
 ## Everyday checks
-.PHONY: format lint test test-slow coverage
+.PHONY: format lint test test-all coverage
 
 format: $(DEV) ## Format the code and the Markdown files
 	$(PY) -m ruff check --fix-only .
@@ -60,18 +60,19 @@ WORKERS ?= $(shell expr $$(getconf _NPROCESSORS_ONLN) + 1)
 IN_PARALLEL := --quiet --numprocesses $(WORKERS) --dist worksteal
 
 # By default, the contract suite runs on local() and on a sample of its other configurations, which are called cells.
-# CELLS=all runs only that suite, in every cell. CELLS=rest runs the cells that are not in the sample.
+# CELLS=etcd, for example, runs only that suite, in the cells of one kind of cluster.
 CELLS ?= $(or $(LOG),$(if $(SHARDS),shards))
-test: $(DEV) ## Run the tests; ARGS is passed to pytest
-	$(PY) $(IMITATION) -m pytest $(IN_PARALLEL) -m "not slow" $(if $(CELLS),--cells $(CELLS) tests/contract) $(ARGS)
+test: $(VENV)/.group-test ## Test every feature, in about three minutes; ARGS is passed to pytest
+	$(PY) $(IMITATION) -m pytest $(IN_PARALLEL) --suite quick $(if $(CELLS),--cells $(CELLS) tests/contract) $(ARGS)
 
-# The timeout is generous because it only has to catch a test that hangs, and these tests slow each other down.
-test-slow: $(DEV) $(VENV)/.extra-test-slow ## Run the slow tests, which use browsers, real servers and real faults
-	$(PY) -m pytest $(IN_PARALLEL) --timeout 600 -m slow $(ARGS)
+# The timeout is generous because it only has to catch a test that hangs, and the slow tests slow each other down.
+ALL_TESTS := $(IN_PARALLEL) --cells all --timeout 600
+test-all: $(DEV) $(VENV)/.group-test-servers ## Run all tests, with every driver, framework and kind of cluster
+	$(PY) $(IMITATION) -m pytest $(ALL_TESTS) $(ARGS)
 
-coverage: $(DEV) $(VENV)/.extra-test-slow ## Measure the branch coverage of all tests, including child processes
+coverage: $(DEV) $(VENV)/.group-test-servers ## Measure the branch coverage of all tests, including child processes
 	$(PY) -m coverage erase
-	$(PY) -m coverage run -m pytest $(IN_PARALLEL) --timeout 600 $(ARGS)
+	$(PY) -m coverage run -m pytest $(ALL_TESTS) $(ARGS)
 	$(PY) -m coverage combine --quiet
 	$(PY) -m coverage report
 	$(PY) -m coverage html
@@ -148,7 +149,7 @@ powercuts: $(DEV) ## Simulate power cuts on a real file system (needs root)
 ## Compatibility
 .PHONY: servers versions orm-suites orm-suites-sqlalchemy orm-suites-django
 
-servers: $(DEV) $(VENV)/.extra-test-slow ## Run every application server with every framework (needs PostgreSQL and Redis)
+servers: $(DEV) $(VENV)/.group-test-servers ## Run every application server with every framework (needs PostgreSQL and Redis)
 	REQUIRE_DATABASES=1 $(PY) -m pytest --verbose --all-frameworks tests/integration/test_application_servers.py $(ARGS)
 
 # These environments deliberately ignore constraints.txt. The newest Django needs a recent Python.
@@ -160,7 +161,9 @@ DATABASE_TESTS := tests/integration/databases
 versions: versions-oldest versions-newest ## Test the oldest and newest ORMs and drivers (needs the database servers)
 versions-%:
 	$(if $(filter newest,$*),$(NEWEST_PYTHON),$(PYTHON)) -m venv --clear build/$@
-	build/$@/bin/pip install --quiet --editable '.[test,mysqlclient]' $(if $(filter oldest,$*),$(OLDEST))
+	build/$@/bin/pip install --quiet 'pip>=25.1'
+	build/$@/bin/pip install --quiet --editable '.[mysqlclient]' --group test-integrations \
+		$(if $(filter oldest,$*),$(OLDEST))
 	build/$@/bin/pip list | grep -iE '^(asyncpg|django|mysqlclient|psycopg|psycopg2-binary|pymysql|sqlalchemy) '
 	REQUIRE_DATABASES=1 REQUIRE_MYSQLCLIENT=1 build/$@/bin/pytest $(IN_PARALLEL) $(DATABASE_TESTS) tests/integration/web \
 		tests/integration/effects $(ARGS)
@@ -191,7 +194,7 @@ BENCH_PYTHON ?= $(shell $(SYSTEM_PYTHON) -c 'import ensurepip, sys; sys.exit(sys
 	&& echo $(SYSTEM_PYTHON) || echo $(PYTHON))
 BENCH_VENV = build/bench-$(subst /,-,$(BENCH_PYTHON))
 bench: ## Compare coordlib with etcd, PostgreSQL, Redis and ZooKeeper, in about 25 minutes
-	@$(MAKE) --silent PYTHON=$(BENCH_PYTHON) VENV=$(BENCH_VENV) $(BENCH_VENV)/.extra-test
+	@$(MAKE) --silent PYTHON=$(BENCH_PYTHON) VENV=$(BENCH_VENV) $(BENCH_VENV)/.group-test-integrations
 	@$(BENCH_VENV)/bin/python -m benchmarks $(ARGS)
 
 soak: MINUTES = 30
@@ -207,15 +210,17 @@ failover: $(DEV) ## Count the second holders of each system's lock when its serv
 ## Maintenance
 .PHONY: hooks update-pins clean
 
-hooks: $(DEV) $(VENV)/.extra-maintenance ## Install a Git hook that formats and lints before each commit
+hooks: $(DEV) $(VENV)/.group-maintenance ## Install a Git hook that formats and lints before each commit
 	$(PY) -m pre_commit install
 
 # UPGRADE= only adds and removes pins after a change to pyproject.toml. UPGRADE="-P ruff" upgrades one package.
 UPGRADE ?= --upgrade
+GROUPS := test-integrations test-servers lint release maintenance docs
 update-pins: | $(VENV)/.created ## Pin the newest version of every package in constraints.txt
 	$(PY) -m pip install --quiet --constraint constraints.txt uv
-	$(PY) -m uv pip compile --quiet --universal --python-version 3.11 --all-extras --no-annotate $(UPGRADE) \
-		--custom-compile-command "make update-pins" --output-file constraints.txt pyproject.toml
+	echo '--editable .' | $(PY) -m uv pip compile --quiet --universal --python-version 3.11 --no-annotate $(UPGRADE) \
+		--all-extras $(addprefix --group ,$(GROUPS)) --no-emit-package coordlib \
+		--custom-compile-command "make update-pins" --output-file constraints.txt pyproject.toml -
 
 clean: ## Delete .venv, the caches and all build output
 	rm -rf $(VENV) build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis
@@ -223,7 +228,7 @@ clean: ## Delete .venv, the caches and all build output
 
 # Unlike pip's --constraint option, these variables also pin the build backend, in old and new versions of pip.
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
-INSTALL := PIP_CONSTRAINT=constraints.txt PIP_BUILD_CONSTRAINT=constraints.txt $(PY) -m pip install --quiet --editable
+INSTALL := PIP_CONSTRAINT=constraints.txt PIP_BUILD_CONSTRAINT=constraints.txt $(PY) -m pip install --quiet
 
 # Each of these rules creates its marker file last, so that an interrupted installation is repeated.
 $(VENV)/.created:
@@ -233,13 +238,22 @@ $(VENV)/.created:
 	@touch $@
 
 $(VENV)/.installed-library: pyproject.toml constraints.txt | $(VENV)/.created
-	$(INSTALL) .
+	$(INSTALL) --editable .
 	@touch $@
 
 $(VENV)/.extra-%: pyproject.toml constraints.txt | $(VENV)/.created
-	$(INSTALL) '.[$*]'
+	$(INSTALL) --editable '.[$*]'
 	@touch $@
 
-$(DEV): pyproject.toml constraints.txt | $(VENV)/.created
-	$(INSTALL) '.[test,lint]'
+# The pip that comes with Python may be too old for dependency groups.
+$(VENV)/.recent-pip: | $(VENV)/.created
+	$(INSTALL) 'pip>=25.1'
+	@touch $@
+
+$(VENV)/.group-%: pyproject.toml constraints.txt | $(VENV)/.recent-pip
+	$(INSTALL) --editable . --group $*
+	@touch $@
+
+$(DEV): pyproject.toml constraints.txt | $(VENV)/.recent-pip
+	$(INSTALL) --editable . --group test-integrations --group lint
 	@touch $@

@@ -21,6 +21,7 @@ import coordlib
 from coordlib.integrations import queues
 from coordlib.testing.databases import MariaDBServer, MySQLServer, PostgreSQLServer
 from coordlib.testing.etcd import EtcdCluster
+from tests.support import suites
 from tests.support.clusters import ThreeMembers
 from tests.support.command_line import Members, start_members
 from tests.support.database_servers import WITHOUT_FSYNC, running
@@ -45,13 +46,11 @@ for _library in queues.QUEUE_CLASSES:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """
-    Report how many tests were skipped for each missing program, and write the file of `--list-skipped`.
+    Report how many tests were skipped for each missing program.
 
     A missing program is recognised by the reason for the skip, which has the form "NAME is not installed: COMMAND".
     """
     skipped = terminalreporter.stats.get("skipped", [])
-    if path := terminalreporter.config.getoption("list_skipped"):
-        path.write_text("".join(sorted({f"{report.nodeid}\n" for report in skipped})), "utf-8")
     reasons = Counter(report.longrepr[2].removeprefix("Skipped: ") for report in skipped)
     missing = {reason: count for reason, count in reasons.items() if " is not installed: " in reason}
     for reason, count in sorted(missing.items()):
@@ -187,11 +186,31 @@ def long_commit_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all-frameworks", action="store_true", help="run each application server with every framework")
     parser.addoption(
-        "--list-skipped", type=Path, metavar="FILE", help="write the skipped tests to FILE; `pytest @FILE` runs them"
+        "--suite",
+        default="all",
+        choices=["all", "quick", "rest"],
+        help="run only the quick suite, or only the rest; see tests/support/suites.py",
     )
     parser.addoption(
         "--cells",
         default="sample",
-        choices=["sample", "rest", "all", "local", "members", "etcd", "shards", "aged"],
+        choices=["sample", "all", "local", "members", "etcd", "shards", "aged"],
         help="which combinations of API and backend the contract suite runs on; see tests/contract/conftest.py",
     )
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Keep the quick suite from importing other test modules, whose packages may not be installed."""
+    is_module = collection_path.match("test_*.py")
+    if is_module and config.getoption("--suite") == "quick" and not suites.has_quick_tests(collection_path):
+        return True
+    return None  # let pytest's other rules decide
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
+    """Drop the tests that are not in the suite that `--suite` selects."""
+    suite = config.getoption("--suite")
+    if suite == "quick":
+        items[:] = [item for item in items if suites.is_quick(item)]
+    elif suite == "rest":
+        items[:] = [item for item in items if not suites.is_quick(item)]

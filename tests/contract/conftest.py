@@ -20,8 +20,8 @@ each test runs on it with only one API.
 - A test without the `cluster` fixture creates its own clusters, processes or simulation, and runs once.
 
 `--cells all` runs every cell, and `--cells etcd` runs the cells of one backend. By default, each test runs once on the
-local backend, and also in a fixed sample of its other cells, which never includes `aged`. `--cells rest` runs the cells
-that the default leaves out.
+local backend, and also in a fixed sample of its other cells, which never includes `aged`. With `--cells all`, the cells
+outside that sample count as slow tests.
 """
 
 from __future__ import annotations
@@ -64,26 +64,23 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     elif metafunc.definition.get_closest_marker("aged_only"):
         backends = ["aged"]
     cells = [Cell(api, backend) for backend in backends for api in (apis[:1] if backend == "aged" else apis)]
-    rest = [
-        cell for cell in cells if cell != Cell(apis[0], "local") and not _is_in_sample(metafunc.definition.name, cell)
-    ]
+    default_cell = Cell(apis[0], "local")
+    sample = [cell for cell in cells if cell == default_cell or _is_in_sample(metafunc.definition.name, cell)]
     wanted = metafunc.config.getoption("--cells")
     if wanted == "sample":
-        cells = [cell for cell in cells if cell not in rest]
-    elif wanted == "rest":
-        cells = rest
-    elif wanted != "all":
-        cells = [cell for cell in cells if cell.backend == wanted]
-    metafunc.parametrize("cell", cells, ids="-".join)
+        parameters = [pytest.param(cell) for cell in sample]
+    elif wanted == "all":
+        parameters = [pytest.param(cell, marks=[] if cell in sample else [pytest.mark.slow]) for cell in cells]
+    else:
+        parameters = [pytest.param(cell) for cell in cells if cell.backend == wanted]
+    metafunc.parametrize("cell", parameters, ids="-".join)
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     """Drop the tests that do not run in any of the cells selected by `--cells`."""
 
     def is_wanted(item: pytest.Function) -> bool:
-        if "cell" in item.fixturenames:
-            return isinstance(item.callspec.params["cell"], Cell)
-        return bool(config.getoption("--cells") != "rest")
+        return "cell" not in item.fixturenames or isinstance(item.callspec.params["cell"], Cell)
 
     items[:] = filter(is_wanted, items)
 

@@ -138,7 +138,7 @@ def test_the_redis_and_etcd_examples_in_the_migration_guide_run(system: str, req
 @pytest.mark.parametrize("library", ["Dask", "Ray", "joblib"])
 def test_the_tasks_in_the_ids_guide_mint_distinct_ids(library: str) -> None:
     if importlib.util.find_spec(library.lower()) is None:
-        pytest.skip(f"{library} is not installed: `make test-slow` installs it if it supports this Python")
+        pytest.skip(f"{library} is not installed: `make test-all` installs it if it supports this Python")
     blocks = {block.partition("\n")[0]: block for block in BLOCK.findall(PAGES[ROOT / "docs/guide/ids.md"])}
     Path("shop").mkdir()
     Path("shop/ids.py").write_text(blocks["# shop/ids.py"], "utf-8")

@@ -75,8 +75,8 @@ def distributions() -> dict[str, set[str]]:
     return {module: set(map(canonicalize_name, names)) for module, names in found}
 
 
-def test_every_user_facing_extra_is_tested() -> None:
-    assert EXTRAS.keys() - USES.keys() == {"test", "test-slow", "lint", "docs", "release", "maintenance"}
+def test_every_extra_is_tested() -> None:
+    assert EXTRAS.keys() <= USES.keys()
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-pytest.importorskip("sysv_ipc", reason="tooz[ipc] is not installed: `make test-slow` installs it")
+pytest.importorskip("sysv_ipc", reason="tooz[ipc] is not installed: `make test-all` installs it")
 
 from tooz import ToozError, coordination
 from tooz.tests import test_coordination, test_partitioner

@@ -1,0 +1,98 @@
+"""
+The division of the tests into the quick suite, which `make test` runs, and the rest.
+
+The quick suite exercises every feature with one driver and one framework of each kind, so it needs few packages. It
+consists of the modules in `QUICK_MODULES`, without their slow tests and without the variants for other databases and
+drivers, plus the `QUICK_TESTS`. It imports no other test module.
+"""
+
+from __future__ import annotations
+
+from fnmatch import fnmatch
+from pathlib import Path
+
+import pytest
+
+TESTS = Path(__file__).resolve().parents[1]
+
+QUICK_MODULES = (
+    "contract/*",
+    "simulation/*",
+    "support/*",
+    "unit/*",
+    "faults/test_powercuts.py",
+    "faults/test_verdict.py",
+    "integration/cli/test_admin_commands.py",
+    "integration/cli/test_client_keys.py",
+    "integration/cli/test_commands.py",
+    "integration/cli/test_data.py",
+    "integration/cli/test_members.py",
+    "integration/cli/test_releases.py",
+    "integration/cli/test_run.py",
+    "integration/cli/test_tx.py",
+    "integration/databases/test_django.py",
+    "integration/databases/test_django_row_locks.py",
+    "integration/databases/test_postgresql.py",
+    "integration/databases/test_shared_sessions.py",
+    "integration/databases/test_sqlalchemy.py",
+    "integration/databases/test_transactions.py",
+    "integration/effects/test_mail.py",
+    "integration/monitoring/test_instruments.py",
+    "integration/monitoring/test_web.py",
+    "integration/test_calls_over_sockets.py",
+    "integration/test_local_dir.py",
+    "integration/test_pytest_plugin.py",
+    "integration/transports/test_zmq.py",
+    "integration/web/test_refusals.py",
+    "integration/web/test_server_errors.py",
+    "project/test_architecture.py",
+    "project/test_readme.py",
+    "project/test_references.py",
+)
+
+# These tests are slow, but nothing quicker shows the same promise of the README with real processes.
+QUICK_TESTS = {
+    "integration/recovery/test_failure_table.py": "test_leader_dies_with_a_decision",
+    "project/test_service_guides.py": "test_the_two_services_in_the_readme_commit_together",
+}
+
+# These modules test coordlib against libraries that the quick suite does not install.
+EXCEPT_MODULES = (
+    "contract/contrib/test_cpython_suites.py",
+    "contract/contrib/test_eventsourcing.py",
+    "contract/contrib/test_schedulers.py",
+    "contract/contrib/test_tooz.py",
+    "contract/ids/test_other_generators.py",
+    "unit/txn/test_aborts.py",
+)
+
+# A test is a variant for another database or driver if one of its parameters or fixtures has one of these names.
+OTHER_DATABASES = frozenset(
+    ["asyncpg", "maria", "mariadb", "mariadb_server", "mysql", "mysql_server", "mysqldb", "psycopg2", "pymysql"]
+)
+
+
+def is_in_quick_modules(module: str) -> bool:
+    """Return True if `QUICK_MODULES` covers `module`, which is a path relative to the folder of the tests."""
+    return module not in EXCEPT_MODULES and any(fnmatch(module, pattern) for pattern in QUICK_MODULES)
+
+
+def has_quick_tests(path: Path) -> bool:
+    module = path.relative_to(TESTS).as_posix()
+    return module in QUICK_TESTS or is_in_quick_modules(module)
+
+
+def is_quick(test: pytest.Function) -> bool:
+    if _is_for_another_database(test):
+        return False
+    module = test.path.relative_to(TESTS).as_posix()
+    if QUICK_TESTS.get(module) == test.originalname:
+        return True
+    return is_in_quick_modules(module) and test.get_closest_marker("slow") is None
+
+
+def _is_for_another_database(test: pytest.Function) -> bool:
+    names = set(test.fixturenames)
+    if hasattr(test, "callspec"):
+        names.update(test.callspec.id.lower().split("-"))
+    return not names.isdisjoint(OTHER_DATABASES)
