@@ -16,7 +16,7 @@ WITH_LOG := $(if $(LOG),--log $(LOG))
 SHARDS ?=
 WITH_SHARDS := $(if $(SHARDS),--shards $(SHARDS))
 
-# IMITATE=macos runs demo or test under an imitation of macOS. See docs/internals/platforms.md.
+# IMITATE=macos runs demo, test or test-all under an imitation of macOS. See docs/internals/platforms.md.
 IMITATION := $(if $(IMITATE),-m tests.support.imitation $(IMITATE))
 
 ## Getting started

@@ -39,7 +39,7 @@ def import_driver(name: str) -> Any:
     """
     Import a database driver.
 
-    `make test` does not install mysqlclient, which needs a compiler. If it is missing, the test is skipped, or fails
+    No dependency group has mysqlclient, which needs MySQL's headers. If it is missing, the test is skipped, or fails
     with REQUIRE_MYSQLCLIENT=1.
     """
     if name != "MySQLdb" or os.environ.get("REQUIRE_MYSQLCLIENT") == "1":

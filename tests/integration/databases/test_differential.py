@@ -142,7 +142,7 @@ def as_documented(own: Observation, application: str, mode: Mode) -> Observation
     return expected
 
 
-# `make test` runs each framework and each script at least once.
+# The cases that are not marked as slow cover each framework and each script.
 QUICK = {("django-plain", successes), ("django-atomic_requests", errors), ("flask", burst), ("fastapi-asyncpg", errors)}
 CASES = [
     pytest.param(*case, marks=() if case in QUICK else pytest.mark.slow)
