@@ -126,7 +126,7 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         with cluster.transaction():
             Reservation.objects.create(sku="apple")
 
-    Implicit joining is a provisional feature: it relies on patches, and after 0.4.0 it may change in any minor release.
+    Implicit joining is a provisional feature: it relies on patches, and it may change in any minor release.
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database, and different

@@ -229,7 +229,7 @@ class SQLAlchemy(_EngineResource[Session]):
             session.add(Order(number="o-1"))
             session.commit()
 
-    Implicit joining is a provisional feature: it relies on patches, and after 0.4.0 it may change in any minor release.
+    Implicit joining is a provisional feature: it relies on patches, and it may change in any minor release.
 
     The stable alternative is `Transaction.enlist`. It returns a new `Session` that is committed and closed at the end
     of the block, whose objects do not expire, and whose `rollback()` aborts the whole transaction.
