@@ -10,6 +10,15 @@ deeper than 16, because no correct node writes any of these. Only user values ma
 It does not check the types of map keys, the ranges of integers, or whether the shortest encoding was used, and it
 returns `undefined` and other simple values as cbor2's own types. The message schemas reject all of these, so checking
 here would traverse every value twice. Only data written by a client gets an extra check, in `check_keys`.
+
+The module has these parts:
+
+* Encoding. `encode` is the default, `encode_interruptibly` is for threads that may receive Ctrl-C, and
+  `encode_canonical` is for values whose bytes must not depend on the order of dict keys.
+* Decoding. `decode` is the default, `decode_untrusted` is for data that a client has written, and `read` is a faster
+  variant that ignores trailing bytes.
+* Scanning the bytes without building objects: `check_keys`, `heads` and `measure`. These let a node reject a request
+  that would be expensive to decode.
 """
 
 from __future__ import annotations
@@ -49,15 +58,21 @@ UNCHECKED_SIZE_BYTES_MAX = 4096
 
 UINT, NEGATIVE, BYTES, TEXT, ARRAY, MAP, TAG = range(7)  # major types
 
-# Each item begins with a *head* (RFC 8949 §3). The upper three bits of its first byte are the major type, and the
-# lower five give the *argument*, which is a value, a length or a tag number. Up to 23, those bits are the argument
-# itself. 24 to 27 mean that it follows in the next 1, 2, 4 or 8 bytes.
+# Each item begins with a *head* (RFC 8949 §3). The upper three bits of its first byte (`byte >> 5`) are the major type.
+# The lower five (`byte & 31`) give the *argument*, which is a value, a length or a tag number:
+#
+#    0 to 23   The bits are the argument itself.
+#   24 to 27   The argument follows in the next 1, 2, 4 or 8 bytes, which is `1 << (bits - 24)` bytes.
+#   28 to 31   Reserved, or an indefinite length. The decoder rejects both.
+#
+# The head of a string is followed by its content. The head of an array, a map or a tag is followed by its *children*:
+# the elements, the alternating keys and values, or the one tagged item.
 
 MALFORMED = (cbor2.CBORDecodeError, ValueError, TypeError, OverflowError, RecursionError)
 """The exceptions that cbor2 raises for invalid data. Catch only these, because a signal handler may raise any other."""
 
-# Tags that cbor2 decodes without calling `tag_hook`.
-# Found by trying 0..70000; a test repeats this for the installed version.
+# cbor2 calls `tag_hook` only for tags that it does not know, so the tags that it does know have to be refused one by
+# one. This list was found by trying the numbers from 0 to 70000, and a test repeats that for the installed version.
 _BUILTIN_TAGS = (
     *(0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100),
     *(256, 258, 260, 261, 1004, 43000, 55799),
@@ -84,6 +99,7 @@ def allow_tags(tags: Mapping[int, Callable[[Any, bool], Any] | None]) -> dict[in
     `tags` maps each tag number to a function that decodes its content, or to None to use cbor2's built-in decoder.
     """
     allowed = {**_NO_TAGS, **tags}
+    # cbor2 uses its built-in decoder for a tag that is left out.
     return {tag: decoder for tag, decoder in allowed.items() if decoder is not None}
 
 
@@ -107,8 +123,8 @@ encode_interruptibly: Callable[..., bytes] = functools.partial(
 """
 A variant of `encode` for application threads, which can be interrupted safely but takes twice as long.
 
-`encode` runs Python code to check whether an array is a mapping. If Ctrl-C arrives at that point, cbor2 prints the
-exception and continues.
+Inside `encode`, cbor2 runs Python code to check whether a list or tuple is a mapping. If Ctrl-C arrives at that point,
+cbor2 prints the `KeyboardInterrupt` and continues, so the interrupt is lost. Naming the encoder avoids that check.
 """
 
 
@@ -170,19 +186,19 @@ def check_keys(data: bytes) -> None:
         argument = data[offset] & 31
         offset += 1
         items_left -= 1
-        is_key = is_map and items_left % 2 == 1
+        is_key = is_map and items_left % 2 == 1  # a key leaves its value and a number of whole pairs
         if is_key and major != TEXT and major != BYTES:
             raise CBORError("malformed CBOR: the key of a map is not a string")
         if argument > 27:
-            return  # an indefinite length, at which the decoder stops
-        if argument >= 24:
+            return  # reserved or an indefinite length, so the decoder fails here and never sees the rest
+        if argument >= 24:  # the real argument is in the next bytes
             start = offset
             offset += 1 << (argument - 24)
-            if BYTES <= major <= MAP:  # only lengths are needed
+            if BYTES <= major <= MAP:  # the argument is a length; the values of numbers and tags do not matter here
                 argument = int.from_bytes(data[start:offset])
         if major in (BYTES, TEXT):
             offset += argument
-        elif ARRAY <= major <= TAG:
+        elif ARRAY <= major <= TAG:  # the item has children, so it becomes the innermost container
             outer.append((items_left, is_map))
             is_map = major == MAP
             if major == TAG:
@@ -218,7 +234,12 @@ def heads(data: bytes) -> Iterator[tuple[int, int]]:
 
 
 def _shortcut(first_byte: int) -> tuple[int, int]:
-    """Return the distance to the next head and the number of children, or zeros if `measure` has to read the head."""
+    """
+    Return the distance in bytes to the next head, and the number of children, of an item that begins with this byte.
+
+    A distance of 0 means that `measure` has to read the whole head. That is so for a string or an array whose length is
+    not in the first byte, and for any map, because `measure` has to record that there is one.
+    """
     major, argument, end = _read_head(bytes([first_byte]), 0)
     length_follows = BYTES <= major <= ARRAY and (first_byte & 31) >= 24
     if major == MAP or length_follows:
@@ -238,7 +259,7 @@ class Shape(NamedTuple):
     """The properties of CBOR data that determine how long it takes to decode."""
 
     items: int  # at all depths
-    longest: int  # the greatest length of an array or map; arrays of up to 23 items are ignored
+    longest: int  # the greatest length of an array or map, except for arrays of up to 23 items, which take the shortcut
     has_map: bool
 
 
@@ -246,7 +267,8 @@ def measure(data: bytes, items_max: int, length_max: int) -> Shape:
     """
     Return the shape of the first item in `data`, without building any objects. Errors are left to the decoder.
 
-    This stops early if a limit is exceeded, and then describes only the part that it has read.
+    This stops early if there are more than `items_max` items, or if an array or map is longer than `length_max`. The
+    result then describes only the part that has been read, which is enough to show that the limit is exceeded.
     """
     items = 1  # the top-level item, and the children of all the items visited so far
     offset = 0
@@ -254,7 +276,7 @@ def measure(data: bytes, items_max: int, length_max: int) -> Shape:
     has_map = False
     size = len(data)
     for visited in range(items_max):
-        if visited == items or offset >= size:
+        if visited == items or offset >= size:  # the top-level item is complete, or the data is truncated
             break
         distance, children = _SHORTCUTS[data[offset]]
         if distance:
@@ -262,7 +284,7 @@ def measure(data: bytes, items_max: int, length_max: int) -> Shape:
             items += children
             continue
         major, length, offset = _read_head(data, offset)
-        if major >= ARRAY:
+        if major >= ARRAY:  # an array or a map, as opposed to a long string
             if major == MAP:
                 has_map = True
                 items += 2 * length

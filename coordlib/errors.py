@@ -24,6 +24,8 @@
     └─ FatalError                 the node has stopped
        └─ StorageCorrupt · StorageFailed · InvariantViolation · MemberRemoved
 
+In this tree, "A > B" means that the one class B is a subclass of A.
+
 Source: Maelstrom (doc/protocol.md) distinguishes definite and indeterminate errors in this way.
 """
 
@@ -363,7 +365,7 @@ class RevisionCompacted(DefiniteError):
     @property
     def is_lost(self) -> bool:
         """True if the data was lost when a backup was restored, so the caller has seen writes that no longer exist."""
-        return "kept" in self.details
+        return "kept" in self.details  # only such an error reports the last number that the restore has kept
 
 
 class EventDamaged(DefiniteError):
@@ -532,7 +534,8 @@ class HeuristicOutcome(IndeterminateError):
     """
     A prepared branch has ended contrary to the transaction's decision, or has vanished, for example in a failover.
 
-    The data may need manual repair. `gtid` identifies the transaction, and `branches` lists the affected branches.
+    A branch is one participant's part of the transaction, such as its work in one database. The data may need manual
+    repair. `gtid` identifies the transaction, and `branches` lists the affected branches.
     """
 
     code = "heuristic"
@@ -543,10 +546,11 @@ class HeuristicOutcome(IndeterminateError):
 
 HEADER_REJECTION: Final = "rejected the transaction header. Caller and callee need the same cluster and secret"
 """
-The words with which an HTTP adapter ends its explanation of a missing vote if the callee could not verify the header.
+The last words of an HTTP adapter's explanation for a missing vote, if the callee rejected the transaction's header.
 
-`VoteMissing.of` chooses its advice by these words, because only the explanation reaches the initiator when the call was
-made by another callee. Like every name that is not in `__all__`, this is for coordlib's own use.
+`VoteMissing.of` looks for these words to choose its advice. A flag would not work: if application A calls B, and B gets
+no vote from C, only the text of the explanation travels back to A. Like every name that is not in `__all__`, this is
+for coordlib's own use.
 """
 
 

@@ -41,15 +41,17 @@ def escape_record(record: logging.LogRecord) -> bool:
     """
     Escape the message and traceback of a log record, leaving its other attributes unchanged.
 
-    Use this as a log filter.
+    Use this as a log filter. It always returns True, so no record is dropped.
     """
     try:
         message = record.getMessage()
     except Exception:
-        return True  # the `__str__` of an argument has failed, which each handler reports in its own way
+        # The message cannot be formatted, for example because the `__str__` of an argument raises. Leave the record
+        # unchanged, so that each log handler meets the same error and reports it in its own way.
+        return True
     if not message.isprintable():
         record.msg = printable(message)
-        record.args = ()
+        record.args = ()  # the message is already formatted
     if record.exc_info and not record.exc_text:
         record.exc_text = logging.Formatter().formatException(record.exc_info)  # formatters reuse this text
     if record.exc_text:

@@ -3,12 +3,15 @@ The interface through which coordlib's core calls a framework that manages its o
 
 Django gives each thread its own connection, which matters to locks, callbacks, hooks and commits. For example, a lock
 must not be released inside `atomic()`. The core must not import Django, so it calls the objects in the list
-`frameworks` instead. Each Django resource adds itself to that list when it is registered. The list is global to the
-process, because the connections are too.
+`frameworks` instead. Each Django database is added to that list when it is registered for use in transactions. The list
+is global to the process, because the connections are too.
 
-This module is private. It holds only that interface and a few such lists, and imports no framework. The code for
-particular libraries is in `coordlib.contrib` if an application sets it up itself, and in `coordlib.integrations` if
-coordlib does so. `coordlib.patches` is the mechanism with which that code replaces a library's functions.
+The application's code that coordlib calls is of two kinds. A *hook* runs after a transaction has committed or rolled
+back. A *callback* is any function that coordlib calls outside a web request, such as the handler of an event.
+
+This module is private, and imports no framework. Besides `frameworks`, it has two more registries through which the
+core learns about other libraries: `task_detectors` and `independent_aliases`. The code for particular libraries is in
+`coordlib.contrib` if an application sets it up itself, and in `coordlib.integrations` if coordlib does so.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from typing import Final, Protocol
 __all__ = ["Framework", "HookContext", "frameworks", "independent_aliases", "like_a_request", "task_detectors"]
 
 HookContext = Callable[[], AbstractContextManager[object]]
-"""A function that returns a context manager in which a hook sees some of the state from when it was registered."""
+"""A function that returns a context manager for running a hook, which restores state saved at its registration."""
 
 
 class Framework(Protocol):
@@ -38,17 +41,23 @@ class Framework(Protocol):
         """
         Return an error message if the framework has marked the current request for rollback, or "" otherwise.
 
-        This only covers connections that are not enlisted. An enlisted connection reports the problem when it votes.
+        This only covers connections that are not taking part in a coordlib transaction. A connection that is taking
+        part reports the problem when the transaction asks it whether it can commit.
         """
 
     def capture_settings(self) -> HookContext:
-        """Record the tenant that the caller has selected on its connection. This does no I/O."""
+        """
+        Record the tenant that the caller has selected on its connection, and return a way to select it for a hook.
+
+        An application that serves several customers (tenants) may switch its connection between their data. A hook
+        runs later, and must use the same tenant as the code that registered it. This method does no I/O.
+        """
 
     def outside_request(self) -> AbstractContextManager[None]:
         """Return a context manager for running a commit or rollback hook outside the request's database transaction."""
 
     def around_callback(self) -> AbstractContextManager[None]:
-        """Return a context manager that replaces broken connections and closes old ones, as is done for a request."""
+        """Return a context manager for a callback, which replaces broken connections and closes old ones."""
 
     def release_thread(self) -> None:
         """
@@ -62,18 +71,23 @@ frameworks: Final[list[Framework]] = []
 """The frameworks that this process uses."""
 
 task_detectors: Final[list[Callable[[object], bool]]] = []
-"""Functions that return True for a task that a queue has registered. `coordlib.integrations` provides them."""
+"""Functions that return True for a task of a task queue such as Celery. `coordlib.integrations` provides them."""
 
 independent_aliases: Final[set[str]] = set()
-"""The aliases of Django's databases that `coordlib.independent` has marked, possibly before Django was configured."""
+"""
+The aliases of Django's databases that stay out of transactions, because they were passed to `coordlib.independent`.
+
+An alias may be added before Django is configured.
+"""
 
 
 @contextmanager
 def like_a_request() -> Iterator[None]:
     """
-    Manage the frameworks' connections while coordlib calls the application outside a request.
+    Look after the frameworks' connections while coordlib runs a callback.
 
-    This is for threads and tasks that serve no requests.
+    A framework only replaces broken and old connections around a web request. Without this, a thread or task that
+    serves no requests would keep a broken connection for ever.
     """
     with ExitStack() as stack:
         for framework in frameworks:

@@ -1,8 +1,12 @@
 """
-The keys under which recipes and consumers store their state in maps. See `api.recipes.prefixes.KeyPrefix`.
+The format of the keys under which coordlib's own objects store their state in maps.
 
-Many objects share one map, so each key has the form "<length of the name>:<name>/<item>", as in "7:workers/host-1".
-The length shows where the name ends, even if the name contains a slash.
+These objects are the recipes, such as groups and barriers, and the consumers of events. Many of them share one map, so
+each key has the form "<length of the name>:<name>/<item>". For example, "7:workers/host-1" is the item "host-1" of the
+object "workers". The length shows where the name ends, even if the name contains a slash.
+
+A *decoded* key is that text. An *encoded* key is the form that the cluster stores: one byte for the type of the key,
+followed by the text in UTF-8. `api.recipes.prefixes.KeyPrefix` builds on this format.
 """
 
 from __future__ import annotations
@@ -12,7 +16,7 @@ from typing import Final
 
 __all__ = ["name_in", "prefix_of", "split_key"]
 
-_KEY: Final = re.compile(r".([0-9]{1,9}):(.*)", re.S)  # the first byte is the type of the key
+_KEY: Final = re.compile(r".([0-9]{1,9}):(.*)", re.S)  # the type byte, the length, and "<name>/<item>"
 
 
 def prefix_of(name: str) -> str:

@@ -1,4 +1,10 @@
-"""Warnings, errors and advice for the limits that all users of a cluster share. The limits are enforced elsewhere."""
+"""
+The messages about limits, so that all the code that enforces a limit reports it in the same words.
+
+A *quota* is a limit that all users of a cluster share, such as the number of maps. A request that would exceed one gets
+the error `exceeded`, and may succeed once there is room. `warnings_of` reports the quotas that are nearly used up. An
+argument that is over a limit on its own, such as a name that is too long, gets the error `too_large` instead.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +22,7 @@ WARNING_SHARE: Final = 0.8
 """The fraction of a limit above which `warnings_of` reports it."""
 
 DISK_REMEDY: Final = "drop old events with `keep_events`, or free space on the volume of data_dir"
+"""Advice for a member whose disk is filling up."""
 
 REMEDIES: Final = {
     "state_size_bytes_max": "delete keys (`coordlib map ls` shows the sizes), counters or streams",
@@ -33,7 +40,8 @@ REMEDIES: Final = {
     "eventual_total_bytes_max": "wait until deletions are forgotten, after three days, and give new keys a ttl",
 }
 """
-Advice for each shared limit. The other limits apply to a single value, request or session, or evict the oldest data.
+Advice on how to make room, by the name of the quota. The limits that are not listed apply to a single value, request or
+session, or make room automatically by evicting the oldest data.
 
 These texts are stored on disk, because they appear in error replies that the replicated state keeps. They must never
 change, although some name commands that no longer exist. Use `with_current_commands` before you show one.
@@ -71,7 +79,11 @@ def too_large(what: str, limit: str, maximum: int, wanted: int) -> UsageError:
 
 
 def warnings_of(quotas: Mapping[str, Sequence[int]]) -> dict[str, str]:
-    """Return a warning message for each limit that is nearly reached, keyed by the name of the limit."""
+    """
+    Return a warning message for each limit that is nearly reached, keyed by the name of the limit.
+
+    `quotas` maps the name of each limit to its current usage and its maximum.
+    """
     warnings = {}
     for limit, (used, maximum) in quotas.items():
         if maximum > 0 and used > WARNING_SHARE * maximum:

@@ -1,6 +1,13 @@
 """
 The mapping from names to shards, and from shards to endpoints and directories. See docs/internals/adr/0015-shards.md.
 
+A cluster can be split into *shards*. Each shard is a separate Raft group that stores some of the locks, maps and
+streams. Every member runs all the shards, each with its own endpoint and directory. A cluster "without shards" has
+exactly one.
+
+An object's shard is chosen by hashing the *tag* of its name. The tag of "{order-17}-items" is "order-17", and a name
+without braces is normally its own tag. Names with the same tag are therefore always on the same shard.
+
 The wire protocol and the disk layout depend on these mappings. They must never change, or existing clusters would look
 for their data in the wrong shard.
 """
@@ -65,7 +72,7 @@ def shard_of(tag: str, count: int) -> int:
 
 def group_of(index: int, count: int) -> int:
     """
-    Return the Raft group number of shard `index`.
+    Return the Raft group number of shard `index`, which is 0 in a cluster without shards.
 
     The number also encodes `count`, so that nodes that disagree on the number of shards never join the same group.
     """
@@ -93,7 +100,11 @@ def mismatch(member: str, theirs: int, ours: int) -> str:
 
 
 def endpoint_of(endpoint: str, index: int) -> str:
-    """Return the endpoint of shard `index`, given the base endpoint of its member."""
+    """
+    Return the endpoint of shard `index`, given the configured endpoint of its member.
+
+    Shard 0 uses that endpoint itself. The others use the following TCP ports, or a suffix if there are no ports.
+    """
     if not index:
         return endpoint
     if not endpoint.startswith("tcp://"):
@@ -107,7 +118,12 @@ def directory_of(data_dir: str, index: int, count: int) -> str:
 
 
 def counts_in(names: Iterable[str]) -> set[int]:
-    """Return the shard counts that appear in `names`, the entries of a member's data directory."""
+    """
+    Return the shard counts that appear in `names`, the entries of a member's data directory.
+
+    A count appears in the name of a shard's directory, such as "shard-1-of-4". It also appears in the marker file that
+    shows that the shard has existed, whose name adds a dot and the id of the disk (see `storage.shards`).
+    """
     counts = set()
     for name in names:
         match = re.fullmatch(r"shard-\d+-of-(?P<count>\d+)(\.[0-9a-f]{32})?", name)

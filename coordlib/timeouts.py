@@ -2,7 +2,8 @@
 Explaining the errors that a transaction's timeout causes.
 
 A database enforces the timeout by cancelling a statement or closing the connection, which its driver reports as a fault
-of the server. Applications and ORMs catch those errors by class, so we add a note instead of replacing them.
+of the server. The user would not learn from such an error that the timeout was the cause. Applications and ORMs catch
+these errors by class, so we add a note (PEP 678) that says so instead of replacing them.
 """
 
 from __future__ import annotations
@@ -36,9 +37,11 @@ def add_explanation(error: BaseException, sentence: str) -> None:
 
 def add_timeout_note(error: BaseException, explain: Callable[[BaseException], str]) -> None:
     """
-    Explain an error that was raised after the deadline, if the timeout has caused it or one of its causes.
+    Add a note to an error that was raised after the transaction's deadline, if the timeout is what caused it.
 
-    If `error` was merely raised while such an error was being handled, the note goes on the earlier one.
+    The driver's error may be hidden behind others, so this searches the chain of exceptions. If an ORM has wrapped it
+    with `raise ... from`, the note goes on the wrapper. If an unrelated error was raised while it was being handled,
+    the note goes on the error that was being handled, because the timeout does not explain the later one.
 
     Args:
         explain: Returns a note that begins with `TIMED_OUT`, or "" for an error that a timeout cannot cause.
@@ -58,19 +61,24 @@ def add_timeout_note(error: BaseException, explain: Callable[[BaseException], st
             cause = cause.__cause__
         elif cause.__context__ is not None:
             cause = cause.__context__
-            error = cause  # the later errors were merely raised while this one was being handled
+            error = cause  # the errors examined so far were not caused by this one, so they get no note
         else:
             return
 
 
 def _is_explained(error: BaseException) -> bool:
+    """Return True if the message or the notes of `error` already mention the timeout."""
     if isinstance(error, CoordError):
         return error.details.get("reason") == "deadline" or TIMED_OUT in error.message
     return bool(timeout_note_of(error))
 
 
 def timeout_note_of(error: BaseException) -> str:
-    """Return the first sentence of a timeout's note as a suffix for a message that quotes `error`, or else ""."""
+    """
+    Return the first sentence of the note about a timeout on `error`, or "" if it has no such note.
+
+    `str(error)` leaves out notes. The result begins with ". ", so that it can be appended to a message that quotes it.
+    """
     for note in getattr(error, "__notes__", ()):
         if isinstance(note, str) and note.startswith(TIMED_OUT):
             first_sentence, _, _ = note.partition(". ")

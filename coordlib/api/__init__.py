@@ -1,7 +1,8 @@
 """
 The objects that applications use.
 
-Each feature has its own package, and they all build on `encoding`, `context` and `feeds`.
+Each feature has its own package. They build on three shared ones: `encoding` converts keys and values to bytes,
+`context` tracks the caller's current transaction, and `feeds` delivers changes and events to their readers.
 
 Start with `cluster`, which defines `Cluster` and the client behind it. Then read `locks.lock`, because the other
 features follow the same pattern as `Lock`:

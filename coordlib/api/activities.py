@@ -1,13 +1,23 @@
 """
-The record of the work in progress, which `close()` lets finish before it releases anything.
+The work in progress of a cluster object, which `close()` lets finish before it releases anything.
 
-Each lock holder, transaction, service call, hook and handler is an `Activity` in the `Activities` of its cluster
-object. Closing refuses new activities, because a thread that works in a loop would otherwise never be idle. A running
-activity may still begin others, since it may need them in order to finish.
+Without this, closing would release a lock while another thread is still inside its `with` block. Each piece of work is
+therefore an `Activity`, and is listed in the *record*, which is the `Activities` of its cluster object. These terms
+are used below:
 
-Invariant: an activity is either refused or seen by `close()`. It is recorded before it reads the phase for the last
-time, and `close()` changes the phase before it reads the record. Neither takes a lock, because a signal handler may
-close the cluster object at any moment.
+* A *handler* is an application's function that coordlib calls for an event, a change to a map or a call to a service.
+* A *hook* is an application's function that runs after a transaction has committed or rolled back.
+* A *joined* transaction was begun by another application, which then called this one over HTTP.
+* The *owner* of an activity is the thread or asyncio task that does its work.
+* An activity *encloses* the code that runs in its owner, or that has inherited the owner's context variables.
+
+Closing refuses new activities, because a thread that works in a loop would otherwise never be idle. Code that a running
+activity encloses may still begin others, since it may need them in order to finish. Closing then waits for the running
+activities, except for those that are overdue and those that cannot finish while the closing thread is blocked.
+
+Invariant: an activity is either refused or seen by `close()`. `Activities.try_add` records the activity and then checks
+again that closing has not begun, while `close()` marks that it has begun and then reads the record. Neither takes a
+lock, because a signal handler may close the cluster object at any moment.
 """
 
 from __future__ import annotations
@@ -41,6 +51,7 @@ HUNG_MS: Final = 10_000
 """How long the handler of a consumer group or a watch may run before it counts as hung."""
 
 POLL_SECONDS: Final = 0.01
+"""How often a caller that is waiting for activities checks whether they have finished."""
 LISTED_MAX: Final = 10
 """The maximum number of activities that a log message names."""
 
@@ -67,7 +78,7 @@ class _Phase(IntEnum):
     """The steps of stopping. The phase only moves forward."""
 
     OPEN = auto()
-    HANDLERS_STOPPED = auto()  # the server has been terminated, but the application may still use the cluster
+    HANDLERS_STOPPED = auto()  # the web server was told to terminate: no new handlers, but other work is still accepted
     CLOSING = auto()  # `close()` refuses new work, and is waiting for the work in progress
     DRAINED = auto()  # `close()` has stopped waiting
 
@@ -83,13 +94,17 @@ class Activity:
     """
     A piece of work that `close()` waits for. As a context manager, it calls `begin` and `end`.
 
+    `begin` has two parts. Adding the activity to the record makes `close()` wait for it, and `enter` gives it an owner.
+    Work that is accepted in one thread and done in another performs these parts separately.
+
     Args:
-        name: A noun phrase for messages.
-        expires_ms: When the work stops being worth waiting for, on the node's clock.
-        gtid: The transaction that cannot finish before this activity does, if any.
+        name: A noun phrase for messages, such as "a transaction".
+        expires_ms: The time, on the node's clock, at which the work is overdue and `close()` stops waiting for it.
+        gtid: The id of the transaction that cannot finish before this activity does, or b"" if there is none.
 
     Attributes:
-        loop: An event loop that the owner is waiting for, if any.
+        loop: The event loop that runs a coroutine for which the owner is waiting, if any. The work cannot finish while
+            that loop is blocked.
     """
 
     loop: asyncio.AbstractEventLoop | None = None
@@ -105,13 +120,13 @@ class Activity:
         self._gtid = gtid
 
     def begin(self) -> None:
-        """Record and enter this activity. Raise `ClusterClosed` if it is new work, and that is no longer accepted."""
+        """Record and enter this activity. Raise `ClusterClosed` if `Activities.accepts` refuses it."""
         if not self._record.try_add(self):
             raise closing_error(self.name)
         self.enter()
 
     def begin_accepted(self) -> None:
-        """Record and enter this activity, which continues work that has already been accepted."""
+        """Record and enter this activity even during closing, because it continues work that was already accepted."""
         self._record.add(self)
         self.enter()
 
@@ -140,7 +155,7 @@ class Activity:
     def is_recorded(self) -> bool:
         return self in self._record
 
-    # -- only used while stopping; subclasses derive these from the state of their work
+    # -- what `Activities` asks while it is stopping; subclasses override these to report the state of their work
 
     @property
     def owner(self) -> Owner | None:
@@ -157,7 +172,12 @@ class Activity:
 
     @property
     def is_awaited_at_exit(self) -> bool:
-        """False if it may never finish once Python has joined the application's threads, leaving only the daemons."""
+        """
+        True if `close()` should wait for this activity even when it is called by an exit handler.
+
+        By then, Python has joined the application's threads. Any work of the application that remains is in a daemon
+        thread, and may never finish.
+        """
         return self.kind is not ActivityKind.APPLICATION
 
     @property
@@ -171,7 +191,7 @@ class Activity:
         if self.loop is not None and not loop_runs_in_parallel(self.loop):
             return False
         if self._owner is None:
-            return True  # it is waiting for a message, or for one of coordlib's threads
+            return True  # the activity has not been entered: it is waiting for a message or a thread of coordlib
         owner = self._owner()
         return owner is not None and not has_finished(owner) and runs_in_parallel(owner)
 
@@ -179,7 +199,7 @@ class Activity:
         return now_ms >= self._expires_ms
 
     def depends_on(self, others: Collection[Activity]) -> bool:
-        """Return True if this activity cannot finish unless some of `others` continue."""
+        """Return True if this activity needs one of `others` to continue, because they are in the same transaction."""
         return bool(self.gtid) and any(other.gtid == self.gtid for other in others)
 
     def describe(self) -> str:
@@ -200,7 +220,15 @@ class Activity:
 
 
 class Activities:
-    """The work that a cluster object has in progress in this process, on all shards. Thread-safe."""
+    """
+    The work that a cluster object has in progress in this process, on all shards. Thread-safe.
+
+    There are three ways to wait for that work, from the mildest to the strictest:
+
+    * `wait_for_outcomes` refuses nothing. It is for a web server that stops in a process that may continue.
+    * `stop_handlers` refuses new handlers. It is for a web server that was told to terminate.
+    * `drain` refuses all new work except hooks. It is for `close()`.
+    """
 
     def __init__(self, clock: Callable[[], int]) -> None:
         self._clock = clock
@@ -221,7 +249,8 @@ class Activities:
     def try_add(self, activity: Activity) -> bool:
         """Record `activity` and return True, unless it is new work and that is being refused."""
         if not self.accepts(activity.kind):
-            return False  # otherwise, a caller that keeps trying would keep `close()` waiting
+            # Refuse without recording the activity even briefly, or a caller that retries could keep `close()` waiting.
+            return False
         self.add(activity)
         if self.accepts(activity.kind):  # `close()` may have begun in the meantime: see the module's invariant
             return True
@@ -232,7 +261,12 @@ class Activities:
         self._all.pop(activity, None)
 
     def accepts(self, kind: ActivityKind) -> bool:
-        """Return True if the caller may begin work of this kind."""
+        """
+        Return True if the caller may begin work of this kind.
+
+        Hooks are always accepted, because they complete earlier work. Handlers are refused as soon as stopping begins.
+        Other work is refused once `close()` has been called, unless a running activity encloses the caller.
+        """
         if self._phase is _Phase.OPEN or kind is ActivityKind.HOOK:
             return True
         if kind is ActivityKind.HANDLER:
@@ -281,7 +315,7 @@ class Activities:
             self._phase = _Phase.DRAINED
 
     def stop_handlers(self, timeout_seconds: float) -> None:
-        """Like `drain`, but leave the application's own work alone."""
+        """Refuse new handlers, and wait for all activities except those of the kind `APPLICATION`."""
         self._advance(_Phase.HANDLERS_STOPPED)
         self._wait(lambda activity: activity.kind is not ActivityKind.APPLICATION, timeout_seconds)
         self._warn_of_lost_hooks()
@@ -292,7 +326,7 @@ class Activities:
         self._wait(lambda activity: activity in joined or activity.kind is ActivityKind.HOOK, timeout_seconds)
 
     def wait_until_drained_gen(self) -> OpGen[None]:
-        """If `close()` is waiting for work that the caller is not part of, wait with it."""
+        """Wait for as long as `close()` is waiting for work, unless the caller is itself part of that work."""
         while self._phase is _Phase.CLOSING and not self.enclosing():
             yield Pause(POLL_SECONDS)
 
@@ -305,7 +339,7 @@ class Activities:
         """Poll until no activity that matches `is_wanted` is worth waiting for, or until the timeout expires."""
         began = time.monotonic()
         has_logged = False
-        while self._phase is not _Phase.DRAINED:  # another call of `close()` may overtake this one
+        while self._phase is not _Phase.DRAINED:  # a concurrent `close()` may stop waiting, which ends this wait too
             unfinished = list(filter(is_wanted, self._able_to_finish()))
             if not unfinished:
                 return
@@ -333,10 +367,12 @@ class Activities:
         stuck = set()
         for activity in running:
             is_blocked = activity in self._closers or not activity.runs_in_parallel
-            # The owner of an activity that has ended since the copy may be gone, which says nothing about the others.
+            # An activity may have ended since `running` was listed, and then looks blocked if its owner has finished.
+            # It must not count as stuck, or the rest of its transaction would not be waited for.
             if is_blocked and activity in self:
                 stuck.add(activity)
-        # Whatever depends on a stuck activity is stuck too, and so is all the other work of its thread or task.
+        # An activity that depends on a stuck one is stuck too, and blocks all the other work of its owner. Repeat this
+        # until no more are found.
         while True:
             dependents = {activity for activity in activities - stuck if activity.depends_on(stuck)}
             if not dependents:

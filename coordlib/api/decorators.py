@@ -1,8 +1,9 @@
 """
 Checks on the functions passed to `@locked`, `@transactional` and `@leader_only`.
 
-These decorators only protect a function while it is running, so any code that it defers would run unprotected. Such a
-function is rejected when it is decorated if that can be detected, and otherwise when it returns.
+These decorators hold a lock, a transaction or the leadership only until the function returns. A function that returns
+before doing its work, as a generator function does, would therefore do that work unprotected. `check_function` rejects
+such a function when it is decorated. That cannot always be detected, so `check_result` also checks what it returns.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ __all__ = ["check_function", "check_result"]
 
 T = TypeVar("T")
 
-_WRAPPERS_MAX: Final = 100  # an RPC proxy has every attribute, so its chain of `__wrapped__` never ends
+# The maximum number of wrappers to look through. A bound is needed because an object such as an RPC proxy returns a new
+# proxy for any attribute, so that its chain of `__wrapped__` never ends.
+_WRAPPERS_MAX: Final = 100
 
 
 def check_function(function: Callable[..., Any], example: str, *, needs_async: bool = False) -> bool:
@@ -35,7 +38,9 @@ def check_function(function: Callable[..., Any], example: str, *, needs_async: b
         UsageError: The argument is not a function, or is a task of a task queue.
         FlavourError: The function is a generator, or is a plain function that would block the event loop.
     """
-    if _wraps_task(function):  # first, because the other checks would resolve a lazy task
+    # This check comes first because a Celery task can be a lazy proxy. The other checks would inspect that proxy, which
+    # makes Celery finalise its application too early.
+    if _wraps_task(function):
         raise UsageError(
             "a worker would bypass this decorator, because the task queue has already registered the function. "
             "Put it below the task's decorator, directly above the `def`"
@@ -49,7 +54,8 @@ def check_function(function: Callable[..., Any], example: str, *, needs_async: b
     called = function
     while isinstance(called, functools.partial):
         called = called.func
-    bodies = (called, type(called).__call__)  # the second covers callable objects
+    # The code that a call runs is that of `called` itself if it is a function, and its class's `__call__` otherwise.
+    bodies = (called, type(called).__call__)
     if any(inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body) for body in bodies):
         raise FlavourError(
             f"{_name_of(function)} is a generator: its code would run after the call, without protection. Use a `with` "
@@ -79,6 +85,7 @@ def check_result(function: Callable[..., Any], result: T) -> T:
     elif _is_unentered(result):
         what = "a context manager"
     elif inspect.isawaitable(result) and _hides_coroutine(function):
+        # A synchronous wrapper has scheduled the `async def` that it wraps, instead of running it to the end.
         if hasattr(result, "cancel"):  # a task or a future
             result.cancel()
         what = "an awaitable"
@@ -109,7 +116,8 @@ def _is_unentered(result: object) -> bool:
     """
     Return True if `result` comes from a function with `@contextmanager` or `@asynccontextmanager`.
 
-    Support for `with` alone is no sign of deferred work: files, locks and memory views all have it.
+    The body of such a function only runs when the result is entered. contextlib keeps the body's generator in the
+    attribute `gen`. Other context managers, such as files, locks and memory views, are legitimate results.
     """
     is_from_contextlib = isinstance(result, ContextDecorator | AsyncContextDecorator)
     return is_from_contextlib and isinstance(getattr(result, "gen", None), Generator | AsyncGenerator)

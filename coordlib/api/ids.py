@@ -1,18 +1,27 @@
 """
-Id generators that mint ids locally, using a worker number and a time window granted by the cluster.
+Id generators that create (*mint*) unique ids locally, without asking the cluster for each one.
 
-A generator has one `Minter`, which all threads or tasks of the process share, and one *lease*, which consists of a
-worker number and a window of id time. The window is extended in the background as long as ids are being minted, so
-minting only has to wait for the cluster when the window has expired.
+An id consists of a time, a *worker* number and a sequence number, and the generator's *layout* says how many bits each
+has. The time is counted in *units*, whose length the layout sets, since the layout's *epoch*. Ids are unique because
+the cluster gives each process a *lease*: a worker number, together with a *window*, which is the range of units in
+which no other process may use that number.
+
+A generator has one lease and one `Minter`, which produces the ids for all threads or tasks of the process. This module
+keeps the minter supplied with windows. It renews the lease in the background as long as ids are being minted, so
+minting only has to wait for the cluster at the start, and when the window has expired.
 
 ::
 
-    NONE ──first mint: LEASE──▶ HELD ──a quarter of the window passed, and an id is minted: RENEW──▶ HELD
-      ▲                           │
-      └──the window lapsed, or another process has the lease: another worker──┘       close(): RETURN
+    no lease ──the first mint sends `lease`──▶ leased ──a mint after a quarter of the window sends `renew`──▶ leased
+       ▲                                         │
+       └──`renew` finds that the lease has ended─┘      `close()` gives the rest of the window back with `return_`
 
-Each generator has at most one window request in flight. All callers that need a window wait for that request, each
-until its own deadline.
+Each generator has at most one window request in flight. That request has no deadline. All callers that need a window
+wait for it, each until its own deadline.
+
+Two clocks are involved. The *date* is the cluster's wall-clock time, from which windows are granted. *Id time* is the
+time that the minter puts into ids, and advances with the local monotonic clock. The two normally agree. If the date is
+set back, id time stays ahead of it, because the ids of a process must keep increasing.
 
 The id format is defined in `coordlib.ids`, and windows are granted by `machine.ids`.
 """
@@ -57,17 +66,17 @@ log = logging.getLogger("coordlib")
 
 FIRST_WINDOW_MS: Final = 10_000
 """
-The length of the first window.
+The length of the first window of a lease. Each renewal doubles the length, up to the generator's `window` setting.
 
-It is short because a killed process blocks its worker number until the window expires.
+The first window is short because a killed process blocks its worker number until the window expires.
 """
 
 WINDOW_MS_MAX: Final = 600_000
 """
 The maximum length of a window.
 
-The replicated state has the same limit, `ids_window_ms_max`, because restoring a backup advances the timestamps of new
-ids by this amount.
+The replicated state enforces the same limit, `ids_window_ms_max`. A restored backup does not know the windows that were
+granted after it was taken, so the timestamps of new ids have to skip ahead by this amount.
 """
 
 AHEAD_MS: Final = 1000
@@ -87,8 +96,8 @@ class _Lease(NamedTuple):
 
     worker: int
     number: int  # identifies the lease in later commands
-    from_unit: int
-    until_unit: int
+    from_unit: int  # the first unit of the window
+    until_unit: int  # the first unit after the window
 
 
 def _replicated_fields(layout: Layout) -> tuple[int, ...]:
@@ -108,9 +117,12 @@ class _IdsBase:
     The base class of `Ids` and `AsyncIds`, which manages the lease.
 
     Args:
-        clock_ns, fast_clock_ns: The local clocks. See `Minter`.
+        window_ms: The length to which windows may grow.
+        clock_ns: The monotonic clock with which id time advances.
+        fast_clock_ns: A cheaper clock, which the minter reads for every id.
         begin: A function that runs an operation in the background, and raises if the node is closed.
-        on_exhausted: See `Minter`.
+        on_exhausted: A function that blocks until minting is possible again. Without it, the minter raises
+            `NeedsWindow` if it has no usable window, and `NeedsWait` if its ids are too far ahead of the clock.
     """
 
     def __init__(
@@ -132,7 +144,7 @@ class _IdsBase:
         shortest_ms = WINDOW_UNITS_MIN * layout.unit_ms
         self._first_window_ms = max(shortest_ms, min(FIRST_WINDOW_MS, window_ms))
         self._window_ms_max = max(shortest_ms, window_ms)
-        self._window_ms = self._first_window_ms
+        self._window_ms = self._first_window_ms  # the length that the next renewal doubles
         self._begin = begin
         self._minter = Minter(
             layout,
@@ -143,15 +155,16 @@ class _IdsBase:
             on_renewal_due=self._renewal_due,
             on_forked=self._forget_parent,
         )
-        # The latest end of any window that this process has held.
+        # The latest end of any window that this process has held. Ids may have been minted up to there, and must keep
+        # increasing, so a new window has to reach further.
         self._reached_unit = 0
-        self._is_revoked = False
+        self._is_revoked = False  # True from the closing of the cluster object until it is restarted
         self._begin_without_lease()
         self._leases = 0
         self._renewals = 0
 
     def _forget_parent(self) -> None:
-        """Start afresh in a forked child, which must not use its parent's lease and need not exceed its ids."""
+        """Start afresh in a forked child. It needs its own lease, and its ids may be smaller than its parent's."""
         self._reached_unit = 0
         self._begin_without_lease()
 
@@ -159,7 +172,8 @@ class _IdsBase:
         self._lease: _Lease | None = None
         # Each operation on these dicts is atomic. We avoid a lock because a signal handler could deadlock on it.
         self._asking: dict[str, object] = {}  # has an entry while a request for a window is in flight
-        self._waiting: dict[Request, bool] = {}  # the callers that wait for that request; the values are True
+        # The callers that wait for that request. The values are all True, so that `pop` shows whether a key was there.
+        self._waiting: dict[Request, bool] = {}
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}, worker {self.worker}>"
@@ -225,6 +239,8 @@ class _IdsBase:
 
     def _await_window_gen(self, deadline: int) -> OpGen[None]:
         """Wait until the cluster grants or refuses a new time window for minting ids."""
+        # A `Join` sends nothing itself. It is passed to `_join`, and then waits until `_wake` completes it. If the
+        # deadline passes first, it raises `NoQuorum`.
         wait = Join(self._join, deadline)
         try:
             yield wait
@@ -239,13 +255,15 @@ class _IdsBase:
             self._waiting.pop(wait, None)
 
     def _join(self, wait: Request) -> None:
-        # Register first, so that either a request in flight wakes `wait`, or it has finished and a new one is sent.
+        """Add a caller to those that are waiting for a window, and make sure that one has been requested."""
+        # Register first. In the other order, the request could finish in between, and nothing would wake the caller.
         self._waiting[wait] = True
         self._request_window()
 
     # -- the lease
 
     def _renewal_due(self) -> None:
+        """Start a renewal. The minter calls this while it is minting an id, so it must not block."""
         try:
             self._request_window()
         except CoordError:
@@ -286,6 +304,7 @@ class _IdsBase:
         except BaseException:
             self._asking.pop(_ASKING, None)
             raise
+        # Clear the entry first, so that a caller that arrives too late to be woken sends a new request.
         self._asking.pop(_ASKING, None)
         self._wake(error)
 
@@ -309,10 +328,11 @@ class _IdsBase:
                 else:
                     yield from self._renew_gen(lease, min(2 * self._window_ms, self._window_ms_max))
                 return
-            except NotHolder:
+            except NotHolder:  # the lease has expired, or another process has the worker number by now
                 self._lease = None
             except (SessionExpired, LeadershipLost):
-                # Leases outlive sessions, so retry. At worst, the lost reply granted a window that goes unused.
+                # A lease does not depend on the session, so retry. If the command took effect and only its reply was
+                # lost, the worst result is a window that goes unused.
                 pass
 
     def _lease_gen(self) -> OpGen[None]:
@@ -327,20 +347,21 @@ class _IdsBase:
             raise
         granted = LeasedWindow(*fields)
         from_unit = max(1, granted.from_unit)  # so that no id is 0
-        if from_unit >= granted.until_unit:
+        if from_unit >= granted.until_unit:  # the window consisted of unit 0 alone
             raise IdLeaseExpired(
                 f"the time of ids {self.name!r} begins now, at their epoch; no id was minted. Try again", name=self.name
             )
         lease = _Lease(granted.worker, granted.lease, from_unit, granted.until_unit)
-        if self._is_revoked:
+        if self._is_revoked:  # the cluster object was closed while the request was in flight
             yield from self._give_back_gen(lease, from_unit, FOREVER_MS)
             return
-        if granted.now_unit == 0:
+        if granted.now_unit == 0:  # the cluster reports any date before the epoch as unit 0
             self._warn_before_epoch()
         self._leases += 1
         self._window_ms = window_ms
         info = self._minter.info()
-        # Id time never goes backwards, even if the cluster's date does.
+        # Id time must not go backwards, even if the date has. The minter's clock keeps running while the generator is
+        # idle, but no id was minted after the end of the old window, so it only counts up to there.
         now_unit = max(granted.now_unit, min(info.now_unit, info.until_unit))
         reached = self._reached_unit
         self._reached_unit = max(reached, lease.until_unit)
@@ -353,7 +374,7 @@ class _IdsBase:
             extra={"event": "ids.leased", "generator": self.name, "worker": lease.worker},
         )
         if lease.until_unit <= reached:
-            # The whole window lies before ids that were already minted, so ask for an extension.
+            # The new window ends no later than an earlier one, so it may have no room above the ids already minted.
             yield from self._renew_gen(lease, window_ms)
 
     def _warn_before_epoch(self) -> None:
@@ -372,10 +393,15 @@ class _IdsBase:
         Extend the window of `lease`, so that it ends later than every window that this process has held.
 
         One request is normally enough. If the cluster's date has moved backwards, a second one asks for more time.
+
+        Raises:
+            IdLeaseExpired: Even the second request did not extend the window far enough.
+            NotHolder: The lease has ended.
         """
         reached = self._reached_unit
         wanted_ms = window_ms
         for _ in range(2):
+            # Send id time, from which the cluster extends the window if the date has fallen far behind it.
             id_unit = max(0, self._minter.info().now_unit)
             body = IdWindows.renew.encode(self._generator_name, lease.worker, lease.number, wanted_ms, id_unit)
             reply = yield Request(RequestKind.COMMAND, body, FOREVER_MS)
@@ -386,13 +412,14 @@ class _IdsBase:
             lease = lease._replace(until_unit=until_unit)
             self._lease = lease
             self._minter.extend(until_unit, now_unit)
+            # Stop if the window has grown, or if it cannot grow because the layout has no later units.
             if until_unit > reached or until_unit >= self.layout.units_max:
                 return
             # The date was corrected and is now a whole window behind id time. Ask for no more than we need, because a
             # killed process blocks its worker number until its window expires.
             behind_ms = (reached - now_unit) * self.layout.unit_ms
             wanted_ms = min(window_ms + behind_ms, WINDOW_MS_MAX)
-        if now_unit == 0:
+        if now_unit == 0:  # the date is before the epoch
             raise IdLeaseExpired(
                 f"the time of ids {self.name!r} begins at their epoch, {self.layout.start_of(0)}, which the cluster's "
                 "time has not reached; no id was minted. Set the clocks, or use another name with an earlier epoch",
@@ -410,7 +437,7 @@ class _IdsBase:
         """Stop minting, and fail the callers that are waiting for a window."""
         self._is_revoked = True
         self._minter.revoke()
-        self._wake(None)
+        self._wake(None)  # the callers try to mint again, and the revoked minter raises `ClusterClosed`
 
     def _restart(self) -> None:
         self._is_revoked = False
@@ -425,10 +452,11 @@ class _IdsBase:
         """
         lease, self._lease = self._lease, None
         if lease is not None:
-            used_until_unit = self._minter.revoke()
+            used_until_unit = self._minter.revoke()  # a repeated call only reports how much of the window was used
             yield from self._give_back_gen(lease, used_until_unit, deadline_ms)
 
     def _give_back_gen(self, lease: _Lease, used_until_unit: int, deadline_ms: int) -> OpGen[None]:
+        """Tell the cluster that `lease` has ended, and that its window is unused from `used_until_unit` onwards."""
         body = IdWindows.return_.encode(self._generator_name, lease.worker, lease.number, used_until_unit)
         try:
             yield Request(RequestKind.COMMAND, body, deadline_ms)
@@ -436,9 +464,10 @@ class _IdsBase:
             # The worker number will be freed when the window expires.
             log.debug("ids %r: the rest of the window was not given back: %s", self.name, error)
 
-    # -- other generators
+    # -- taking over from another system's generator
 
     def _exclude_gen(self, up_to: int | None, workers: Iterable[int]) -> OpGen[None]:
+        """Tell the cluster never to grant these workers, or a window that could repeat an id up to `up_to`."""
         layout = self.layout
         if up_to is not None and (type(up_to) is not int or not 0 <= up_to < 1 << 63):
             raise UsageError(f"up_to must be an int from 0 to 2**63 - 1, or None; got {up_to!r}")
@@ -502,7 +531,7 @@ class Ids(_IdsBase):
             begin=node.run_in_background,
             on_exhausted=self._wait_for,
         )
-        self._threads_in_mint_many: dict[int, bool] = {}  # a set of thread identifiers
+        self._threads_in_mint_many: dict[int, bool] = {}  # used as a set of thread identifiers, for `_wait_for`
         # Bind the minter's method directly, because a wrapper would add 20% to each call.
         self.mint = self._minter.mint  # type: ignore[method-assign]
         # Django calls `deconstruct` to write a field's default into a migration.
@@ -511,7 +540,7 @@ class Ids(_IdsBase):
     def _wait_for(self, need: NeedsWindow | NeedsWait) -> None:
         """Block until the minter can mint again. The minter calls this instead of raising `need`."""
         if threading.get_ident() in self._threads_in_mint_many:
-            raise need  # mint_many() does its own waiting, with one deadline for the whole block
+            raise need  # mint_many() does its own waiting, with one deadline for the whole call
         deadline = self._node.clock() + self._node.request_timeout_ms
         self._node.run(self._await_gen(need, deadline), "ids.await", self.name)
 
@@ -661,7 +690,11 @@ AnyIds = TypeVar("AnyIds", Ids, AsyncIds)
 
 
 class Generators:
-    """A `PersistentComponent` that caches id generators by name, so that users of a name share one worker number."""
+    """
+    The id generators of a cluster object, cached by name so that all users of a name share one worker number.
+
+    This is a `PersistentComponent`: the generators survive forks and `close()`, because the application keeps them.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -696,6 +729,7 @@ class Generators:
         """Stop all id generators, and release their worker numbers instead of leaving them to expire."""
         self._is_closed = True
         generators = list(self._generators.values())
+        # Stop all generators before waiting for the cluster on behalf of any of them.
         for ids in generators:
             ids._revoke()
         deadline_ms = self._node.clock() + round(timeout_seconds * 1000)

@@ -1,7 +1,8 @@
 """
 The threads and asyncio tasks that run the application's code.
 
-An *owner* is either of the two. These functions let locks and activities treat them alike.
+An *owner* is the thread or task that holds a lock, or that does some other work which `close()` waits for. These
+functions let the code that tracks such work treat threads and tasks alike.
 """
 
 from __future__ import annotations
@@ -42,4 +43,5 @@ def runs_in_parallel(owner: Owner) -> bool:
 
 
 def loop_runs_in_parallel(loop: asyncio.AbstractEventLoop) -> bool:
+    """Return True if `loop` is running in another thread, so that blocking this thread does not stop it."""
     return loop.is_running() and loop is not running_loop()

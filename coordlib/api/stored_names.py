@@ -1,8 +1,19 @@
 """
-The stored names of the event types and aggregates that a cluster object has used.
+Detection of two classes whose events would be stored under the same name.
 
-Events are stored under the name of their type, in streams that are named after the category of their aggregate. By
-default, these names omit the module of the class, so two classes can get the same one by accident.
+An event is stored under the name of its *type*. An *aggregate* is an object whose state is rebuilt from its events, and
+it keeps them in a stream that is named after its *category*. By default, both of these *stored names* come from the
+name of a class, without its module. `billing.Created` and `shipping.Created` would both be stored as "Created", and the
+events of one could reach the handlers of the other.
+
+Streams, aggregates and consumers therefore report each class that they use to the cluster object's `StoredNames`. When
+two classes have one name, it counts the *signs of intent*: each of the two names that the application chose explicitly
+is one sign, and inheritance between the classes is another.
+
+* With two or more signs, the name is shared on purpose, and is accepted.
+* With one sign, a warning is logged.
+* With no sign, the second class is refused. If both uses are *confined* to particular streams, where the events of the
+  other class are unlikely to appear, a warning is logged instead.
 
 Invariant: a cluster object never uses two classes under one name without an error or a warning, unless their
 declarations show that this is intended. See docs/internals/adr/0074-names-of-events.md.
@@ -31,16 +42,26 @@ _HOW_TO_NAME: Final = {
 
 
 class NameUse(NamedTuple):
-    """The use of a stored name by a class, or by one of its event methods."""
+    """
+    The use of a stored name by a class, or by an *event method*, which is an aggregate's method that defines an event.
+
+    Attributes:
+        what: Which sort of stored name this is.
+        kind: The class that uses the name. For an event method, this is the class of the aggregate.
+        is_explicit: True if the application chose the name, and False if it is the default.
+        category: The category of the aggregate if an event method defines the name, and otherwise "".
+        is_confined: True if the name is only used in the streams of an aggregate, or by a reader of one stream or
+            category.
+        renamed_to: The event type's current name if `name` is one that it had formerly, and otherwise "".
+    """
 
     what: Literal["event type", "category"]
     name: str
     kind: type
-    is_explicit: bool  # the application chose the name
-    category: str = ""  # of the aggregate, if an event method introduces the name
-    # True if the name is only used in the streams of an aggregate, or by a reader that names its stream or category.
+    is_explicit: bool
+    category: str = ""
     is_confined: bool = False
-    renamed_to: str = ""  # the current name, if this is a former one
+    renamed_to: str = ""
 
     @property
     def class_name(self) -> str:
@@ -79,7 +100,7 @@ class StoredNames:
             return frozenset(self._accepted)
 
     def reset(self, kept: Iterable[NameUse]) -> None:
-        """Forget all uses except `kept`, which must come from `uses`."""
+        """Forget all uses except `kept`, which must be an earlier result of `uses()`. This isolates tests."""
         with self._lock.get():
             self._accepted = set(kept)
             self._by_name = {}
@@ -108,14 +129,17 @@ def _check_sharing(first: NameUse, second: NameUse) -> str:
         f"{first.class_name} and {second.class_name} both use the {second.what} {second.name!r}, so their events "
         "cannot be told apart"
     )
+    # Two different event types may both claim the same former name.
     if first.renamed_to and second.renamed_to and first.renamed_to != second.renamed_to:
         return f"{clash} if they were stored under that former name. Check `event.stream` in their handlers"
     is_related = _inherits(first.kind, second.kind) or _inherits(second.kind, first.kind)
-    # Two signs show that the name is shared on purpose. One sign gives a warning, and none may be an error.
+    # The module's docstring gives the outcome for each number of signs.
     signs_of_intent = [first.is_explicit, second.is_explicit, is_related].count(True)
     are_in_different_aggregates = first.category and second.category and first.category != second.category
     if are_in_different_aggregates and not is_related:
-        signs_of_intent = min(signs_of_intent, 1)  # a name such as "Closed" looks local to its aggregate
+        # If an `Account` and a `Ticket` both name an event "Closed", their authors may well assume that the name is
+        # local to the aggregate. Explicit names are therefore not enough to avoid the warning.
+        signs_of_intent = min(signs_of_intent, 1)
         how_to_share = "let both methods take the same event class"
     else:
         how_to_share = f"declare {second.name!r} explicitly for both"

@@ -3,6 +3,9 @@
 
 `Admin` and `AsyncAdmin` only run the generators (`*_gen`) at the end of this module, so that each operation is written
 once for both.
+
+A cluster can be split into *shards*, which are separate Raft groups, so most of the operations visit each shard in
+turn. A backup is fetched from a shard's leader in numbered *pieces*, one for each request.
 """
 
 from __future__ import annotations
@@ -224,6 +227,7 @@ def list_locks_gen(node: Node, prefix: str) -> OpGen[list[LockSummary]]:
 
 def transfer_gen(node: Node, to: str | None) -> OpGen[str]:
     """Transfer the leadership to another member, and return its name. See `Admin.transfer_leadership`."""
+    # An empty target lets the leader choose its successor.
     target = "" if to is None else check_name(to, "the member that is to lead")
     deadline_ms = node.clock() + node.request_timeout_ms
     before = yield from _ask_transfer_gen(node)
@@ -232,6 +236,7 @@ def transfer_gen(node: Node, to: str | None) -> OpGen[str]:
     while status.is_under_way and node.clock() < deadline_ms:
         yield Pause(POLL_SECONDS)
         status = yield from _ask_transfer_gen(node)
+    # The transfer has succeeded if the named member leads or, if none was named, if any other member does.
     if status.leader == target or (not target and status.leader != before.leader):
         return status.leader
     raise CommitTimeout(
@@ -249,7 +254,11 @@ class _TransferStatus(NamedTuple):
 
 
 def _ask_transfer_gen(node: Node, term: int = 0, target: str = "") -> OpGen[_TransferStatus]:
-    """Ask the leader of `term` to hand over to `target`. No leader has term 0, so the defaults only read the status."""
+    """
+    Ask the leader of `term` to hand over to `target`, and return the status of the transfer.
+
+    The leader of any other term only reports the status. No leader has term 0, so the defaults never start a transfer.
+    """
     fields = yield from ask_gen(node, RequestKind.TRANSFER, cbor.encode_interruptibly((term, target)))
     return _TransferStatus(*fields)
 
@@ -262,7 +271,12 @@ def limit_history_gen(node: Node, size_bytes: int) -> OpGen[None]:
 
 
 def backup_gen(node: Node, path: str | os.PathLike[str]) -> OpGen[Revision]:
-    """Write a backup of the cluster to `path`, retrying if the leader abandons it. See `Admin.backup`."""
+    """
+    Write a backup of the cluster to `path`. See `Admin.backup`.
+
+    If the leader changes, the backup fails with `ConditionFailed` and is started again. Only the last attempt raises
+    that error.
+    """
     for _ in range(ATTEMPTS - 1):
         with suppress(ConditionFailed):
             return (yield from _backup_once_gen(node, os.fspath(path)))
@@ -275,9 +289,9 @@ def _backup_once_gen(node: Node, path: str) -> OpGen[Revision]:
 
 
 def stream_gen(node: Node, stream: BackupStream) -> OpGen[Revision]:
-    """Write a backup of all shards in a single attempt, and return the revision of shard 0."""
+    """Write a backup of all shards to `stream`, an open file or pipe, and return shard 0's revision. Do not retry."""
     shard_count = yield from count_gen(node)
-    if shard_count > 1:
+    if shard_count > 1:  # only a backup of several shards begins with their number
         stream.write(cbor.encode_interruptibly((Piece.SHARDS.value, shard_count)))
     revision = yield from pieces_gen(node, stream.write)
     for shard in range(1, shard_count):

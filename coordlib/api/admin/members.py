@@ -2,7 +2,15 @@
 Listing, adding, removing, replacing and promoting the members of a running cluster.
 
 A change has three steps. The caller checks that it is safe, records it in the log of every shard, and then polls the
-list of members until the leaders have carried it out. See `coordlib.machine.members` for the states of a member.
+list of members until the leaders have carried it out. With a timeout of 0, the last step is skipped.
+
+A *voter* takes part in Raft's elections and majorities, while a *learner* only receives the log. During a change, a
+member is "joining" (on its way to its new role), "leaving" (being removed) or "replaced" (its old disk is being
+retired).
+
+A cluster can be split into *shards*, which are separate Raft groups on the same members. Each shard has its own list of
+the members, and this module merges the lists into one. If they disagree about a member, because a change has not
+reached all shards, that member is "incomplete".
 """
 
 from __future__ import annotations
@@ -25,7 +33,7 @@ __all__ = ["AsyncMembers", "MemberInfo", "MemberState", "Members"]
 POLL_SECONDS: Final = 0.05
 INCOMPLETE: Final = "incomplete"
 _UNDER_WAY: Final[tuple[MemberState, ...]] = (REPLACED, LEAVING, "joining", INCOMPLETE)
-"""The states of a member during a change. If its shards differ, the first state that applies is reported."""
+"""The states of a member during a change. If the shards give it different states, the earliest one here is reported."""
 
 MemberState = Literal["voter", "learner", "joining", "leaving", "replaced", "incomplete"]
 """The values of `MemberInfo.state`."""
@@ -85,11 +93,12 @@ class _MembersBase:
         new_voter_count = 0 if learner else len(add)
         _check_majority(members, remove, new_voter_count)
 
-        bodies = []
+        bodies = []  # one command for each shard, because a member has a different endpoint in each
         is_voter = not learner
         for index, shard_list in enumerate(shard_lists):
             additions = [(name, endpoint_of(endpoint, index), is_voter) for name, endpoint in add.items()]
-            # An interrupted change may have removed a member from this shard, but not yet from the others.
+            # An interrupted change may have removed a member from this shard, but not yet from the others. This shard
+            # would refuse to remove it again.
             already_removed = _names_of(members) - _names_of(shard_list)
             removals = [name for name in remove if name not in already_removed]
             bodies.append(MemberRegistry.request.encode(add=additions, remove=removals, replace=(), promote=()))
@@ -120,8 +129,10 @@ class _MembersBase:
             bodies.append(MemberRegistry.request.encode(add=(), remove=(), replace=replacements, promote=()))
         yield from self._request_gen(bodies)
         if timeout != 0:
+            # Wait only until the old disk is retired. The member stays "joining" until the caller starts it again.
             after = yield from self._await_gen([name], [REPLACED], deadline_ms)
-            # A member that has been replaced has a new record, which can be recognised by its `since`.
+            # The name is in the list whether the replacement has happened or was reverted. Only a replacement changes
+            # its `since`, so leave out an entry that still has the old value.
             old_since = {member.since for member in before if member.name == name}
             without_old_record = [member for member in after if member.since not in old_since]
             _check_outcome(without_old_record, added=[name], removed=())
@@ -185,7 +196,13 @@ def _names_of(members: Sequence[MemberInfo]) -> set[str]:
 
 
 def _shard_list(rows: list[Any], contacts: dict[str, Any]) -> list[MemberInfo]:
-    """Convert one shard's reply to `MemberRegistry.member_list`."""
+    """
+    Return the members according to one shard, given its reply to the query `MemberRegistry.member_list`.
+
+    Args:
+        rows: The fields of each `MemberRecord` in the replicated state.
+        contacts: The endpoint that the leader uses for each member and whether that member responds, by name.
+    """
     members = []
     for record in map(MemberRecord._make, rows):
         endpoint, is_up = contacts.get(record.name, (record.endpoint, False))
@@ -244,7 +261,11 @@ def _check_arguments(add: Mapping[str, str], remove: Collection[str]) -> list[st
 
 
 def _check_outcome(members: Sequence[MemberInfo], added: Collection[str], removed: Collection[str]) -> None:
-    """Raise ConditionFailed if another caller reverted the change that we waited for before it was complete."""
+    """
+    Raise ConditionFailed unless `members` includes all the names in `added` and none of those in `removed`.
+
+    A wait ends when the change is no longer in progress, which also happens if another caller has reverted it.
+    """
     names = _names_of(members)
     not_added = set(added) - names
     not_removed = set(removed) & names
@@ -258,7 +279,9 @@ def _check_endpoints(members: Sequence[MemberInfo], wanted: Mapping[str, str], s
     """
     Raise ConditionFailed if an endpoint in `wanted` would collide with that of another member.
 
-    The state machine cannot check this, because the endpoints of founding members are usually not in the log.
+    `wanted` maps names to their new endpoints. A member listens on one port for each shard, so two endpoints can
+    collide without being equal. The state machine cannot check this, because the endpoints of the members that founded
+    the cluster are usually not in the log.
     """
     owners: dict[str, str] = {}  # the name of the member that listens at each endpoint
     for member in members:
@@ -279,7 +302,11 @@ def _check_majority(members: Sequence[MemberInfo], leaving: Collection[str], new
     """
     Raise `ConditionFailed` if removing the members in `leaving` would leave the cluster without a quorum.
 
-    In that case, the caller has probably named the wrong member.
+    A quorum needs more than half of the voters to be up. For example, if one of three voters is down and a healthy one
+    is removed, only one of the remaining two responds. The caller has then probably named the wrong member.
+
+    Args:
+        new_voter_count: The number of voters that the same change adds. They are assumed to be up.
     """
     voters = [member for member in members if member.state == VOTER]
     staying = [member for member in voters if member.name not in leaving]
