@@ -40,6 +40,9 @@ SHARDS_MAX: Final = 64
 EVENTS_TAG: Final = "events"
 """The hash tag of streams whose names have no braces. It always maps to shard 0."""
 
+_GROUP_BASE: Final = 256
+"""A Raft group number is `count * _GROUP_BASE + index`. The base exceeds `SHARDS_MAX`, so both can be recovered."""
+
 
 def check_count(count: object) -> int:
     if type(count) is not int or not 1 <= count <= SHARDS_MAX:
@@ -76,12 +79,12 @@ def group_of(index: int, count: int) -> int:
 
     The number also encodes `count`, so that nodes that disagree on the number of shards never join the same group.
     """
-    return 0 if count == 1 else count * 256 + index
+    return 0 if count == 1 else count * _GROUP_BASE + index
 
 
 def place_of(group: int) -> tuple[int, int]:
     """Decode a Raft group number into the shard index and the number of shards. This is the inverse of `group_of`."""
-    count, index = divmod(group, 256)
+    count, index = divmod(group, _GROUP_BASE)
     return index, count or 1  # a cluster without shards has group 0
 
 

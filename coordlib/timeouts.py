@@ -50,18 +50,19 @@ def add_timeout_note(error: BaseException, explain: Callable[[BaseException], st
         for member in error.exceptions:
             add_timeout_note(member, explain)
         return
-    cause = error
+    recipient = error  # the exception that gets the note
+    examined = error
     for _ in range(_CHAIN_MAX):
-        if _is_explained(error):
+        if _is_explained(recipient):
             return
-        if note := explain(cause):
-            add_explanation(error, note)
+        if note := explain(examined):
+            add_explanation(recipient, note)
             return
-        if cause.__cause__ is not None:
-            cause = cause.__cause__
-        elif cause.__context__ is not None:
-            cause = cause.__context__
-            error = cause  # the errors examined so far were not caused by this one, so they get no note
+        if examined.__cause__ is not None:
+            examined = examined.__cause__
+        elif examined.__context__ is not None:
+            examined = examined.__context__
+            recipient = examined  # the errors examined so far were not caused by this one, so they get no note
         else:
             return
 

@@ -159,16 +159,16 @@ class _IdsBase:
         # increasing, so a new window has to reach further.
         self._reached_unit = 0
         self._is_revoked = False  # True from the closing of the cluster object until it is restarted
-        self._begin_without_lease()
-        self._leases = 0
-        self._renewals = 0
+        self._reset_lease_state()
+        self._lease_count = 0
+        self._renewal_count = 0
 
     def _forget_parent(self) -> None:
         """Start afresh in a forked child. It needs its own lease, and its ids may be smaller than its parent's."""
         self._reached_unit = 0
-        self._begin_without_lease()
+        self._reset_lease_state()
 
-    def _begin_without_lease(self) -> None:
+    def _reset_lease_state(self) -> None:
         self._lease: _Lease | None = None
         # Each operation on these dicts is atomic. We avoid a lock because a signal handler could deadlock on it.
         self._asking: dict[str, object] = {}  # has an entry while a request for a window is in flight
@@ -200,8 +200,8 @@ class _IdsBase:
         """
         info = self._minter.info()
         return {
-            "leases": self._leases,
-            "renewals": self._renewals,
+            "leases": self._lease_count,
+            "renewals": self._renewal_count,
             "borrowed": info.borrowed,
             "regressions": info.regressions,
             "waits": info.waits,
@@ -214,20 +214,20 @@ class _IdsBase:
         return numbers[0]
 
     def _mint_many_gen(self, count: int) -> OpGen[Sequence[int]]:
-        deadline = self._node.clock() + self._node.request_timeout_ms
+        deadline_ms = self._node.clock() + self._node.request_timeout_ms
         while True:
             try:
                 return self._minter.mint_many(count)
             except (NeedsWindow, NeedsWait) as need:
                 wanted = need
-            yield from self._await_gen(wanted, deadline)
+            yield from self._await_gen(wanted, deadline_ms)
 
-    def _await_gen(self, need: NeedsWindow | NeedsWait, deadline: int) -> OpGen[None]:
+    def _await_gen(self, need: NeedsWindow | NeedsWait, deadline_ms: int) -> OpGen[None]:
         """Wait until ids can be minted again, either for a new time window or for the clock, as `need` specifies."""
         if isinstance(need, NeedsWindow):
-            yield from self._await_window_gen(deadline)
+            yield from self._await_window_gen(deadline_ms)
             return
-        left_seconds = (deadline - self._node.clock()) / 1000
+        left_seconds = (deadline_ms - self._node.clock()) / 1000
         if left_seconds > 0:
             yield Pause(min(need.seconds, left_seconds))
         if need.seconds > left_seconds:
@@ -237,11 +237,11 @@ class _IdsBase:
                 "id was minted. Mint more slowly, or spread the load over several generators"
             )
 
-    def _await_window_gen(self, deadline: int) -> OpGen[None]:
+    def _await_window_gen(self, deadline_ms: int) -> OpGen[None]:
         """Wait until the cluster grants or refuses a new time window for minting ids."""
         # A `Join` sends nothing itself. It is passed to `_join`, and then waits until `_wake` completes it. If the
         # deadline passes first, it raises `NoQuorum`.
-        wait = Join(self._join, deadline)
+        wait = Join(self._join, deadline_ms)
         try:
             yield wait
         except NoQuorum as silence:
@@ -357,14 +357,14 @@ class _IdsBase:
             return
         if granted.now_unit == 0:  # the cluster reports any date before the epoch as unit 0
             self._warn_before_epoch()
-        self._leases += 1
+        self._lease_count += 1
         self._window_ms = window_ms
         info = self._minter.info()
         # Id time must not go backwards, even if the date has. The minter's clock keeps running while the generator is
         # idle, but no id was minted after the end of the old window, so it only counts up to there.
         now_unit = max(granted.now_unit, min(info.now_unit, info.until_unit))
-        reached = self._reached_unit
-        self._reached_unit = max(reached, lease.until_unit)
+        previous_end_unit = self._reached_unit
+        self._reached_unit = max(previous_end_unit, lease.until_unit)
         self._lease = lease
         self._minter.install(lease.worker, lease.from_unit, lease.until_unit, now_unit)
         log.debug(
@@ -373,7 +373,7 @@ class _IdsBase:
             lease.worker,
             extra={"event": "ids.leased", "generator": self.name, "worker": lease.worker},
         )
-        if lease.until_unit <= reached:
+        if lease.until_unit <= previous_end_unit:
             # The new window ends no later than an earlier one, so it may have no room above the ids already minted.
             yield from self._renew_gen(lease, window_ms)
 
@@ -398,7 +398,7 @@ class _IdsBase:
             IdLeaseExpired: Even the second request did not extend the window far enough.
             NotHolder: The lease has ended.
         """
-        reached = self._reached_unit
+        previous_end_unit = self._reached_unit
         wanted_ms = window_ms
         for _ in range(2):
             # Send id time, from which the cluster extends the window if the date has fallen far behind it.
@@ -406,18 +406,18 @@ class _IdsBase:
             body = IdWindows.renew.encode(self._generator_name, lease.worker, lease.number, wanted_ms, id_unit)
             reply = yield Request(RequestKind.COMMAND, body, FOREVER_MS)
             until_unit, now_unit = commands.decode_reply(reply)
-            self._renewals += 1
+            self._renewal_count += 1
             self._window_ms = window_ms
             self._reached_unit = max(self._reached_unit, until_unit)
             lease = lease._replace(until_unit=until_unit)
             self._lease = lease
             self._minter.extend(until_unit, now_unit)
             # Stop if the window has grown, or if it cannot grow because the layout has no later units.
-            if until_unit > reached or until_unit >= self.layout.units_max:
+            if until_unit > previous_end_unit or until_unit >= self.layout.units_max:
                 return
             # The date was corrected and is now a whole window behind id time. Ask for no more than we need, because a
             # killed process blocks its worker number until its window expires.
-            behind_ms = (reached - now_unit) * self.layout.unit_ms
+            behind_ms = (previous_end_unit - now_unit) * self.layout.unit_ms
             wanted_ms = min(window_ms + behind_ms, WINDOW_MS_MAX)
         if now_unit == 0:  # the date is before the epoch
             raise IdLeaseExpired(
@@ -441,7 +441,7 @@ class _IdsBase:
 
     def _restart(self) -> None:
         self._is_revoked = False
-        self._begin_without_lease()
+        self._reset_lease_state()
         self._minter.restart()
 
     def _return_gen(self, deadline_ms: int) -> OpGen[None]:
@@ -480,18 +480,20 @@ class _IdsBase:
                     f"the layout {layout.name!r} has the workers 0 to {layout.workers - 1}; got {worker!r}"
                 )
             ranges.append((worker, worker + 1))
-        floor = 0
+        first_allowed_unit = 0
         if up_to is not None:
             last_excluded_unit = up_to >> (layout.sequence_bits + layout.worker_bits)
-            floor = last_excluded_unit + 1
-        body = IdWindows.exclude.encode(self._generator_name, _replicated_fields(layout), floor, merge_ranges(ranges))
+            first_allowed_unit = last_excluded_unit + 1
+        body = IdWindows.exclude.encode(
+            self._generator_name, _replicated_fields(layout), first_allowed_unit, merge_ranges(ranges)
+        )
         yield from ask_gen(self._node, RequestKind.COMMAND, body)
 
     # -- inspection
 
     def _inspect_gen(self, number: int) -> OpGen[IdInfo]:
         info = inspect(number, self.layout)
-        unit, _, worker = self.layout.decompose(number)
+        unit, _sequence, worker = self.layout.decompose(number)
         body = IdWindows.owner.encode(self._generator_name, worker, unit)
         (owner,) = yield from ask_gen(self._node, RequestKind.QUERY, body)
         return dataclasses.replace(info, node=owner)
@@ -541,8 +543,8 @@ class Ids(_IdsBase):
         """Block until the minter can mint again. The minter calls this instead of raising `need`."""
         if threading.get_ident() in self._threads_in_mint_many:
             raise need  # mint_many() does its own waiting, with one deadline for the whole call
-        deadline = self._node.clock() + self._node.request_timeout_ms
-        self._node.run(self._await_gen(need, deadline), "ids.await", self.name)
+        deadline_ms = self._node.clock() + self._node.request_timeout_ms
+        self._node.run(self._await_gen(need, deadline_ms), "ids.await", self.name)
 
     def mint(self) -> int:
         """

@@ -33,8 +33,8 @@ from coordlib.wire.messages import Piece, RequestKind
 
 __all__ = ["Admin", "AsyncAdmin", "LockSummary", "backup_gen", "pieces_gen", "stream_gen", "transfer_gen"]
 
-ATTEMPTS: Final = 3  # of a backup
-POLL_SECONDS: Final = 0.02
+BACKUP_ATTEMPTS_MAX: Final = 3
+POLL_SECONDS: Final = 0.02  # between checks on a transfer of the leadership
 
 
 class Admin:
@@ -277,7 +277,7 @@ def backup_gen(node: Node, path: str | os.PathLike[str]) -> OpGen[Revision]:
     If the leader changes, the backup fails with `ConditionFailed` and is started again. Only the last attempt raises
     that error.
     """
-    for _ in range(ATTEMPTS - 1):
+    for _ in range(BACKUP_ATTEMPTS_MAX - 1):
         with suppress(ConditionFailed):
             return (yield from _backup_once_gen(node, os.fspath(path)))
     return (yield from _backup_once_gen(node, os.fspath(path)))
