@@ -24,7 +24,7 @@
     └─ FatalError                 the node has stopped
        └─ StorageCorrupt · StorageFailed · InvariantViolation · MemberRemoved
 
-In this tree, "A > B" means that the one class B is a subclass of A.
+In this tree, "A > B" means that B is a subclass of A. The classes that follow B on its line are not.
 
 Source: Maelstrom (doc/protocol.md) distinguishes definite and indeterminate errors in this way.
 """
