@@ -2,10 +2,11 @@
 Resuming background work after the thread or task that ran it has gone.
 
 *Background work* is what a cluster object keeps doing for the application, such as calling the callback of a watch
-(see `api.base.Background`). It has to be started again in two cases:
+(see `api.base.Background`). The `Runtime`, which holds a cluster object's state in one process, uses this module to
+start that work again in two cases:
 
-* A new driver is launched, for example in a forked child or after a restart. The runtime then pauses all the work, and
-  resumes it once that driver has begun.
+* The runtime launches a new *driver* (the thread that talks to the cluster), for example in a forked child or after a
+  restart. It first marks all the work as paused, and resumes the work once the new driver has begun.
 * An event loop shuts down and cancels the work's task, as at the end of `asyncio.run`.
 
 Work that runs in a task needs an event loop, so it stays paused until the cluster object is next used in one.
@@ -26,10 +27,11 @@ class BackgroundWork:
     A record of which background work is paused in this process, and is waiting to be resumed.
 
     Args:
-        work: All background work of the cluster object. Each item adds and removes itself.
+        work: All background work of the cluster object. This is a live collection, to which each item adds itself
+            when it starts, and from which it removes itself when it stops.
 
     Attributes:
-        loop: The first event loop that used the runtime. Once that is closed, the next one replaces it.
+        loop: The first event loop that used the runtime. Once that loop is closed, the next loop replaces it.
     """
 
     def __init__(self, work: Collection[Background]) -> None:
@@ -40,7 +42,7 @@ class BackgroundWork:
 
     def pause_all(self) -> None:
         """Mark all background work as paused, because the driver that it ran on has stopped."""
-        self._paused = dict.fromkeys(list(self._work), True)  # other threads may change the original
+        self._paused = dict.fromkeys(list(self._work), True)  # copied first, because other threads may change it
 
     def resume(self, *, in_loop: bool) -> None:
         """Resume the paused work. Work that runs in a task stays paused unless the caller is in an event loop."""
@@ -55,7 +57,7 @@ class BackgroundWork:
         """Remember the running event loop, if there is one, and resume the work that was waiting for a loop."""
         if self.loop is None or self.loop.is_closed():
             self.loop = running_loop()
-            # The previous loop, if there was one, took the tasks of its work with it.
+            # If there was a previous loop, it cancelled its tasks when it shut down. Their work must start again.
             cancelled = [work for work in list(self._work) if work._was_cancelled]
             self._paused.update(dict.fromkeys(cancelled, True))
         if self._paused:

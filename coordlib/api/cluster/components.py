@@ -1,4 +1,9 @@
-"""The components of a runtime: helper objects that exist once per process, such as the transaction coordinator."""
+"""
+The *components* of a cluster object: helpers that exist once per process, such as the transaction coordinator.
+
+Code that needs one calls `node.component(SomeClass)`, which looks the class up in a `Components`. That dictionary
+belongs to the `Runtime`, which holds the cluster object's state in one process, and closes the components in the end.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +21,10 @@ class Components(dict[Callable[..., Component], Any]):
     Maps each component class to its instance. Looking up a missing class creates the instance.
 
     Args:
-        lock: The reentrant lock of the runtime. A constructor may use other components and start the driver, so a
-            second lock could deadlock with that one.
-        is_open: Whether the runtime is still open. A component that is created later is closed immediately.
+        lock: The runtime's own reentrant lock. A component's constructor may start the cluster object, which takes that
+            lock, so a separate lock for the components could deadlock with it.
+        is_open: Returns False once the runtime has begun to shut down. A component that is created after that is closed
+            immediately, because the runtime would miss it.
     """
 
     def __init__(self, node: Node, lock: AbstractContextManager[object], is_open: Callable[[], bool]) -> None:
@@ -29,9 +35,10 @@ class Components(dict[Callable[..., Component], Any]):
     def __missing__(self, kind: Callable[..., Component]) -> Any:
         with self._lock:
             if kind not in self:
-                # A signal handler may have created one in the meantime.
+                # The lock is reentrant, so a signal handler may create the same component while this constructor runs.
+                # `setdefault` then keeps the handler's instance.
                 self.setdefault(kind, kind(self._node))
                 if not self._is_open():
-                    # Nothing can be sent any more, so the operations of its clean-up are discarded.
+                    # No request can be sent any more, so the component gets no time to clean up.
                     self[kind].close(lambda operation: operation.close(), 0.0)
             return self[kind]

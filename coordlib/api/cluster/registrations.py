@@ -1,10 +1,14 @@
 """
 The databases and services that an application has declared, and their registration in the current process.
 
-Declarations usually run at import time, before there is a session, and they must also apply in forked children and
-after a restart. So a declaration is only recorded. It is carried out once the process has a session, and is retried in
-the background until it succeeds. A service additionally waits for `host_services`, which forks and restarts do not
-inherit.
+An application *declares* a database (a *resource*) with `Cluster.resource`, and a service with `Cluster.participant`.
+To *register* either is to make it usable in this process, which needs a session with the cluster. Declarations usually
+run at import time, before there is a session, and they must also apply in forked children and after a restart. So the
+`Registrar` records each declaration. A registration that cannot be done immediately is *pending*. A background thread
+waits until the *driver*, the process's connection to the cluster, has a session, and then retries until it succeeds.
+
+A service is not even pending until the application calls `host_services`. A forked child, or a cluster object that has
+been restarted, has to make that call again.
 """
 
 from __future__ import annotations
@@ -38,9 +42,10 @@ class Registration:
     A declared resource or service.
 
     Attributes:
-        subject: The resource, or a description of the service that includes its name.
+        subject: The resource, or a description for the log such as "service 'billing'". Two services have the same
+            name if their descriptions are equal.
         register: A function that makes the resource or service available in the calling process. It raises
-            StorageFailed while another process owns the service's journal.
+            StorageFailed while another process owns the service's journal, the record of its prepared transactions.
     """
 
     subject: object
@@ -54,12 +59,12 @@ class Registrar:
     def __init__(self, declared: Iterable[Registration] = ()) -> None:
         self._declared = list(declared)
         self._pending = [registration for registration in self._declared if not registration.is_service]
-        self._logged_errors: dict[Registration, str] = {}
-        self._is_hosting = False
+        self._logged_errors: dict[Registration, str] = {}  # the last error of each, so that repeats are not logged
+        self._is_hosting = False  # `host_services` has been called
         self._driver: NodeDriver | None = None
         self._retrying: tuple[threading.Thread, threading.Event] | None = None  # the event stops the thread
-        self._lock = threading.RLock()  # never held during I/O
-        self._attempt_lock = threading.RLock()  # one attempt at a time, so that none is made twice
+        self._lock = threading.RLock()  # protects the attributes above, and is never held during I/O
+        self._attempt_lock = threading.RLock()  # held during an attempt, so that two threads cannot both register
 
     def successor(self) -> Registrar:
         """
@@ -105,7 +110,7 @@ class Registrar:
         else:
             try:
                 registration.register()
-            except StorageFailed:
+            except StorageFailed:  # another process owns the journal, so keep trying until that process exits
                 self._defer([registration])
         self._declared.append(registration)
 
@@ -122,8 +127,8 @@ class Registrar:
         Register the declared services, and all that are declared from now on.
 
         Args:
-            wait: Make the first attempt in this thread, and raise the first error. A service that fails remains
-                pending.
+            wait: Make the first attempt in this thread, and raise the first error of a service. A journal that another
+                process owns does not count as an error. A service that fails remains pending.
         """
         with self._lock:
             if not self._is_hosting:
@@ -171,7 +176,8 @@ class Registrar:
         """Make the registrations pending, so that a background thread attempts them once there is a session."""
         with self._lock:
             self._pending += registrations
-            is_retrying = len(self._pending) > len(registrations)  # a thread runs while any are pending
+            # If other registrations were already pending, their thread is still running and will attempt these too.
+            is_retrying = len(self._pending) > len(registrations)
             driver = self._driver
             if registrations and not is_retrying and driver is not None:
                 self._start_retrying(driver)
@@ -183,12 +189,14 @@ class Registrar:
         thread.start()
 
     def _retry(self, driver: NodeDriver, stopping: threading.Event) -> None:
+        """Attempt the pending registrations until none is left, or `driver` has failed or has been detached."""
         attempts = 0
         while self._pending:
             stopping.wait(backoff(attempts, RETRY_SECONDS, RETRY_SECONDS_MAX))
             if stopping.is_set() or driver is not self._driver or driver.start_error:
                 return
-            # A read-only client never has a session, and the attempt logs why it cannot succeed.
+            # A client with a read-only key never gets a session. Make the attempt anyway, so that the log says why the
+            # registration cannot succeed.
             if driver.view.session_id or driver.read_only_claims:
                 self.register_pending()
                 attempts += 1

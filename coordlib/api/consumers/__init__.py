@@ -1,7 +1,14 @@
 """
-Consumers, which run application code for each event.
+Consumers, which run application code for each event in the cluster's streams. There are two kinds:
 
-`projections` keeps a view up to date, either in a map or in SQL `tables`. `consumer_groups` distributes streams among
-workers. `runner` supervises both kinds of worker, which call the application's `handlers` and compare their
-`interests`. `progress` reads their lag for the metrics and the status page.
+* `projections` keeps a *view*, which is data derived from the events, up to date. The view is in a replicated map or in
+  SQL tables (`tables`).
+* `consumer_groups` divides the streams among several processes, which handle each event at least once.
+
+A *worker* is the object that does a consumer's work in one process. The other modules serve both kinds of consumer:
+
+* `runner` calls a worker in a loop, and backs off after an error.
+* `handlers` calls the application's function for each event.
+* `interests` warns if the workers of one consumer handle different event types.
+* `progress` measures how far each consumer is behind, for the metrics and the status page.
 """

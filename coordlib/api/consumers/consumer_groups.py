@@ -1,11 +1,18 @@
 """
 Consumer groups, whose workers divide the streams among themselves and process each event at least once.
 
-Each stream belongs to one of 32 *partitions*, and each partition is processed by one worker at a time. A group is
-stored under a `KeyPrefix`, with an ephemeral key for each worker, and a `Claim` for each partition that records its
-owner and its position. In each round, a worker reads these keys, releases and claims partitions, processes events, and
-acknowledges them by advancing its claims. An event whose attempts have all failed is *parked*, which means that it is
-set aside so that its partition can continue.
+`Cluster.consumer_group` creates a `ConsumerGroup`. While that runs, `runner` calls its `GroupWorker` in a loop.
+
+* Each stream belongs to one of 32 *partitions*, and each partition is processed by one worker at a time.
+* A *position* identifies a point in the sequence of all events. Each shard numbers its own events, so positions are
+  compared with functions such as `reaches` and `latest`.
+* A partition's *claim* (`Claim`) is a key in a replicated map, which records the partition's owner and its position.
+* Each worker has an *ephemeral key* in the same map, which is deleted when the session of its process expires.
+* An event whose attempts have all failed is *parked*: it is set aside so that its partition can continue.
+
+In each *round*, a worker reads these keys, releases and claims partitions, processes events, and *acknowledges* them by
+advancing the positions in its claims. It fetches the events of all partitions in *pages*, and skips those of partitions
+that it does not own.
 
 Invariants:
 
@@ -14,12 +21,14 @@ Invariants:
 - A worker claims a partition only if the owner has released it or has lost its ephemeral key. A lost key is never
   recreated.
 - A worker writes only while its ephemeral key exists, and only if the claims have not changed since it read them.
-- A worker calls a handler only after recording the attempt in the claim. One record covers a page of events. If the
-  worker dies, its successor tries each event of that page separately and counts the attempt beforehand, which isolates
-  any event that kills workers.
+- A worker calls a handler only after recording the attempt in the claim.
 
-A group's keys are named "worker/<name>" and "<partition>", and those of its parked events are named "<position>". These
-names are stored on disk, so they must not change.
+The last rule protects the group from an event whose handler kills the process. To save writes, one record normally
+covers a whole page. If the worker dies, each event of that page becomes a *suspect*. The next owner records every
+attempt at a suspect separately, so the event that kills workers uses up its attempts and is parked.
+
+Under the group's `KeyPrefix`, the keys are named "worker/<name>" and "<partition>". Those of its parked events are
+named "<position>". These names are stored on disk, so they must not change.
 """
 
 from __future__ import annotations
@@ -62,8 +71,8 @@ A running handler is allowed to finish.
 """
 
 DELAY_MS_MAX: Final = 30_000  # between two attempts at an event, unless `retry_delay` is longer
-POLL_SECONDS: Final = 0.05  # in `wait`
-DELETES_MAX: Final = 100  # per command
+POLL_SECONDS: Final = 0.05  # the interval at which `ConsumerGroup.wait` reads the group's position
+DELETES_MAX: Final = 100  # the number of parked events that one command deletes
 _DIED: Final = "its worker has died or lost its session while it handled this event"
 WORKER: Final = "worker/"  # the prefix of the workers' ephemeral keys
 
@@ -84,8 +93,9 @@ class Claim(NamedTuple):
     Attributes:
         owner: The name of the worker that has claimed the partition, or "" if it has been released.
         position: The position up to which the partition's events have been acknowledged.
-        tried: The position up to which its events may have been attempted.
-        attempts: A (position, number of attempts) pair for each event that has been tried separately.
+        tried: The position up to which a handler may have been called, or 0 if no unacknowledged page is on record.
+            If the owner dies, the events after `position` and up to `tried` are the suspects.
+        attempts: A (position, number of attempts) pair for each event that has failed or was attempted as a suspect.
     """
 
     owner: str = ""
@@ -120,6 +130,7 @@ def partition_of(stream: str) -> str:
 
 
 def _text_of(error: Exception) -> str:
+    """Return the text to store with a parked event: the error's `repr` in ASCII, cut to 500 characters."""
     try:
         return f"{error!a:.500}"
     except Exception:  # raised by the application's `__repr__`
@@ -141,6 +152,7 @@ def delete_group_gen(node: Node, name: str) -> OpGen[bool]:
     if any(item.startswith(WORKER) for item in items):
         raise in_use
     _, events = yield from parked.read_gen()
+    # A worker may have started since the read. If it has written a claim, these conditions fail.
     unchanged = [claims.has(partition, items.get(partition)) for partition in ALL]
     is_deleted = yield from claims.write_gen(dict.fromkeys(items), unchanged)  # a value of None deletes a key
     if not is_deleted:
@@ -160,8 +172,8 @@ class GroupSpec(NamedTuple):
     parked: KeyPrefix
     handlers: Handlers
     category: str | None
-    after: int
-    attempts: int
+    after: int  # the group skips the events up to this position
+    attempts: int  # the number of failed attempts after which an event is parked
     retry_delay_ms: int
 
 
@@ -170,7 +182,7 @@ class _GroupBase(Runner):
 
     _kind = "consumer group"
     _pause_ms_max = 1000  # kept short, because the worker's partitions stall during a pause
-    _awaits = False
+    _awaits = False  # whether the handlers may be coroutine functions
 
     def __init__(
         self,
@@ -204,6 +216,7 @@ class _GroupBase(Runner):
         return GroupWorker(self._spec, unique_name(), self._warn)
 
     def _position_gen(self) -> OpGen[int]:
+        """Return the group's position, which is that of the partition that is furthest behind."""
         _, items = yield from self._spec.claims.read_gen()
         slowest = earliest(Claim.of(items.get(partition)).position for partition in ALL)
         return latest(self._spec.after, slowest)
@@ -215,6 +228,7 @@ class _GroupBase(Runner):
 
     def _wait_gen(self, position: int, timeout: float | None) -> OpGen[bool]:
         deadline_ms = deadline_of(self._node, timeout)
+        # First raise RevisionCompacted if the position was lost in a restore.
         check_gen = partial(ReplicatedStreams(self._node).check_position_gen, position)
         yield from retry_in_outage_gen(self._node, deadline_ms, check_gen)
         while True:
@@ -239,7 +253,7 @@ class _GroupBase(Runner):
         reading = ReadingAll(
             self._node, category=None, after=just_before(position), is_backward=False, limit=1, types=handlers.types
         )
-        reading.shards = [index_of(position)]
+        reading.shards = [index_of(position)]  # read only the shard that has this event
         events = yield from reading.next_gen()
         if [event.position for event in events] != [position]:
             raise UsageError(
@@ -261,6 +275,12 @@ class GroupWorker:
 
     Args:
         unique: A name that no other worker uses.
+
+    Attributes:
+        current: The event whose handler is running, or None.
+        failure: The error of an event that is waiting to be retried, or None.
+        is_busy: True while `Cluster.close` has to wait for this worker. It is set before the last check of
+            `is_stopped`, so that a concurrent `close` either waits for the handler or prevents the call.
     """
 
     def __init__(self, group: GroupSpec, unique: str, warn: Warn) -> None:
@@ -271,7 +291,7 @@ class GroupWorker:
         self._warn = warn
         self._clock = group.node.clock
         self._names = (f"{WORKER}{unique}.{number}" for number in count())  # a new one each time that it joins
-        self._name = ""
+        self._name = ""  # the name of the current ephemeral key, which is also the `owner` in this worker's claims
         self._ephemeral: EphemeralKey | None = None
         self._interest = Interest(f"consumer group {group.name!r}", group.handlers.labels, group.category)
         self._items: Items = {}  # the group's keys, as this worker has last read or written them
@@ -280,9 +300,9 @@ class GroupWorker:
         # The following are keyed by partition.
         # Invariant: some worker has handled or parked all events of the partition up to this position.
         self._done = dict.fromkeys(ALL, group.after)
-        # `Claim.tried` of earlier workers. Any event up to this position may have killed one of them.
+        # The `Claim.tried` that earlier owners left behind. Any event up to this position may have killed one of them.
         self._suspects = dict.fromkeys(ALL, 0)
-        # The number of attempts at each event that has failed or has been tried separately, by position.
+        # The number of attempts at each event that has failed or is a suspect, by the event's position.
         self._attempts: dict[str, dict[int, int]] = {partition: {} for partition in ALL}
         self._retries: dict[str, _Retry] = {}
 
@@ -310,6 +330,7 @@ class GroupWorker:
             yield from self._claim_gen(dict.fromkeys(owned, self._name))  # acknowledge
         finally:
             self.is_busy = False
+        # Forget a retry if the worker has lost the partition, or if the event has been processed or parked since.
         self._retries = {
             partition: retry
             for partition, retry in self._retries.items()
@@ -326,7 +347,7 @@ class GroupWorker:
     def close(self) -> None:
         """Do nothing, because the ephemeral key is removed when the session expires."""
 
-    # -- partitions
+    # -- dividing the partitions among the workers
 
     def _share_gen(self) -> OpGen[list[str]]:
         """
@@ -340,6 +361,7 @@ class GroupWorker:
         if self._name not in self._items:  # the key has been lost, so join again in the next round
             yield from self.leave_gen()
             return []
+        # Every worker computes the same assignment from the names of the workers, so no coordinator is needed.
         roster = Roster({item: None for item in self._items if item.startswith(WORKER)})
         self._interest.compare({self._items[worker] for worker in roster})
         assigned = roster.share(ALL)[self._name]
@@ -347,10 +369,11 @@ class GroupWorker:
         for partition in ALL:
             claim = Claim.of(self._items.get(partition))
             is_owned = claim.owner == self._name
-            if not is_owned:
+            if not is_owned:  # adopt the record of the last owner, in case this worker takes over
                 self._suspects[partition] = claim.tried
                 self._attempts[partition] = dict(claim.attempts)
             self._done[partition] = latest(self._done[partition], claim.position)
+            # A partition is free if its owner is not in the roster, because it was released or the owner's key is gone.
             if partition in assigned and (is_owned or claim.owner not in roster):
                 owners[partition] = self._name
             elif is_owned:
@@ -369,6 +392,7 @@ class GroupWorker:
 
     @property
     def _is_present(self) -> bool:
+        """True if this worker's ephemeral key still exists, as far as this process can tell without asking."""
         return self._ephemeral is not None and self._ephemeral.is_present
 
     def _claim(self, partition: str, owner: str, tried: int) -> Claim:
@@ -376,7 +400,7 @@ class GroupWorker:
         done = self._done[partition]
         tried = latest(self._suspects[partition], tried)
         if reaches(done, tried):
-            tried = 0
+            tried = 0  # every attempted event is done, so there would be no suspects
         attempts = {event: number for event, number in self._attempts[partition].items() if not reaches(done, event)}
         self._attempts[partition] = attempts
         return Claim(owner, done, tried, tuple(attempts.items()))
@@ -385,10 +409,11 @@ class GroupWorker:
         """
         Store the owner, acknowledged position and attempt counts of each partition in `owners`.
 
-        Return False if the cluster refuses the write.
+        Return False if nothing was written, because this worker's key is gone or another worker has changed a claim.
 
         Args:
-            tried: The position up to which this worker is about to attempt events.
+            owners: The owner to store for each partition.
+            tried: The position up to which this worker is about to attempt events, or 0 to record no page.
         """
         claims = {partition: self._claim(partition, owner, tried).encode() for partition, owner in owners.items()}
         changes = {partition: claim for partition, claim in claims.items() if claim != self._items.get(partition)}
@@ -414,7 +439,7 @@ class GroupWorker:
             yield from self.leave_gen()
             raise
 
-    # -- events
+    # -- processing events
 
     def _work_gen(self, owned: list[str]) -> OpGen[None]:
         """Wait for events in the `owned` partitions, and process them until the round is over."""
@@ -426,14 +451,16 @@ class GroupWorker:
             blocked = {partition: retry.due_ms for partition, retry in self._retries.items() if retry.due_ms > now_ms}
             ready = [partition for partition in owned if partition not in blocked]
             if not ready:
-                self._events.seek(self._events.position)  # this worker no longer waits for a transaction
+                # The subscription may be holding back an event until its transaction has committed everywhere. With no
+                # partition to work on, that is not what delays this worker, so clear the wait that `waiting_for` shows.
+                self._events.seek(self._events.position)
                 yield Pause(ROUND_MS / 1000)
                 return
             events = yield from self._fetch_gen(ready, until_ms=min([end_ms, *blocked.values()]))
             end_ms = min(end_ms, self._clock() + ROUND_MS)
             is_complete = yield from self._process_page_gen(events, owned, ready, end_ms)
             if not is_complete:
-                end_ms = 0
+                end_ms = 0  # the round's time is up, so the next iteration returns
 
     def _process_page_gen(self, events: list[Event], owned: list[str], ready: list[str], end_ms: int) -> OpGen[bool]:
         """
@@ -443,7 +470,7 @@ class GroupWorker:
         False if the round has to end before the end of the page.
         """
         owners = dict.fromkeys(owned, self._name)
-        position = self._events.position
+        position = self._events.position  # the end of the page, unless the loop stops early
         is_complete = True
         is_page_recorded = False  # the claims record an attempt at this whole page
         for event in events:
@@ -459,7 +486,7 @@ class GroupWorker:
             if can_continue and is_suspect:
                 self._attempts[partition][event.position] = attempts + 1
                 can_continue = yield from self._claim_gen(owners)
-                is_page_recorded = False
+                is_page_recorded = False  # that write has replaced this worker's record of the page, if it had one
             elif can_continue and not is_page_recorded:
                 can_continue = yield from self._claim_gen(owners, tried=events[-1].position)
                 is_page_recorded = True
@@ -474,6 +501,7 @@ class GroupWorker:
             else:
                 self._done[partition] = latest(self._done[partition], just_before(event.position))
                 ready.remove(partition)
+        # The partitions without a failure also move past the events of other partitions and of unhandled types.
         for partition in ready:
             self._done[partition] = latest(self._done[partition], position)
         return is_complete
@@ -486,13 +514,15 @@ class GroupWorker:
         try:
             return (yield from self._events.batch_gen(until_ms))
         except RevisionCompacted as error:
-            resumed = error.oldest - 1
+            # The worker can only recover if a restore has lost the events at the group's own stored position. If the
+            # events were dropped as too old, or the lost position is the argument `after`, the application must act.
+            resumed = error.oldest - 1  # the position from which reading can continue
             shard = index_of(resumed - since)  # the two positions differ only in the shard that has the problem
             is_given_by_application = part_of(since, shard) == part_of(self._group.after, shard)
             if not error.is_lost or is_given_by_application:
                 raise
-            # The backup captured the group's position later than it captured the events, which are on another shard. A
-            # consumer group has no view to rebuild, so it can continue.
+            # The backup copied the shard with the claims later than the shard with the events, so the claims cover
+            # events that the backup lacks. Those events have already been handled, so the group can continue.
             self._warn("has handled events that were lost in a restore, and continues with the new ones", error)
             self._events.seek(resumed)
             return []
@@ -506,6 +536,7 @@ class GroupWorker:
         group = self._group
         failure: Exception
         if attempt > group.attempts:
+            # The last permitted attempt was recorded, but it neither succeeded nor led to the event being parked.
             failure = RuntimeError(_DIED)
         else:
             self.current = event
@@ -536,6 +567,7 @@ class GroupWorker:
                 extra = {"event": "consumer.parked"}
                 log.error("consumer group %r has parked %r", group.name, event, exc_info=failure, extra=extra)
                 return True
+        # The event has attempts left, or the write that would have parked it was refused.
         delay_ms = backoff(attempt - 1, group.retry_delay_ms, max(group.retry_delay_ms, DELAY_MS_MAX))
         self._retries[partition] = _Retry(event.position, self._clock() + delay_ms, failure)
         self._warn(f"tries {event!r} again in {delay_ms} ms", failure)

@@ -1,4 +1,10 @@
-"""The application's event handlers for a projection or a consumer group. There is one handler for each event type."""
+"""
+Validating and calling *handlers*, the functions that an application gives to a projection or a consumer group.
+
+There is one handler for each event type. The *worker*, which is the thread or task that fetches the events, retries an
+event whose handler raises an `Exception`. Anything else that is raised, such as SystemExit, would stop the worker. This
+module therefore converts those exceptions to RuntimeError, unless they may be a real request to stop.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +49,7 @@ def call(handler: Handler, *arguments: Any) -> None:
     """
     try:
         result = handler(*arguments)
-    except Exception:
+    except Exception:  # an ordinary failure needs no conversion
         raise
     except BaseException as error:
         if threading.current_thread() is threading.main_thread() or type(error).__name__ == "GreenletExit":
@@ -59,7 +65,8 @@ class Handlers:
     A table that dispatches each event to the application's handler for its type.
 
     Args:
-        category: The only category whose events the handlers receive, or None.
+        handlers: The function for each event type. A type is an event class, an aggregate's event method or a name.
+        category: The only category of streams ("order" for "order-17") whose events the handlers receive, or None.
         awaits: If True, the handlers may be coroutine functions.
     """
 
@@ -72,6 +79,7 @@ class Handlers:
             check_handler(handler, awaits=awaits)
         self.types = list(handlers)
         self._selection: Selection[Handler] = Selection(node.stored_names, is_confined=category is not None)
+        # Two keys can mean the same stored type, as a class and its name do. `add` returns the handlers it replaces.
         for kind, handler in handlers.items():
             for name, other in self._selection.add(kind, handler).items():
                 if other != handler:
@@ -79,7 +87,7 @@ class Handlers:
 
     def _handler_of(self, event: Event) -> Handler:
         handler = self._selection.find(event.type, event.stream)
-        assert handler is not None  # the event was read with the same types
+        assert handler is not None  # the worker only fetches events of `self.types`
         return handler
 
     @property
@@ -88,6 +96,7 @@ class Handlers:
         return self._selection.labels
 
     def call(self, event: Event, *view: Any) -> None:
+        """Call the event's handler on this thread. `view` is the map or cursor that a projection updates, if any."""
         call(self._handler_of(event), event, *view)
 
     def call_gen(self, event: Event) -> OpGen[None]:
@@ -95,6 +104,7 @@ class Handlers:
         yield Do(partial(self.call, event), partial(self._call_async, event))
 
     async def _call_async(self, event: Event) -> None:
+        """Call the event's handler in the worker's task, and await its result if that is awaitable."""
         try:
             result = self._handler_of(event)(event)
             if inspect.isawaitable(result):
@@ -106,6 +116,6 @@ class Handlers:
             # The worker itself was not cancelled, so it must keep running.
             raise RuntimeError("the function awaited something that was cancelled") from error
         except (Exception, GeneratorExit, KeyboardInterrupt, SystemExit):
-            raise
+            raise  # an ordinary failure, or the coroutine is being closed, or the program is exiting
         except BaseException as error:
             raise RuntimeError(f"the function has raised {error!r}") from error

@@ -1,9 +1,16 @@
 """
-The warning about workers of one projection or consumer group that select different events.
+Warning the application when the workers of one projection or consumer group handle different events.
 
-The workers share a position, and each moves it past the events that it does not select. So each worker publishes its
-`Interest` in an ephemeral key, and then reads those of the others. Of any two workers that overlap, at least the later
-one sees the other's key. Workers of version 0.4 publish no interest, and are not compared.
+A *worker* runs the consumer in one process, and its *interest* is the event types and the category of streams that it
+handles. All workers of a consumer share one stored record of how far they have read. If a worker has no handler for
+"Refunded", for example during a rolling deployment, it moves that record past such events, and no worker gets them.
+
+To detect this, each worker publishes its `Interest` in an *ephemeral key*, a map key that is deleted when the process's
+session ends, and then reads the keys of the others. If two workers run at the same time, at least the one that started
+later sees the other's key. Workers of version 0.4 publish no interest, and are not compared.
+
+A group's worker already has an ephemeral key, and stores its interest there. A projection's worker has none, so it uses
+`PublishedInterest`.
 """
 
 from __future__ import annotations
@@ -38,7 +45,7 @@ class Interest:
         self._consumer = consumer
         self._types = set(types)
         self._category = category
-        self._compared: set[bytes] = set()
+        self._compared: set[bytes] = set()  # the interests that the last call of `compare` saw
         self.encoded = encode_value({"types": sorted(self._types), "category": category})
 
     def compare(self, published: set[bytes]) -> None:
@@ -56,6 +63,7 @@ class Interest:
         self._compared = published
 
     def _differences(self, other: bytes) -> list[str]:
+        """Describe how the encoded interest `other` differs from this one. A value in another format is ignored."""
         differences = []
         match decode_value(other):
             case {"types": types, "category": category}:
@@ -70,25 +78,26 @@ class Interest:
 
 class PublishedInterest:
     """
-    The interest of a projection's worker, which unlike that of a group has no other key to store it in.
+    The ephemeral key in which a projection's worker publishes its interest.
 
     All requests run in the background, so that they can neither delay the worker nor make it fail.
 
     Args:
-        view: The name of the projection's map, or "". Each map has its own position, so its workers may differ from
-            those of another.
+        prefix: The range of keys in which all workers of the projection publish their interests.
+        view: The name of the map that the projection updates, or "" if it updates no map. Projections with the same
+            name but different maps read the events independently, so only workers with the same `view` are compared.
     """
 
     def __init__(self, interest: Interest, prefix: KeyPrefix, view: str) -> None:
         self._interest = interest
         self._prefix = prefix
         self._view = view
-        self._item = ""
+        self._item = ""  # the name of `_key` under the prefix
         self._key: EphemeralKey | None = None
-        self._due_ms = 0
+        self._due_ms = 0  # `refresh` does nothing until this time
 
     def refresh(self) -> None:
-        """Publish the interest if its key may be missing, and compare it with the others, unless that is not due."""
+        """At most once per `COMPARE_MS`, publish the interest if its key may be missing, and compare the others."""
         node = self._prefix.node
         if node.clock() < self._due_ms:
             return
@@ -96,21 +105,26 @@ class PublishedInterest:
             return
         self._due_ms = node.clock() + COMPARE_MS
         if self._key is None or not self._key.is_present:
+            # A key whose write has failed may exist nevertheless, so remove it before using a new name.
             node.run(self.withdraw_gen())
             self._item = f"{unique_name()}/{self._view}"
             self._key = EphemeralKey(self._prefix, self._item, self._interest.encoded)
         node.run_in_background(self._compare_gen(self._key))
 
     def withdraw_gen(self) -> OpGen[None]:
+        """Start to delete this worker's key, if it has one, without waiting for the result."""
         if self._key is not None:
             yield self._key.withdrawal()
 
     def _compare_gen(self, key: EphemeralKey) -> OpGen[None]:
+        """Write `key` if it is new. Then read the published interests, and warn about those that differ."""
         with suppress(CoordError):  # the next refresh tries again
             if key.is_pending:
                 yield key.request
             _, items = yield from self._prefix.read_gen()
-            if self._item in items:  # otherwise this worker may have stopped before the others started
+            # If this worker's own key is gone, the worker may have stopped while the read was in progress. The keys
+            # could then belong to its successors, whose handlers are allowed to differ.
+            if self._item in items:
                 peers = {interest for item, interest in items.items() if _view_of(item) == self._view}
                 self._interest.compare(peers)
 

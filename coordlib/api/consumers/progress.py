@@ -1,8 +1,15 @@
 """
-The lag of consumer groups and projections, and the parked events of groups, for the metrics and the status page.
+Measuring how far consumer groups and projections are behind, for the metrics and the status page.
 
-Groups are read from the keys that they keep in the replicated state, so they are found even if no worker runs. The
-position of a projection may be in a database, so only the processes that run it can report its lag.
+A *position* says how far a consumer has read. Each shard numbers its own events, so a position has one *part* per
+shard. The *lag* is the number of events after the position, and the age of the oldest of them.
+
+A consumer group divides the streams into *partitions*, and stores each partition's position in a `Claim`. It also
+stores the events that it has *parked*, which means set aside after all attempts have failed. Both are keys in
+replicated maps, so `read_groups` finds a group even if none of its workers runs. The position of a projection may be in
+the application's database, so only the processes that run the projection can report its lag.
+
+An `Ask` is a function that sends one query to one shard, and returns the fields of the reply.
 """
 
 from __future__ import annotations
@@ -33,10 +40,14 @@ from coordlib.wire.messages import RequestKind
 __all__ = ["consumer_stats", "read_groups"]
 
 SCRAPE_MS: Final = 2000
-"""The time that all the queries of one scrape may take together."""
+"""The time that all the queries of one scrape of the metrics may take together."""
 
-# The number of events that each query examines in search of one whose stream has not been deleted.
 _SCAN_COUNTS: Final = (1, 32, SCAN_EVENTS_MAX, SCAN_EVENTS_MAX)
+"""
+The number of events that each successive query of `_age_ms_after` examines.
+
+One event is usually enough. But a scan omits the events of deleted streams, so an empty result leads to a larger query.
+"""
 
 
 def consumer_stats(shards: Sequence[Node]) -> dict[str, Any]:
@@ -84,7 +95,11 @@ def read_groups(shards: Sequence[Ask]) -> list[GroupProgress]:
 
 
 def _read_claims(ask: Ask) -> dict[str, Items]:
-    """Return the keys of each group by its name. The result also has the keys of the workers of projections."""
+    """
+    Return the keys of each group on one shard, by the group's name. There is a key for each claim and for each worker.
+
+    Projections keep keys in the same map, so the result has entries for them too. Those entries contain no claims.
+    """
     groups: dict[str, Items] = defaultdict(dict)
     start = b""
     is_more = True
@@ -92,7 +107,7 @@ def _read_claims(ask: Ask) -> dict[str, Items]:
         page = ScanPage(*ask(Maps.scan.encode(b"coordlib.consumers", start)))
         is_more = page.has_more
         for key, value in zip(page.flat[::2], page.flat[1::2], strict=True):
-            start = key + b"\0"
+            start = key + b"\0"  # the smallest key after this one
             if found := split_key(key):
                 name, item = found
                 groups[name][item] = value
@@ -108,47 +123,56 @@ def _count_parked(ask: Ask) -> Counter[str]:
         page = ScanPage(*ask(Maps.scan.encode(b"coordlib.parked", start, is_keys_only=True)))
         is_more = page.has_more
         for key in page.flat:
-            start = key + b"\0"
+            start = key + b"\0"  # the smallest key after this one
             if found := split_key(key):
                 name, _ = found
                 counts[name] += 1
                 if counts[name] == PARKED_COUNTED_MAX:  # skip this group's other keys
                     _, end_of_group = key_range(prefix_of(name))
                     start = end_of_group or start
-                    is_more = True
+                    is_more = True  # the rest of this page is not read, and may have held other groups
                     break
     return counts
 
 
 class _Lags:
-    """The lags of positions, measured against the events that existed when this object was created."""
+    """A calculator for the lag of any position, measured against the events that existed when it was created."""
 
     def __init__(self, shards: Sequence[Ask]) -> None:
         self._shards = shards
+        # A span has the positions of a shard's oldest and newest events.
         self._spans = [EventSpan.from_fields(ask(Streams.span.encode())) for ask in shards]
 
     def after(self, position: int) -> Lag:
+        """Return the lag of a consumer that has read up to `position`, over all shards."""
         behind = list(self._of_shards(position))
         return Lag(sum(lag.events for lag in behind), max((lag.age_ms for lag in behind), default=0))
 
     def _of_shards(self, position: int) -> Iterator[Lag]:
+        """Yield the lag on each shard that has events after `position`."""
         for index, span in enumerate(self._spans):
             part = part_of(position, index)
+            # Restoring a backup leaves gaps in the positions. `without_gaps` turns a position into a count of events.
             dropped = without_gaps(span.gaps, span.oldest) - 1
-            passed = max(without_gaps(span.gaps, part), dropped)  # dropped events do not count as lag
+            # Events that the cluster no longer keeps can never be read, so they do not count as lag.
+            passed = max(without_gaps(span.gaps, part), dropped)
             events = without_gaps(span.gaps, span.newest) - passed
             if events > 0:
                 yield Lag(events, _age_ms_after(self._shards[index], part))
 
 
 def _age_ms_after(ask: Ask, position: int) -> int:
-    """Return the age of a shard's first event after `position`, or of its oldest event if that one has been dropped."""
+    """
+    Return the age of a shard's first event after `position`, or 0 if the queries find none.
+
+    If the cluster no longer keeps that event, return the age of the oldest event that it does keep.
+    """
     for count in _SCAN_COUNTS:
         body = Streams.scan.encode(position, UINT_MAX, is_backward=False, category=None, types=(), count=count)
         try:
             scan = EventScan(*ask(body))
         except RevisionCompacted:
-            position = 0
+            position = 0  # a scan after 0 starts at the oldest event that is still kept
             continue
         if scan.events:
             return max(0, wall_ms() - StoredEvent.unpack(scan.events[0]).time_ms)

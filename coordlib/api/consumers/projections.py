@@ -1,14 +1,26 @@
 """
-Projections, which keep a view such as a table of balances up to date with the events.
+Projections, which keep data such as a table of balances up to date with the events. `Cluster.projection` creates them.
 
-A projection stores a checkpoint (`Mark`), which is the position up to which it has read. If the view is a table or a
-replicated map, the view and the checkpoint change in one transaction, so each event is applied exactly once. The
-projection's lock only avoids duplicate work: a process that has unknowingly lost the lock finds an unexpected
-checkpoint and changes nothing.
+* The *view* is the data that the application's handlers maintain, in SQL tables or in a replicated map. A projection
+  whose handlers only have side effects has no view.
+* A *position* identifies a point in the sequence of all events. Each shard numbers its own events, so positions are
+  compared with functions such as `reaches` and `latest`.
+* The *checkpoint* (a `Mark`) stores the position up to which the projection has read, and whether the view is live.
+* A view goes *live* when it first catches up with the events, which is when the application's `on_live` is called.
+* A *worker* runs the projection in one process. The worker that holds the projection's lock applies the events, and any
+  others are *standbys* that wait for the lock.
 
-The worker that holds the lock applies the events, and any others are *standbys* that wait for it. A view goes *live*
-when it first catches up with the events, which is when the application's `on_live` is called. In this module, `View`
-and its implementations store the data, `_Worker` applies the events, and `runner` calls the worker in a loop.
+The view and the checkpoint change in one transaction, so each event is applied exactly once. The lock only avoids
+duplicate work: a process that has unknowingly lost the lock finds an unexpected checkpoint and changes nothing.
+
+Before a worker applies events, it checks for three rare cases in which the view would become wrong:
+
+* The checkpoint is ahead of the newest event, because the view was built from another cluster (`_check_not_ahead`).
+* The checkpoint covers events that were lost when the cluster was restored from a backup (`_resume_position`).
+* The cluster's retention limit has *dropped* the first events before the view read them (`_check_has_first_events`).
+
+The file has four parts: the views, the positions for the metrics, `_ProjectionBase` with its `_Worker`, and the public
+classes. The loop that calls the worker is in `runner`.
 """
 
 from __future__ import annotations
@@ -55,14 +67,16 @@ __all__ = ["AsyncProjection", "Projection", "RunningProjections"]
 log = logging.getLogger("coordlib")
 
 KEYS_MAX: Final = 100
-"""The maximum number of events that are applied in one cluster transaction."""
+"""The maximum number of events that are applied to a map in one transaction."""
 
 BATCH_SHARE: Final = 0.2
-"""The fraction of the timeout that one batch should take."""
+"""The fraction of the transaction timeout that one batch of events should take."""
 
 GROWTH: Final = 8.0
+"""The maximum factor by which a batch may be larger than the previous one. The first batch has one event."""
+
 GROWTH_AFTER_FAILURE: Final = 1.1
-"""The maximum factors by which a batch may be larger than the previous one. The first batch has one event."""
+"""The factor that replaces `GROWTH` once one of the worker's batches has failed."""
 
 NOTE_SECONDS: Final = 1.0
 """The interval at which the position is stored while the projection only encounters events that it ignores."""
@@ -72,14 +86,17 @@ LIVE_SECONDS: Final = 1.0
 
 LOCK_SECONDS: Final = 1.0
 """
-How long a worker waits for the lock before it counts as a standby, whose earlier errors no longer matter.
+How long a worker waits for the lock before it concludes that another process does the work, and becomes a standby.
 
-A standby waits without a timeout, because each attempt writes two log entries.
+The first wait is limited so that the worker can stop reporting an error from when it held the lock. A standby then
+waits without a timeout, because each attempt that times out writes two entries to the Raft log.
 """
 
 POLL_SECONDS: Final = 0.01
+"""The interval at which `Projection.wait` reads the checkpoint."""
+
 POLL_MS_MAX: Final = 500
-"""The interval at which `wait` reads the view, and the time for which it keeps one connection to the view."""
+"""How long `Projection.wait` uses one connection to the view, before it opens the next."""
 
 PROBE_SECONDS: Final = 1.0
 """How long a scrape of the metrics waits for the positions that it has to read from views."""
@@ -92,12 +109,16 @@ _REBUILD: Final = (
 )
 
 
+# -- views
+
+
 class View(Protocol):
     """The storage for a projection's data and for its checkpoint (`Mark`), which records how far it has read."""
 
-    batch_events: int
+    batch_events: int  # the maximum number of events in one call of `advance`
 
-    def read(self) -> Mark: ...
+    def read(self) -> Mark:
+        """Return the stored checkpoint, or one at position 0 if there is none."""
 
     def prepare(self) -> None:
         """Create any storage that `advance` needs."""
@@ -105,6 +126,10 @@ class View(Protocol):
     def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: Grant) -> None:
         """
         Call `change` to update the view, and move the projection's checkpoint from `before` to `after`.
+
+        Args:
+            change: Receives the map or a database cursor. It gets no argument if the projection has no view.
+            grant: The worker's hold on the projection's lock.
 
         Raises:
             ConditionFailed: The stored checkpoint was not `before`. Nothing was changed.
@@ -185,16 +210,17 @@ class _Spec(NamedTuple):
     """The validated arguments of a projection."""
 
     node: Node
-    shard: Node  # holds the projection's lock, its mark and its map, if any
+    shard: Node  # holds the projection's lock, and also its map and checkpoint unless the view is in a database
     name: str
     handlers: Handlers
-    into: Map | Callable[[], Any] | None
+    into: Map | Callable[[], Any] | None  # a map, a function that connects to a database, or None for no view
     on_live: Handler | None
     accept_dropped: bool
-    options: Options
+    options: Options  # for the transactions that change the view
 
     @property
     def map_name(self) -> str:
+        """The name of the map that stores the view, or "" if the view is not in a map."""
         return self.into.name if isinstance(self.into, Map) else ""
 
     @property
@@ -221,6 +247,9 @@ def _no_change(*_: object) -> None:
     """Leave a view as it is, when only its checkpoint has to move."""
 
 
+# -- positions for the metrics
+
+
 class _PositionProbe:
     """
     The position of a running projection, as the metrics report it.
@@ -240,7 +269,7 @@ class _PositionProbe:
         self._reading = threading.Lock()
 
     def refresh(self) -> threading.Thread | None:
-        """Update `position`. If that takes a new thread, return it."""
+        """Update `position`. If a thread has been started to read the view, return it so that the caller can wait."""
         if (position := self._worker.position) is not None:
             self.position = position
             return None
@@ -261,7 +290,7 @@ class _PositionProbe:
 
 
 class RunningProjections:
-    """A `Component` that tracks the projections that run in this process, including the standbys."""
+    """The projections that run in this process, including the standbys. Each cluster object has one instance."""
 
     def __init__(self, node: Node) -> None:
         self.probes: set[_PositionProbe] = set()
@@ -276,12 +305,15 @@ class RunningProjections:
         positions: dict[str, int] = {}
         for probe in probes:
             if (position := probe.position) is not None:
-                # Projections into different maps may share a name.
+                # Projections into different maps may share a name. Report the one that is furthest behind.
                 positions[probe.name] = earliest([position, positions.get(probe.name, position)])
         return positions
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
         """Do nothing, because the workers stop automatically when the cluster is closed."""
+
+
+# -- running a projection
 
 
 class _ProjectionBase(Runner):
@@ -304,7 +336,8 @@ class _ProjectionBase(Runner):
             raise UsageError(
                 f"the name of a projection may only contain letters, digits, '_', '-' and '.'; got {name!r}"
             )
-        is_factory = callable(into) and not hasattr(type(into), "cursor")  # sqlite3 has callable connections
+        # A sqlite3 connection is callable too, so it is told apart from a function by its `cursor` method.
+        is_factory = callable(into) and not hasattr(type(into), "cursor")
         if not (into is None or isinstance(into, _MapBase) or is_factory):
             raise UsageError(
                 "into must be a replicated map, or a function that opens a new connection, such as "
@@ -322,12 +355,13 @@ class _ProjectionBase(Runner):
             shard = shard_for(node, name)
         options = Options.of(node) if timeout is None else Options.of(node, timeout)
         self._spec = _Spec(node, shard, self.name, Handlers(node, handlers), into, on_live, accept_dropped, options)
-        self._blocked_seconds = self._spec.timeout_seconds
+        self._blocked_seconds = self._spec.timeout_seconds  # the runner reports a handler that takes longer as hung
 
     def _new_worker(self) -> Worker:
         return _Worker(self._spec, self._warn)
 
     def _work(self, worker: Worker) -> None:
+        """Run `worker` until it stops, and make its position available to the metrics in the meantime."""
         assert isinstance(worker, _Worker)
         probes = root_of(self._node).component(RunningProjections).probes
         probe = _PositionProbe(self.name, worker, self._position)
@@ -346,6 +380,7 @@ class _ProjectionBase(Runner):
         return distance(applied, appended)
 
     def _wait_gen(self, position: int, timeout: float | None) -> OpGen[bool]:
+        """Wait until the stored checkpoint reaches `position`. See `Projection.wait`."""
         node = self._node
         deadline_ms = deadline_of(node, timeout)
 
@@ -364,9 +399,11 @@ class _ProjectionBase(Runner):
             return True
 
         def poll_gen() -> OpGen[bool]:
+            # `poll` blocks, so an asyncio caller runs it on another thread.
             has_reached = yield Do(poll, partial(in_thread, poll))
             return bool(has_reached)
 
+        # First raise RevisionCompacted if the position was lost in a restore.
         check_gen = partial(ReplicatedStreams(node).check_position_gen, position)
         yield from retry_in_outage_gen(node, deadline_ms, check_gen)
         while True:
@@ -381,7 +418,15 @@ class _Worker:
     """
     The worker of a projection, which acquires the lock and applies one batch of events per round.
 
-    It implements `runner.Worker` with blocking calls, and always runs on the same thread.
+    It implements `runner.Worker` with blocking calls, and always runs on the same thread. After any error it gives up
+    the lock, so that the next round starts again from the stored checkpoint.
+
+    Attributes:
+        current: What the application's code is being called for, or None. It is an event, or a phrase such as
+            "on_live". If it stays the same for too long, the runner names it in a warning about a hung call.
+        failure: The error of the event that is going to be retried, or None.
+        is_busy: True while `Cluster.close` has to wait for this worker. It is set before the last check of
+            `is_stopped`, so that a concurrent `close` either waits for the application's code or prevents the call.
     """
 
     def __init__(self, projection: _Spec, warn: Warn) -> None:
@@ -399,18 +444,24 @@ class _Worker:
             KeyPrefix(projection.shard, "consumers", internal_name),
             projection.map_name,
         )
+
+        # The lock, and what the worker has while it holds the lock.
         self._lock = Lock(lock_spec(projection.shard, internal_name), self._new_acquisition)
-        self._acquisition: Acquisition | None = None  # the latest one
-        self._is_standby = False
+        self._acquisition: Acquisition | None = None  # the latest attempt to acquire the lock
+        self._is_standby = False  # the previous attempt found the lock held by another worker
         self._held = ExitStack()  # closes the view and releases the lock
         self._tenure: _Tenure | None = None
-        self._mark = Mark()
+
+        # The progress through the events.
+        self._mark = Mark()  # the checkpoint as this worker last read or wrote it
         self._events: list[Event] = []  # fetched but not yet applied
         self._batch_size = 1  # the number of events in the next batch
         self._growth = GROWTH
-        self._noted_at = 0.0  # when the mark was last stored or checked while idle
-        self._newest = 0  # the position of the cluster's newest event
-        self._newest_read_at = -LIVE_SECONDS
+        self._noted_at = 0.0  # when the checkpoint was last stored or checked with no events to apply
+
+        # For `_has_caught_up`.
+        self._newest = 0  # the position of the cluster's newest event, when it was last read
+        self._newest_read_at = -LIVE_SECONDS  # long enough ago that the initial 0 does not count as recent
 
     @property
     def subscription(self) -> BatchSubscription | None:
@@ -463,10 +514,13 @@ class _Worker:
             if self._tenure is not None and not self.is_stopped:
                 self._follow(*self._tenure)
         except BaseException:
-            self.close()  # a commit may have happened, so the next round reads the mark again
+            # A commit may have succeeded despite the error, so the next round must read the checkpoint again.
+            self.close()
             raise
         finally:
             self.is_busy = False
+
+    # -- taking over the work
 
     def _take_over(self) -> _Tenure | None:
         """
@@ -480,9 +534,10 @@ class _Worker:
         grant = self._lock.acquire(timeout=timeout)
         if grant is None:
             self._is_standby = True
-            self.failure = None
+            self.failure = None  # the failed event is now up to the worker that holds the lock
             return None
         self._held.callback(self._lock.release)
+
         self.current = "the connection to its view"
         view = self._held.enter_context(closing(projection.open_view()))
         view.prepare()
@@ -490,7 +545,8 @@ class _Worker:
         self.current = None
         if mark != self._mark:
             self._mark = mark
-            self.failure = None
+            self.failure = None  # the checkpoint has moved, so the event that failed may no longer be the next one
+
         self._check_not_ahead(grant, view)
         after = self._resumable(self._mark.position)
         # A view may only go live if it has seen every event, unless the application accepts dropped ones.
@@ -500,10 +556,16 @@ class _Worker:
         return _Tenure(grant, view, subscription)
 
     def _check_not_ahead(self, grant: Grant, view: View) -> None:
-        """Raise `UsageError` if the view is, or has ever been, ahead of the cluster's newest event."""
+        """
+        Raise `UsageError` if the view is, or has ever been, ahead of the cluster's newest event.
+
+        Suppose that the checkpoint is at 500, but the cluster has only 20 events. The view must have been built from
+        another cluster. Once this cluster has 500 events, the checkpoint would look valid, and the view would skip them
+        all. The position is therefore stored as -500, which keeps the projection stopped until an operator intervenes.
+        """
+        # Compare numbers of events instead of positions, because restoring a backup leaves gaps in the positions.
         applied, appended = self._node.run(self._streams.counts_gen(max(0, self._mark.position)))
         if not reaches(appended, applied):
-            # New events will fill these positions and hide the mismatch, so record it by negating the position.
             self._advance(grant, view, Mark(-self._mark.position, self._mark.is_live), _no_change)
         if self._mark.position < 0:
             raise _ahead(self._projection.name, -self._mark.position)
@@ -543,11 +605,14 @@ class _Worker:
             if self._projection.into is not None:
                 error.add_note(_REBUILD)
                 raise
-            # The backup copied the shard with the stored position later than the shard with the events.
-            # This projection has no view that could be rebuilt.
+            # Without a view, the checkpoint is in the cluster and was restored too. It can still cover lost events, if
+            # the backup copied the checkpoint's shard later than the shard with the events. There is no view that could
+            # be wrong, so the projection continues with the first event after the restore.
             self._warn("has handled events that were lost in a restore, and continues with the new ones", error)
-            return self._resumable(error.oldest - 1)
+            return self._resumable(error.oldest - 1)  # check again, because another shard may have lost events too
         return position
+
+    # -- applying events
 
     def _follow(self, grant: Grant, view: View, subscription: BatchSubscription) -> None:
         """Apply one batch, first fetching events if none are left. If none remain afterwards, update the checkpoint."""
@@ -556,12 +621,18 @@ class _Worker:
         self.is_busy = bool(self._events)
         if self._events and not self.is_stopped:
             self._apply_batch(grant, view, subscription.position)
+        # A batch that has failed also leaves `_events` empty, but then the worker has given up the lock.
         if self._events or self.is_stopped or self._tenure is None:
             return
         self._update_checkpoint(grant, view, subscription.position)
 
     def _update_checkpoint(self, grant: Grant, view: View, position: int) -> None:
-        """Go live if the view has caught up. Otherwise, store from time to time that it has read up to `position`."""
+        """
+        Go live if the view has caught up. Otherwise, store from time to time that it has read up to `position`.
+
+        This is called when all fetched events have been applied. `position` can still be ahead of the checkpoint,
+        because the subscription also moves past the events that have no handler.
+        """
         projection = self._projection
         mark = self._mark
         if projection.on_live and not mark.is_live and self._has_caught_up(position):
@@ -572,12 +643,18 @@ class _Worker:
         elif time.monotonic() - self._noted_at > NOTE_SECONDS:
             if position > mark.position:
                 self._advance(grant, view, Mark(position, mark.is_live), _no_change)
-            elif projection.into is not None and view.read() != mark:  # the view has been reset
+            elif projection.into is not None and view.read() != mark:
+                # The stored checkpoint has changed, for example because an operator has reset the view to rebuild it.
                 self.close()
             self._noted_at = time.monotonic()
 
     def _has_caught_up(self, position: int) -> bool:
-        """Return True if `position` covers the newest event, or the one that was the newest within `LIVE_SECONDS`."""
+        """
+        Return True if `position` covers the newest event, or the one that was the newest within `LIVE_SECONDS`.
+
+        `_newest` is a target that is read again whenever the view reaches it. A view that reaches its target within
+        `LIVE_SECONDS` has caught up, even if more events have arrived in the meantime.
+        """
         if not reaches(position, self._newest):
             return False
         now = time.monotonic()
@@ -587,7 +664,8 @@ class _Worker:
         return is_recent or reaches(position, self._newest)
 
     def _advance(self, grant: Grant, view: View, mark: Mark, change: Callable[..., object]) -> None:
-        with like_a_request():
+        """Call `change` to update the view, and store `mark` as the new checkpoint."""
+        with like_a_request():  # frameworks such as Django manage their connections as they do around a request
             view.advance(self._mark, mark, change, grant)
         self._mark = mark
         self.current = None
@@ -610,7 +688,7 @@ class _Worker:
         try:
             self._advance(grant, view, Mark(position, self._mark.is_live), partial(self._apply, view, batch))
         except Exception as error:
-            ensure_running(self._node)
+            ensure_running(self._node)  # if the cluster object has been closed, raise that instead of blaming the batch
             self._batch_size = max(1, len(batch) // 2)
             self._growth = GROWTH_AFTER_FAILURE
             if len(batch) == 1:
@@ -625,9 +703,11 @@ class _Worker:
             return
         self._events = self._events[len(batch) :]
         self.failure = None
-        seconds = max(time.monotonic() - began, 1e-6)
+
+        # At the speed of this batch, the next one should take `BATCH_SHARE` of the timeout.
+        seconds = max(time.monotonic() - began, 1e-6)  # never 0, because it is a divisor
         size_by_time = len(batch) * BATCH_SHARE * self._projection.timeout_seconds / seconds
-        size_by_growth = self._batch_size * self._growth + 1
+        size_by_growth = self._batch_size * self._growth + 1  # without the 1, rounding could prevent any growth
         self._batch_size = max(1, int(min(size_by_time, size_by_growth, view.batch_events)))
 
     def _apply(self, view: View, events: Sequence[Event], *target: Any) -> None:
@@ -639,8 +719,12 @@ class _Worker:
                 try:
                     handlers.call(event, *target)
                 except (ClusterClosed, ForkedError) as error:
-                    # The error may come from another cluster object. The runner checks its own separately.
+                    # These errors would make the runner stop for good, but the handler may have used another cluster
+                    # object. The runner checks separately whether the projection's own cluster object is closed.
                     raise RuntimeError(f"the function has raised {error!r}") from error
+
+
+# -- the public classes
 
 
 class Projection(_ProjectionBase, ThreadRunner):
@@ -702,7 +786,7 @@ class AsyncProjection(_ProjectionBase, TaskRunner):
         try:
             await in_thread(partial(self._work, worker))
         finally:
-            worker.stop()
+            worker.stop()  # cancelling the task does not stop the thread
 
     async def position(self) -> int:
         """Return the position up to which all events have been applied to the view. See `Projection.position`."""
