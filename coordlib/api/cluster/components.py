@@ -12,8 +12,14 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from coordlib.api.base import Component, Node
+from coordlib.operations.request import OpGen
 
 __all__ = ["Components"]
+
+
+def _discard(operation: OpGen[Any]) -> None:
+    """Drop an operation instead of running it."""
+    operation.close()
 
 
 class Components(dict[Callable[..., Component], Any]):
@@ -40,5 +46,5 @@ class Components(dict[Callable[..., Component], Any]):
                 self.setdefault(kind, kind(self._node))
                 if not self._is_open():
                     # No request can be sent any more, so the component gets no time to clean up.
-                    self[kind].close(lambda operation: operation.close(), 0.0)
+                    self[kind].close(_discard, 0.0)
             return self[kind]

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 __all__ = ["stopped_by_signals"]
 
-_ENDING: Final[tuple[int, ...]] = (signal.SIGINT, signal.SIGTERM)
+_STOP_SIGNALS: Final[tuple[int, ...]] = (signal.SIGINT, signal.SIGTERM)
 
 
 @contextmanager
@@ -31,7 +31,7 @@ def stopped_by_signals(stop: Callable[[], object]) -> Iterator[None]:
             stop()
 
     try:
-        for number in _ENDING:
+        for number in _STOP_SIGNALS:
             handler = signal.getsignal(number)
             # The other cases need no help: Python's default handler raises KeyboardInterrupt, SIG_DFL terminates the
             # process, and SIG_IGN means that the signal should have no effect.

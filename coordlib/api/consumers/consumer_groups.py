@@ -58,11 +58,26 @@ from coordlib.frameworks import like_a_request
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause
 
-__all__ = ["ALL", "WORKER", "AsyncConsumerGroup", "Claim", "ConsumerGroup", "ParkedEvent", "delete_group_gen"]
+__all__ = [
+    "ALL_PARTITIONS",
+    "WORKER_PREFIX",
+    "AsyncConsumerGroup",
+    "Claim",
+    "ConsumerGroup",
+    "ParkedEvent",
+    "delete_group_gen",
+]
 
 log = logging.getLogger("coordlib")
 
 PARTITIONS: Final = 32
+
+ALL_PARTITIONS: Final = tuple(map(str, range(PARTITIONS)))
+"""The names of all partitions."""
+
+_NO_OWNER: Final = ""
+"""The owner in the claim of a partition that has been released, or has never been claimed."""
+
 ROUND_MS: Final = 200
 """
 How long a worker processes events before it acknowledges them all in one write.
@@ -73,8 +88,8 @@ A running handler is allowed to finish.
 DELAY_MS_MAX: Final = 30_000  # between two attempts at an event, unless `retry_delay` is longer
 POLL_SECONDS: Final = 0.05  # the interval at which `ConsumerGroup.wait` reads the group's position
 DELETES_MAX: Final = 100  # the number of parked events that one command deletes
-_DIED: Final = "its worker has died or lost its session while it handled this event"
-WORKER: Final = "worker/"  # the prefix of the workers' ephemeral keys
+_WORKER_DIED: Final = "its worker has died or lost its session while it handled this event"
+WORKER_PREFIX: Final = "worker/"  # the prefix of the workers' ephemeral keys
 
 
 class ParkedEvent(NamedTuple):
@@ -91,14 +106,14 @@ class Claim(NamedTuple):
     The stored state of one partition of a consumer group.
 
     Attributes:
-        owner: The name of the worker that has claimed the partition, or "" if it has been released.
+        owner: The name of the worker that has claimed the partition, or `_NO_OWNER`.
         position: The position up to which the partition's events have been acknowledged.
         tried: The position up to which a handler may have been called, or 0 if no unacknowledged page is on record.
             If the owner dies, the events after `position` and up to `tried` are the suspects.
         attempts: A (position, number of attempts) pair for each event that has failed or was attempted as a suspect.
     """
 
-    owner: str = ""
+    owner: str = _NO_OWNER
     position: int = 0
     tried: int = 0
     attempts: tuple[tuple[int, int], ...] = ()
@@ -137,10 +152,6 @@ def _text_of(error: Exception) -> str:
         return type(error).__name__
 
 
-ALL: Final = tuple(map(str, range(PARTITIONS)))
-"""The names of all partitions."""
-
-
 def delete_group_gen(node: Node, name: str) -> OpGen[bool]:
     """Delete a group's claims and parked events, and return True if it had any. See `Admin.delete_consumer_group`."""
     claims = KeyPrefix(node, "consumers", name)
@@ -148,19 +159,19 @@ def delete_group_gen(node: Node, name: str) -> OpGen[bool]:
     in_use = ConditionFailed(
         f"consumer group {name!r} has a running worker, so nothing was deleted. Stop its workers first"
     )
-    _, items = yield from claims.read_gen()
-    if any(item.startswith(WORKER) for item in items):
+    _revision, items = yield from claims.read_gen()
+    if any(item.startswith(WORKER_PREFIX) for item in items):
         raise in_use
-    _, events = yield from parked.read_gen()
+    _revision, parked_events = yield from parked.read_gen()
     # A worker may have started since the read. If it has written a claim, these conditions fail.
-    unchanged = [claims.has(partition, items.get(partition)) for partition in ALL]
+    unchanged = [claims.has(partition, items.get(partition)) for partition in ALL_PARTITIONS]
     is_deleted = yield from claims.write_gen(dict.fromkeys(items), unchanged)  # a value of None deletes a key
     if not is_deleted:
         raise in_use
-    positions = list(events)
+    positions = list(parked_events)
     for start in range(0, len(positions), DELETES_MAX):
         yield from parked.write_gen(dict.fromkeys(positions[start : start + DELETES_MAX]))
-    return bool(items or events)
+    return bool(items or parked_events)
 
 
 class GroupSpec(NamedTuple):
@@ -217,8 +228,8 @@ class _GroupBase(Runner):
 
     def _position_gen(self) -> OpGen[int]:
         """Return the group's position, which is that of the partition that is furthest behind."""
-        _, items = yield from self._spec.claims.read_gen()
-        slowest = earliest(Claim.of(items.get(partition)).position for partition in ALL)
+        _revision, items = yield from self._spec.claims.read_gen()
+        slowest = earliest(Claim.of(items.get(partition)).position for partition in ALL_PARTITIONS)
         return latest(self._spec.after, slowest)
 
     def _lag_gen(self) -> OpGen[int]:
@@ -240,7 +251,8 @@ class _GroupBase(Runner):
             yield Pause(POLL_SECONDS)
 
     def _parked_gen(self) -> OpGen[list[ParkedEvent]]:
-        _, items = yield from self._spec.parked.read_gen()
+        _revision, items = yield from self._spec.parked.read_gen()
+        # A key is the event's position, and its value has the remaining fields of `ParkedEvent`.
         return sorted(ParkedEvent(int(item), *decode_value(stored)) for item, stored in items.items())
 
     def _replay_gen(self, position: int) -> OpGen[None]:
@@ -290,33 +302,33 @@ class GroupWorker:
         self._group = group
         self._warn = warn
         self._clock = group.node.clock
-        self._names = (f"{WORKER}{unique}.{number}" for number in count())  # a new one each time that it joins
+        self._names = (f"{WORKER_PREFIX}{unique}.{number}" for number in count())  # a new one each time that it joins
         self._name = ""  # the name of the current ephemeral key, which is also the `owner` in this worker's claims
         self._ephemeral: EphemeralKey | None = None
         self._interest = Interest(f"consumer group {group.name!r}", group.handlers.labels, group.category)
         self._items: Items = {}  # the group's keys, as this worker has last read or written them
-        self._events = BatchSubscription(group.node, after=0, types=group.handlers.types, category=group.category)
+        self._subscription = BatchSubscription(group.node, after=0, types=group.handlers.types, category=group.category)
 
         # The following are keyed by partition.
         # Invariant: some worker has handled or parked all events of the partition up to this position.
-        self._done = dict.fromkeys(ALL, group.after)
+        self._done = dict.fromkeys(ALL_PARTITIONS, group.after)
         # The `Claim.tried` that earlier owners left behind. Any event up to this position may have killed one of them.
-        self._suspects = dict.fromkeys(ALL, 0)
+        self._suspect_up_to = dict.fromkeys(ALL_PARTITIONS, 0)
         # The number of attempts at each event that has failed or is a suspect, by the event's position.
-        self._attempts: dict[str, dict[int, int]] = {partition: {} for partition in ALL}
+        self._attempts: dict[str, dict[int, int]] = {partition: {} for partition in ALL_PARTITIONS}
         self._retries: dict[str, _Retry] = {}
 
     def stop(self) -> None:
         """Ask the worker to stop once it has processed the current event. This method is thread-safe."""
-        self._events.close()
+        self._subscription.close()
 
     @property
     def is_stopped(self) -> bool:
-        return self._events.is_closed
+        return self._subscription.is_closed
 
     @property
     def subscription(self) -> BatchSubscription:
-        return self._events
+        return self._subscription
 
     def round_gen(self) -> OpGen[None]:
         """
@@ -324,10 +336,10 @@ class GroupWorker:
 
         It is safe to call again after an error.
         """
-        owned = yield from self._share_gen()
+        owned = yield from self._rebalance_gen()
         try:
             yield from self._work_gen(owned)
-            yield from self._claim_gen(dict.fromkeys(owned, self._name))  # acknowledge
+            yield from self._store_claims_gen(dict.fromkeys(owned, self._name))  # acknowledge
         finally:
             self.is_busy = False
         # Forget a retry if the worker has lost the partition, or if the event has been processed or parked since.
@@ -349,7 +361,7 @@ class GroupWorker:
 
     # -- dividing the partitions among the workers
 
-    def _share_gen(self) -> OpGen[list[str]]:
+    def _rebalance_gen(self) -> OpGen[list[str]]:
         """
         Rebalance the group's partitions, and return those that this worker now owns.
 
@@ -357,31 +369,31 @@ class GroupWorker:
         """
         if not self._is_present:
             yield from self._join_gen()
-        _, self._items = yield from self._group.claims.read_gen()
+        _revision, self._items = yield from self._group.claims.read_gen()
         if self._name not in self._items:  # the key has been lost, so join again in the next round
             yield from self.leave_gen()
             return []
         # Every worker computes the same assignment from the names of the workers, so no coordinator is needed.
-        roster = Roster({item: None for item in self._items if item.startswith(WORKER)})
+        roster = Roster({item: None for item in self._items if item.startswith(WORKER_PREFIX)})
         self._interest.compare({self._items[worker] for worker in roster})
-        assigned = roster.share(ALL)[self._name]
+        assigned = roster.share(ALL_PARTITIONS)[self._name]
         owners = {}  # the new owner of each partition that this worker keeps, claims or releases
-        for partition in ALL:
+        for partition in ALL_PARTITIONS:
             claim = Claim.of(self._items.get(partition))
             is_owned = claim.owner == self._name
             if not is_owned:  # adopt the record of the last owner, in case this worker takes over
-                self._suspects[partition] = claim.tried
+                self._suspect_up_to[partition] = claim.tried
                 self._attempts[partition] = dict(claim.attempts)
             self._done[partition] = latest(self._done[partition], claim.position)
             # A partition is free if its owner is not in the roster, because it was released or the owner's key is gone.
             if partition in assigned and (is_owned or claim.owner not in roster):
                 owners[partition] = self._name
             elif is_owned:
-                owners[partition] = ""
-        is_stored = yield from self._claim_gen(owners)
+                owners[partition] = _NO_OWNER
+        is_stored = yield from self._store_claims_gen(owners)
         if not is_stored:
             return []
-        return [partition for partition, owner in owners.items() if owner]
+        return [partition for partition, owner in owners.items() if owner != _NO_OWNER]
 
     def _join_gen(self) -> OpGen[None]:
         """Join the group under a new name, after withdrawing any earlier key."""
@@ -395,17 +407,17 @@ class GroupWorker:
         """True if this worker's ephemeral key still exists, as far as this process can tell without asking."""
         return self._ephemeral is not None and self._ephemeral.is_present
 
-    def _claim(self, partition: str, owner: str, tried: int) -> Claim:
+    def _build_claim(self, partition: str, owner: str, tried: int) -> Claim:
         """Build the claim to store for a partition, and forget the attempts at events that are done."""
         done = self._done[partition]
-        tried = latest(self._suspects[partition], tried)
+        tried = latest(self._suspect_up_to[partition], tried)
         if reaches(done, tried):
             tried = 0  # every attempted event is done, so there would be no suspects
         attempts = {event: number for event, number in self._attempts[partition].items() if not reaches(done, event)}
         self._attempts[partition] = attempts
         return Claim(owner, done, tried, tuple(attempts.items()))
 
-    def _claim_gen(self, owners: Mapping[str, str], tried: int = 0) -> OpGen[bool]:
+    def _store_claims_gen(self, owners: Mapping[str, str], tried: int = 0) -> OpGen[bool]:
         """
         Store the owner, acknowledged position and attempt counts of each partition in `owners`.
 
@@ -415,18 +427,18 @@ class GroupWorker:
             owners: The owner to store for each partition.
             tried: The position up to which this worker is about to attempt events, or 0 to record no page.
         """
-        claims = {partition: self._claim(partition, owner, tried).encode() for partition, owner in owners.items()}
+        claims = {partition: self._build_claim(partition, owner, tried).encode() for partition, owner in owners.items()}
         changes = {partition: claim for partition, claim in claims.items() if claim != self._items.get(partition)}
         if not changes:
             return True
-        is_written = yield from self._write_gen(self._group.claims, changes, list(changes))
+        is_written = yield from self._write_if_unchanged_gen(self._group.claims, changes, list(changes))
         if is_written:
             self._items.update(changes)
         return is_written
 
-    def _write_gen(self, target: KeyPrefix, changes: Items, partitions: Sequence[str]) -> OpGen[bool]:
+    def _write_if_unchanged_gen(self, target: KeyPrefix, changes: Items, partitions: Sequence[str]) -> OpGen[bool]:
         """
-        Write `changes` on the condition that this worker is still registered and `partitions` have not been modified.
+        Write `changes` on the condition that this worker's key exists and the claims of `partitions` are unchanged.
 
         Return True if the changes were written.
         """
@@ -453,14 +465,14 @@ class GroupWorker:
             if not ready:
                 # The subscription may be holding back an event until its transaction has committed everywhere. With no
                 # partition to work on, that is not what delays this worker, so clear the wait that `waiting_for` shows.
-                self._events.seek(self._events.position)
+                self._subscription.seek(self._subscription.position)
                 yield Pause(ROUND_MS / 1000)
                 return
             events = yield from self._fetch_gen(ready, until_ms=min([end_ms, *blocked.values()]))
             end_ms = min(end_ms, self._clock() + ROUND_MS)
             is_complete = yield from self._process_page_gen(events, owned, ready, end_ms)
             if not is_complete:
-                end_ms = 0  # the round's time is up, so the next iteration returns
+                end_ms = 0  # a deadline in the past, which makes the next iteration end the round
 
     def _process_page_gen(self, events: list[Event], owned: list[str], ready: list[str], end_ms: int) -> OpGen[bool]:
         """
@@ -470,7 +482,7 @@ class GroupWorker:
         False if the round has to end before the end of the page.
         """
         owners = dict.fromkeys(owned, self._name)
-        position = self._events.position  # the end of the page, unless the loop stops early
+        done_up_to = self._subscription.position  # the end of the page, unless the loop stops early
         is_complete = True
         is_page_recorded = False  # the claims record an attempt at this whole page
         for event in events:
@@ -478,20 +490,20 @@ class GroupWorker:
             if partition not in ready or reaches(self._done[partition], event.position):
                 continue
             attempts = self._attempts[partition].get(event.position, 0)
-            is_suspect = attempts > 0 or reaches(self._suspects[partition], event.position)
+            is_suspect = attempts > 0 or reaches(self._suspect_up_to[partition], event.position)
             self.is_busy = True
             can_continue = not self.is_stopped and self._is_present and self._clock() < end_ms
 
             # Record the attempt before calling the handler, which may kill this process.
             if can_continue and is_suspect:
                 self._attempts[partition][event.position] = attempts + 1
-                can_continue = yield from self._claim_gen(owners)
+                can_continue = yield from self._store_claims_gen(owners)
                 is_page_recorded = False  # that write has replaced this worker's record of the page, if it had one
             elif can_continue and not is_page_recorded:
-                can_continue = yield from self._claim_gen(owners, tried=events[-1].position)
+                can_continue = yield from self._store_claims_gen(owners, tried=events[-1].position)
                 is_page_recorded = True
             if not can_continue:
-                position = just_before(event.position)
+                done_up_to = just_before(event.position)
                 is_complete = False
                 break
 
@@ -503,16 +515,16 @@ class GroupWorker:
                 ready.remove(partition)
         # The partitions without a failure also move past the events of other partitions and of unhandled types.
         for partition in ready:
-            self._done[partition] = latest(self._done[partition], position)
+            self._done[partition] = latest(self._done[partition], done_up_to)
         return is_complete
 
     def _fetch_gen(self, partitions: list[str], until_ms: int) -> OpGen[list[Event]]:
         """Fetch the next batch of events, starting from the position of the partition that is furthest behind."""
         since = earliest(self._done[partition] for partition in partitions)
-        if since != self._events.position:
-            self._events.seek(since)
+        if since != self._subscription.position:
+            self._subscription.seek(since)
         try:
-            return (yield from self._events.batch_gen(until_ms))
+            return (yield from self._subscription.batch_gen(until_ms))
         except RevisionCompacted as error:
             # The worker can only recover if a restore has lost the events at the group's own stored position. If the
             # events were dropped as too old, or the lost position is the argument `after`, the application must act.
@@ -524,7 +536,7 @@ class GroupWorker:
             # The backup copied the shard with the claims later than the shard with the events, so the claims cover
             # events that the backup lacks. Those events have already been handled, so the group can continue.
             self._warn("has handled events that were lost in a restore, and continues with the new ones", error)
-            self._events.seek(resumed)
+            self._subscription.seek(resumed)
             return []
 
     def _handle_gen(self, partition: str, event: Event, attempt: int) -> OpGen[bool]:
@@ -537,7 +549,7 @@ class GroupWorker:
         failure: Exception
         if attempt > group.attempts:
             # The last permitted attempt was recorded, but it neither succeeded nor led to the event being parked.
-            failure = RuntimeError(_DIED)
+            failure = RuntimeError(_WORKER_DIED)
         else:
             self.current = event
             try:
@@ -562,7 +574,7 @@ class GroupWorker:
         self._attempts[partition][event.position] = attempt
         if attempt >= group.attempts:
             parked = {str(event.position): encode_value([event.stream, event.type, _text_of(failure)])}
-            is_parked = yield from self._write_gen(group.parked, parked, [partition])
+            is_parked = yield from self._write_if_unchanged_gen(group.parked, parked, [partition])
             if is_parked:
                 extra = {"event": "consumer.parked"}
                 log.error("consumer group %r has parked %r", group.name, event, exc_info=failure, extra=extra)

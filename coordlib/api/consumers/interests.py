@@ -121,7 +121,7 @@ class PublishedInterest:
         with suppress(CoordError):  # the next refresh tries again
             if key.is_pending:
                 yield key.request
-            _, items = yield from self._prefix.read_gen()
+            _revision, items = yield from self._prefix.read_gen()
             # If this worker's own key is gone, the worker may have stopped while the read was in progress. The keys
             # could then belong to its successors, whose handlers are allowed to differ.
             if self._item in items:
@@ -131,5 +131,5 @@ class PublishedInterest:
 
 def _view_of(item: str) -> str:
     """Return the view in the name of a worker's key, which has the form "<worker>/<view>"."""
-    _, _, view = item.partition("/")
+    _worker, _, view = item.partition("/")
     return view

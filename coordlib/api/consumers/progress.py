@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib.api.base import Node
-from coordlib.api.consumers.consumer_groups import ALL, WORKER, Claim
+from coordlib.api.consumers.consumer_groups import ALL_PARTITIONS, WORKER_PREFIX, Claim
 from coordlib.api.consumers.projections import RunningProjections
 from coordlib.api.encoding.codec import key_range
 from coordlib.api.feeds.positions import earliest, part_of
@@ -80,21 +80,21 @@ def read_groups(shards: Sequence[Ask]) -> list[GroupProgress]:
     lags = _Lags(shards)
     groups = []
     for ask in shards:
-        claims = _read_claims(ask)
+        keys = _read_group_keys(ask)
         parked = _count_parked(ask)
-        for name in sorted({*claims, *parked}):
-            items = claims.get(name, {})
-            workers = sum(item.startswith(WORKER) for item in items)
-            has_claims = any(partition in items for partition in ALL)
+        for name in sorted({*keys, *parked}):
+            items = keys.get(name, {})
+            workers = sum(item.startswith(WORKER_PREFIX) for item in items)
+            has_claims = any(partition in items for partition in ALL_PARTITIONS)
             if has_claims:
-                position = earliest(Claim.of(items.get(partition)).position for partition in ALL)
+                position = earliest(Claim.of(items.get(partition)).position for partition in ALL_PARTITIONS)
                 groups.append(GroupProgress(name, workers, parked[name], lags.after(position)))
             elif parked[name]:
                 groups.append(GroupProgress(name, workers, parked[name], Lag()))
     return groups
 
 
-def _read_claims(ask: Ask) -> dict[str, Items]:
+def _read_group_keys(ask: Ask) -> dict[str, Items]:
     """
     Return the keys of each group on one shard, by the group's name. There is a key for each claim and for each worker.
 
@@ -102,10 +102,11 @@ def _read_claims(ask: Ask) -> dict[str, Items]:
     """
     groups: dict[str, Items] = defaultdict(dict)
     start = b""
-    is_more = True
-    while is_more:
+    has_more = True
+    while has_more:
         page = ScanPage(*ask(Maps.scan.encode(b"coordlib.consumers", start)))
-        is_more = page.has_more
+        has_more = page.has_more
+        # `flat` alternates between keys and values.
         for key, value in zip(page.flat[::2], page.flat[1::2], strict=True):
             start = key + b"\0"  # the smallest key after this one
             if found := split_key(key):
@@ -118,19 +119,19 @@ def _count_parked(ask: Ask) -> Counter[str]:
     """Return the number of parked events of each group, counting no further than `PARKED_COUNTED_MAX`."""
     counts: Counter[str] = Counter()
     start = b""
-    is_more = True
-    while is_more:
+    has_more = True
+    while has_more:
         page = ScanPage(*ask(Maps.scan.encode(b"coordlib.parked", start, is_keys_only=True)))
-        is_more = page.has_more
+        has_more = page.has_more
         for key in page.flat:
             start = key + b"\0"  # the smallest key after this one
             if found := split_key(key):
-                name, _ = found
+                name, _position = found
                 counts[name] += 1
                 if counts[name] == PARKED_COUNTED_MAX:  # skip this group's other keys
                     _, end_of_group = key_range(prefix_of(name))
                     start = end_of_group or start
-                    is_more = True  # the rest of this page is not read, and may have held other groups
+                    has_more = True  # the rest of this page is not read, and may have held other groups
                     break
     return counts
 

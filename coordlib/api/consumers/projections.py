@@ -66,7 +66,7 @@ __all__ = ["AsyncProjection", "Projection", "RunningProjections"]
 
 log = logging.getLogger("coordlib")
 
-KEYS_MAX: Final = 100
+MAP_BATCH_EVENTS_MAX: Final = 100
 """The maximum number of events that are applied to a map in one transaction."""
 
 BATCH_SHARE: Final = 0.2
@@ -78,7 +78,7 @@ GROWTH: Final = 8.0
 GROWTH_AFTER_FAILURE: Final = 1.1
 """The factor that replaces `GROWTH` once one of the worker's batches has failed."""
 
-NOTE_SECONDS: Final = 1.0
+IDLE_CHECKPOINT_SECONDS: Final = 1.0
 """The interval at which the position is stored while the projection only encounters events that it ignores."""
 
 LIVE_SECONDS: Final = 1.0
@@ -101,9 +101,9 @@ POLL_MS_MAX: Final = 500
 PROBE_SECONDS: Final = 1.0
 """How long a scrape of the metrics waits for the positions that it has to read from views."""
 
-_MARKS: Final = "coordlib.projections"  # the map with the checkpoints that are not stored in a database
+_CHECKPOINTS_MAP: Final = "coordlib.projections"  # the map with the checkpoints that are not stored in a database
 
-_REBUILD: Final = (
+_REBUILD_ADVICE: Final = (
     "The view stays as it is. Build a new one under another name, or empty its tables and delete its row in "
     "coordlib_projections."
 )
@@ -142,7 +142,17 @@ class View(Protocol):
         """Release the view's resources, abandoning any work that `advance` has not finished."""
 
 
-def _ahead(name: str, position: int) -> UsageError:
+def _valid_position(checkpoint: Mark) -> int:
+    """
+    Return the position up to which a view has this cluster's events.
+
+    A negative position in a checkpoint means that the view was built from another cluster, so the result is then 0.
+    `_Worker._check_not_ahead` stores such positions.
+    """
+    return max(0, checkpoint.position)
+
+
+def _ahead_error(name: str, position: int) -> UsageError:
     return UsageError(
         f"the projection {name!r} was at position {position}, ahead of its cluster. The view has the events of another "
         "cluster. The view would skip events, so it stays as it is. To rebuild it, empty its tables and delete its row "
@@ -150,7 +160,7 @@ def _ahead(name: str, position: int) -> UsageError:
     )
 
 
-def _incomplete(name: str, dropped: int) -> RevisionCompacted:
+def _incomplete_error(name: str, dropped: int) -> RevisionCompacted:
     return RevisionCompacted(
         f"the projection {name!r} does not go live, because the events up to position {dropped} are no longer kept and "
         "its view may lack them. If the view does not need them, pass accept_dropped=True",
@@ -162,7 +172,7 @@ def _incomplete(name: str, dropped: int) -> RevisionCompacted:
 class MapView:
     """A projection's view that is stored in a replicated map. The checkpoint is kept in a separate map."""
 
-    batch_events = KEYS_MAX
+    batch_events = MAP_BATCH_EVENTS_MAX
 
     def __init__(self, node: Node, name: str, view: Map | None, options: Options) -> None:
         self._options = options
@@ -172,10 +182,10 @@ class MapView:
         # projection into a different map starts from the first event.
         self._key = name if view is None else f"{name}@{view.name}"
         self._view = view
-        self._marks: Map[str, list[Any]] = Map(node, _MARKS)
+        self._checkpoints: Map[str, list[Any]] = Map(node, _CHECKPOINTS_MAP)
 
     def read(self) -> Mark:
-        position, is_live = self._marks.get(self._key, Mark())
+        position, is_live = self._checkpoints.get(self._key, Mark())
         return Mark(int(position), bool(is_live))
 
     def prepare(self) -> None:
@@ -186,7 +196,7 @@ class MapView:
             if self.read() != before:
                 raise overtaken(self._name)
             change(self._view)
-            self._marks.put(self._key, [storable(after.position), after.is_live], guard=grant)
+            self._checkpoints.put(self._key, [storable(after.position), after.is_live], guard=grant)
 
     def around_handlers(self) -> AbstractContextManager[None]:
         return nullcontext()
@@ -203,7 +213,7 @@ class NoView(MapView):
     def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: Grant) -> None:
         grant.ensure_held()
         change()
-        self._marks.put(self._key, [storable(after.position), after.is_live], guard=grant)
+        self._checkpoints.put(self._key, [storable(after.position), after.is_live], guard=grant)
 
 
 class _Spec(NamedTuple):
@@ -373,11 +383,11 @@ class _ProjectionBase(Runner):
 
     def _position(self) -> int:
         with closing(self._spec.open_view()) as view:
-            return max(0, view.read().position)
+            return _valid_position(view.read())
 
     def _lag(self) -> int:
-        applied, appended = self._node.run(ReplicatedStreams(self._node).counts_gen(self._position()))
-        return distance(applied, appended)
+        applied_count, appended_count = self._node.run(ReplicatedStreams(self._node).counts_gen(self._position()))
+        return distance(applied_count, appended_count)
 
     def _wait_gen(self, position: int, timeout: float | None) -> OpGen[bool]:
         """Wait until the stored checkpoint reaches `position`. See `Projection.wait`."""
@@ -453,11 +463,11 @@ class _Worker:
         self._tenure: _Tenure | None = None
 
         # The progress through the events.
-        self._mark = Mark()  # the checkpoint as this worker last read or wrote it
+        self._checkpoint = Mark()  # the checkpoint as this worker last read or wrote it
         self._events: list[Event] = []  # fetched but not yet applied
         self._batch_size = 1  # the number of events in the next batch
         self._growth = GROWTH
-        self._noted_at = 0.0  # when the checkpoint was last stored or checked with no events to apply
+        self._idle_checkpoint_at = 0.0  # when the checkpoint was last stored or checked with no events to apply
 
         # For `_has_caught_up`.
         self._newest = 0  # the position of the cluster's newest event, when it was last read
@@ -474,7 +484,7 @@ class _Worker:
         tenure = self._tenure
         if tenure is None or tenure.grant.lost:
             return None
-        return max(0, self._mark.position)
+        return _valid_position(self._checkpoint)
 
     def stop(self) -> None:
         self.is_stopped = True
@@ -498,24 +508,29 @@ class _Worker:
         yield Do(self.close)
 
     def close(self) -> None:
+        self._give_up_lock()
+
+    def _give_up_lock(self) -> None:
+        """Close the view, release the lock and discard the fetched events. The next round, if any, starts over."""
         self._tenure = None
         self._events = []
         self.current = None
-        with suppress(CoordError):  # the release continues in the background
+        with suppress(CoordError):  # if releasing the lock fails, it continues in the background
             self._held.close()
 
     def _round(self) -> None:
         try:
             self._interest.refresh()
             if self._tenure is not None and self._tenure.grant.lost:
-                self.close()
+                self._give_up_lock()
             if self._tenure is None:
                 self._tenure = self._take_over()
             if self._tenure is not None and not self.is_stopped:
-                self._follow(*self._tenure)
+                grant, view, subscription = self._tenure
+                self._apply_next(grant, view, subscription)
         except BaseException:
             # A commit may have succeeded despite the error, so the next round must read the checkpoint again.
-            self.close()
+            self._give_up_lock()
             raise
         finally:
             self.is_busy = False
@@ -541,18 +556,21 @@ class _Worker:
         self.current = "the connection to its view"
         view = self._held.enter_context(closing(projection.open_view()))
         view.prepare()
-        mark = view.read()
+        checkpoint = view.read()
         self.current = None
-        if mark != self._mark:
-            self._mark = mark
+        if checkpoint != self._checkpoint:
+            self._checkpoint = checkpoint
             self.failure = None  # the checkpoint has moved, so the event that failed may no longer be the next one
 
         self._check_not_ahead(grant, view)
-        after = self._resumable(self._mark.position)
+        after = self._resume_position(self._checkpoint.position)
         # A view may only go live if it has seen every event, unless the application accepts dropped ones.
-        is_whole = projection.on_live is not None and not projection.accept_dropped and not mark.is_live
-        self._check_beginning(grant, is_whole=is_whole)
-        subscription = BatchSubscription(self._node, after, projection.handlers.types, category=None, is_whole=is_whole)
+        will_go_live = projection.on_live is not None and not checkpoint.is_live
+        needs_all_events = will_go_live and not projection.accept_dropped
+        self._check_has_first_events(grant, needs_all_events=needs_all_events)
+        # If the first events have been dropped, a subscription after position 0 skips them, unless `is_whole` is true.
+        types = projection.handlers.types
+        subscription = BatchSubscription(self._node, after, types, category=None, is_whole=needs_all_events)
         return _Tenure(grant, view, subscription)
 
     def _check_not_ahead(self, grant: Grant, view: View) -> None:
@@ -564,35 +582,37 @@ class _Worker:
         all. The position is therefore stored as -500, which keeps the projection stopped until an operator intervenes.
         """
         # Compare numbers of events instead of positions, because restoring a backup leaves gaps in the positions.
-        applied, appended = self._node.run(self._streams.counts_gen(max(0, self._mark.position)))
-        if not reaches(appended, applied):
-            self._advance(grant, view, Mark(-self._mark.position, self._mark.is_live), _no_change)
-        if self._mark.position < 0:
-            raise _ahead(self._projection.name, -self._mark.position)
+        applied_count, appended_count = self._node.run(self._streams.counts_gen(_valid_position(self._checkpoint)))
+        if not reaches(appended_count, applied_count):
+            self._advance(grant, view, Mark(-self._checkpoint.position, self._checkpoint.is_live), _no_change)
+        if self._checkpoint.position < 0:
+            raise _ahead_error(self._projection.name, -self._checkpoint.position)
 
-    def _check_beginning(self, grant: Grant, *, is_whole: bool) -> None:
+    def _check_has_first_events(self, grant: Grant, *, needs_all_events: bool) -> None:
         """
-        Raise `RevisionCompacted` if the view needs the whole history, and may lack its first events.
+        Raise `RevisionCompacted` if the view needs all events, but may lack some that the cluster has dropped.
 
-        A position does not show where the view began, so a separate key records that no event has been missed. It is
-        written while all events are kept, and deleted by any worker whose subscription may skip dropped events.
+        The checkpoint alone cannot tell. If it is at 900 and the events up to 100 are gone, the view may have read them
+        in time, or it may have begun at 101. A separate key, the *marker*, therefore records that no event has been
+        skipped. It is written while the cluster still has all events, and deleted by any worker that may skip some.
         """
         projection = self._projection
-        marks: Map[str, bool] = Map(projection.shard, _MARKS)
+        markers: Map[str, bool] = Map(projection.shard, _CHECKPOINTS_MAP)
         key = f"whole:{projection.name}@{projection.map_name}"  # stored on disk, so its format must not change
-        is_recorded = key in marks
-        if not is_whole:
-            if is_recorded:
-                marks.delete(key, guard=grant)
+        has_marker = key in markers
+        if not needs_all_events:
+            if has_marker:
+                markers.delete(key, guard=grant)
             return
-        dropped = self._node.run(self._streams.dropped_gen())
-        has_begun_whole = is_recorded and self._mark.position != 0
-        if dropped and not has_begun_whole:
-            raise _incomplete(projection.name, dropped)
-        if not is_recorded:
-            marks.put(key, True, guard=grant)
+        dropped_up_to = self._node.run(self._streams.dropped_gen())  # 0 if no event has been dropped
+        # A view at position 0 is new or has been reset. It has read nothing, even if the marker exists.
+        has_first_events = has_marker and self._checkpoint.position != 0
+        if dropped_up_to and not has_first_events:
+            raise _incomplete_error(projection.name, dropped_up_to)
+        if not has_marker:
+            markers.put(key, True, guard=grant)
 
-    def _resumable(self, position: int) -> int:
+    def _resume_position(self, position: int) -> int:
         """
         Return the position from which to resume reading, given the stored checkpoint `position`.
 
@@ -603,18 +623,19 @@ class _Worker:
             self._node.run(self._streams.check_position_gen(position))
         except RevisionCompacted as error:
             if self._projection.into is not None:
-                error.add_note(_REBUILD)
+                error.add_note(_REBUILD_ADVICE)
                 raise
             # Without a view, the checkpoint is in the cluster and was restored too. It can still cover lost events, if
             # the backup copied the checkpoint's shard later than the shard with the events. There is no view that could
             # be wrong, so the projection continues with the first event after the restore.
             self._warn("has handled events that were lost in a restore, and continues with the new ones", error)
-            return self._resumable(error.oldest - 1)  # check again, because another shard may have lost events too
+            # Check again, because another shard may have lost events too.
+            return self._resume_position(error.oldest - 1)
         return position
 
     # -- applying events
 
-    def _follow(self, grant: Grant, view: View, subscription: BatchSubscription) -> None:
+    def _apply_next(self, grant: Grant, view: View, subscription: BatchSubscription) -> None:
         """Apply one batch, first fetching events if none are left. If none remain afterwards, update the checkpoint."""
         if not self._events:
             self._events = self._node.run(subscription.batch_gen())
@@ -634,19 +655,19 @@ class _Worker:
         because the subscription also moves past the events that have no handler.
         """
         projection = self._projection
-        mark = self._mark
-        if projection.on_live and not mark.is_live and self._has_caught_up(position):
+        checkpoint = self._checkpoint
+        if projection.on_live and not checkpoint.is_live and self._has_caught_up(position):
             self.is_busy = True
             if not self.is_stopped:
                 self.current = "on_live"
                 self._advance(grant, view, Mark(position, is_live=True), partial(call, projection.on_live))
-        elif time.monotonic() - self._noted_at > NOTE_SECONDS:
-            if position > mark.position:
-                self._advance(grant, view, Mark(position, mark.is_live), _no_change)
-            elif projection.into is not None and view.read() != mark:
+        elif time.monotonic() - self._idle_checkpoint_at > IDLE_CHECKPOINT_SECONDS:
+            if position > checkpoint.position:
+                self._advance(grant, view, Mark(position, checkpoint.is_live), _no_change)
+            elif projection.into is not None and view.read() != checkpoint:
                 # The stored checkpoint has changed, for example because an operator has reset the view to rebuild it.
-                self.close()
-            self._noted_at = time.monotonic()
+                self._give_up_lock()
+            self._idle_checkpoint_at = time.monotonic()
 
     def _has_caught_up(self, position: int) -> bool:
         """
@@ -663,30 +684,31 @@ class _Worker:
         self._newest_read_at = now
         return is_recent or reaches(position, self._newest)
 
-    def _advance(self, grant: Grant, view: View, mark: Mark, change: Callable[..., object]) -> None:
-        """Call `change` to update the view, and store `mark` as the new checkpoint."""
+    def _advance(self, grant: Grant, view: View, checkpoint: Mark, change: Callable[..., object]) -> None:
+        """Call `change` to update the view, and store the new `checkpoint`."""
         with like_a_request():  # frameworks such as Django manage their connections as they do around a request
-            view.advance(self._mark, mark, change, grant)
-        self._mark = mark
+            view.advance(self._checkpoint, checkpoint, change, grant)
+        self._checkpoint = checkpoint
         self.current = None
 
-    def _apply_batch(self, grant: Grant, view: View, fetched: int) -> None:
+    def _apply_batch(self, grant: Grant, view: View, fetched_up_to: int) -> None:
         """
         Apply the next batch of events to the view, and adjust the batch size.
 
         If a batch fails, the next round retries with a smaller one. The error is only raised for a batch of one event.
 
         Args:
-            fetched: The position that the view reaches once all the fetched events have been applied.
+            fetched_up_to: The position that the view reaches once all the fetched events have been applied.
         """
         batch = self._events[: self._batch_size]
         if len(batch) == len(self._events):
-            position = fetched
+            position = fetched_up_to
         else:
-            position = latest(self._mark.position, batch[-1].position)
+            position = latest(self._checkpoint.position, batch[-1].position)
         began = time.monotonic()
         try:
-            self._advance(grant, view, Mark(position, self._mark.is_live), partial(self._apply, view, batch))
+            checkpoint = Mark(position, self._checkpoint.is_live)
+            self._advance(grant, view, checkpoint, partial(self._call_handlers, view, batch))
         except Exception as error:
             ensure_running(self._node)  # if the cluster object has been closed, raise that instead of blaming the batch
             self._batch_size = max(1, len(batch) // 2)
@@ -699,7 +721,7 @@ class _Worker:
             note = timeout_note_of(error)
             where = "" if self.current is None else f", at {self.current!r}"
             log.warning("projection %r continues with a smaller batch: %r%s%s", name, error, where, note)
-            self.close()
+            self._give_up_lock()
             return
         self._events = self._events[len(batch) :]
         self.failure = None
@@ -710,7 +732,7 @@ class _Worker:
         size_by_growth = self._batch_size * self._growth + 1  # without the 1, rounding could prevent any growth
         self._batch_size = max(1, int(min(size_by_time, size_by_growth, view.batch_events)))
 
-    def _apply(self, view: View, events: Sequence[Event], *target: Any) -> None:
+    def _call_handlers(self, view: View, events: Sequence[Event], *target: Any) -> None:
         """Call the handler of each event. `target` is the map or the cursor that the view passes, if any."""
         handlers = self._projection.handlers
         with view.around_handlers():

@@ -43,7 +43,7 @@ class ManualWorker:
 
     def share(self) -> list[str]:
         """Rebalance the partitions once, and return those that this worker now owns."""
-        return self.run(self.worker._share_gen())
+        return self.run(self.worker._rebalance_gen())
 
     def until(self, is_done: Callable[[], object]) -> None:
         for _ in range(30):

@@ -109,7 +109,7 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.api.consumers.consumer_groups:GroupWorker._process_page_gen",
-                "position = just_before(event.position)",
+                "done_up_to = just_before(event.position)",
                 "_mutant_hit()",
             )
         ],

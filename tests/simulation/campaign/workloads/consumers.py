@@ -11,7 +11,7 @@ from itertools import pairwise
 from typing import Final
 
 from coordlib.api.consumers import consumer_groups as consumers
-from coordlib.api.consumers.consumer_groups import ALL, Claim, partition_of
+from coordlib.api.consumers.consumer_groups import ALL_PARTITIONS, Claim, partition_of
 from coordlib.api.consumers.handlers import Handlers
 from coordlib.api.streams.stream import Event
 from coordlib.errors import RevisionCompacted
@@ -172,7 +172,7 @@ class Consumers:
             self._env.fail("consumers", f"the group does not reach position {newest}")
         if self._last:
             yield from self._last.leave_gen()
-        for partition in ALL:
+        for partition in ALL_PARTITIONS:
             self._record_skipped(worker, partition, newest)
             self._check_claims(group, partition)
         if self._skipped:
