@@ -1,8 +1,14 @@
 """
-Linearizable replicated maps for threads. The operations behind their methods are in `base`.
+`Map`, the replicated dict that `Cluster.map` returns, and `PastMap`, a read-only view of its past.
 
-Each change is a single command, which is executed exactly once even if it is sent several times. A read goes to the
-leader, which confirms that it is still the leader without writing a log entry.
+These classes are for threads. Most methods only run an operation, which is a generator that `base` defines once for
+both threads and asyncio. The two names that they pass to `run`, such as "maps.get" and the map's name, label the
+operation in metrics and traces.
+
+A *revision* is the index of an entry in the cluster's log, so revisions order the changes of all maps on one shard.
+
+The maps are linearizable. Each change is a single command, which is executed exactly once even if it is sent several
+times. A read goes to the leader, which confirms that it is still the leader without writing a log entry.
 """
 
 from __future__ import annotations
@@ -265,7 +271,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
     def __eq__(self, other: object) -> bool:
         """Return True if `other` is a mapping with the same items. Each map is read at a single revision."""
         if isinstance(other, Map) and (other._node, other.name) == (self._node, self.name):
-            return True
+            return True  # both objects are the same map, but two reads of it could differ if a write came in between
         return super().__eq__(other)
 
     __hash__ = None  # type: ignore[assignment]  # mutable mappings are not hashable
@@ -347,6 +353,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         """
         return self._node.run(self._popitem_gen(), "maps.popitem", self.name)
 
+    # `_NONE` is None, with a type that type checkers accept as the default for any V.
     def setdefault(self, key: K, default: V = _NONE, *, ttl: float | None = None) -> V:
         """Return the value of `key`, atomically setting it to `default` first if it is missing. See `put` for `ttl`."""
         return self._node.run(self._setdefault_gen(key, default, ttl), "maps.setdefault", self.name)

@@ -1,17 +1,22 @@
 """
 Watches, which deliver every change to a range of keys once and in order, and the implementation of `Map.wait_for`.
 
-A watch *begins* when the cluster has confirmed its starting revision. From then on, a `MapFeed` fetches the changes
-after that revision, and carries on after failures (see `feeds.feed`). The application receives them in one of two ways:
+Changes are ordered by *revision*, which is the index of the log entry that made them. Both watches and `wait_for` get
+them from a `MapFeed`. A *feed* repeatedly asks a member for the changes after its cursor (`since`), and queues them in
+`found`. A fetched change has the key's old and new *record*, which is a header of revisions followed by the encoded
+value. A *span* is a range of encoded keys, as (start, stop).
+
+A watch *begins* when the cluster has confirmed its starting revision. The application then receives the changes in one
+of two ways:
 
 * It iterates over the watch, and handles any errors itself.
 * It passes a callback, which the watch calls from its own thread or task. There is no caller to receive an error, so
   such a watch waits for the end of an outage, and *reloads* if it has missed changes. A reload reads the watched keys,
   and reports each of them to the callback as if it had just been written.
 
-An outage does not make the creation of a watch with a callback fail either. If the watch begins after its creator has
-stopped waiting, it is *late*, and may have missed writes of other processes. A late watch therefore starts with a
-reload.
+An outage does not make the creation of a watch with a callback fail either, because the call that creates the watch
+(its *creator*) waits only for a limited time. After that time, the watch is *overdue* until the cluster answers. It
+then begins *late*: other processes may have written keys since the creator returned, so it starts with a reload.
 """
 
 from __future__ import annotations
@@ -76,7 +81,11 @@ FETCH_BYTES: Final = 256 * 1024
 """The size of the page of changes that a watch requests at a time."""
 
 START_WAIT_MS_MAX: Final = 10_000
-"""The longest that the creator of a watch with a callback waits for it to begin. gunicorn allows a worker 30 s."""
+"""
+The longest that the creator of a watch with a callback waits for it to begin.
+
+Such watches are often created while a worker starts, and gunicorn kills a worker that is silent for 30 seconds.
+"""
 
 ASYNC_LATE_AFTER_MS: Final = 1000
 """The time that an asyncio watch has to begin before it is late. Its creator cannot wait for it in `watch()`."""
@@ -129,7 +138,11 @@ def _check_callable(function: object, name: str) -> None:
 
 @lru_cache(maxsize=4)
 def _changes_query(name: bytes, start: bytes, stop: bytes | None, since: int, skip: int = 0) -> bytes:
-    """Encode a query for changes. The result is cached so that watches of the same keys can share it."""
+    """
+    Encode a query for the changes after the revision `since`, except for the first `skip` of them.
+
+    The result is cached so that watches of the same keys can share it.
+    """
     return Maps.changes.encode(name, since, start, stop, skip, None, FETCH_BYTES)
 
 
@@ -156,6 +169,7 @@ class MapFeed(Feed):
         return _changes_query(self.name, *self.span, self.since, len(self._partial))
 
     def _accept(self, up_to: int, rows: list[Any]) -> None:
+        """Store a page of changes. Hold back those after the revision `up_to`, whose log entry is incomplete."""
         complete, incomplete = split_page(self._partial + rows, up_to)
         # A single statement, so that Ctrl-C cannot separate the cursor from the items.
         self.since, self.found, self._partial = up_to, deque(complete), incomplete
@@ -222,7 +236,11 @@ def _is_true(result: object) -> bool:
 
 
 class _OverdueWatches(set[object]):
-    """The watches that have not begun, although their creators have stopped waiting. This is a `Node.component`."""
+    """
+    The watches that have not begun, although their creators have stopped waiting.
+
+    `Node.component` creates one instance for each cluster object and process, and dictates the methods' signatures.
+    """
 
     def __init__(self, node: Node) -> None:
         super().__init__()
@@ -253,12 +271,14 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     _reported_keys: set[K]  # the keys that exist as far as the callback knows, so that a reload can report removals
     _late_at_ms = FOREVER_MS  # the watch is late unless it begins before this time
     _is_late = False  # the watch began late, and has yet to load the keys
-    _revision_before_reload = 0
-    _change_in_callback: Change[K, V] | None = None  # a forked child repeats it, because the call has not returned
+    _revision_before_reload = 0  # what `revision` returns until the callback has received all the keys of a reload
+    # The change that the callback is handling. If the process forks during the call, the child delivers it again.
+    _change_in_callback: Change[K, V] | None = None
 
     def __init__(self, node: Node, name: str, span: Span, since: int | None, decode: Callable[[K, bytes], V]) -> None:
         if since is not None and (type(since) is not int or since < 0):
             raise UsageError(f"since must be a revision, as returned by `revision()`; got {since!r}")
+        # If no revision was requested, 0 is a placeholder until `_begin_at` sets the feed's cursor.
         feed = MapFeed(node, encode_name(name, "map"), span, since or 0)
         super().__init__(node, feed, has_begun=False)
         self._requested_since = since
@@ -287,8 +307,9 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         try:
             next_change = ChangeRow(*self._found[0])
         except IndexError:  # everything that was fetched has been delivered
+            # A late watch has delivered nothing yet, although its feed is already at the starting revision.
             return Revision(0 if self._is_late else self._feed.since)
-        if next_change.date_ms is None:  # the keys of a reload are still being delivered
+        if next_change.date_ms is None:  # only the changes of a reload have no date, so a reload is being delivered
             return Revision(self._revision_before_reload)
         return Revision(next_change.revision - 1)
 
@@ -296,6 +317,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
 
     def _now_gen(self, deadline_ms: int) -> OpGen[int]:
         """Ask the cluster for its current revision, and return the revision after which the watch starts."""
+        # This process's later writes wait for the reply to an `OrderedQuery`, so the watch cannot miss them.
         reply = yield OrderedQuery(RequestKind.QUERY, Transactions.read.encode(), deadline_ms)
         self._overdue_watches.discard(self)
         _, present, *_ = commands.decode_reply(reply)
@@ -330,7 +352,8 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             self._late_at_ms = node.clock() + min(node.request_timeout_ms, START_WAIT_MS_MAX)
             with suppress(NoQuorum, Overloaded):
                 yield from self._begin_gen(self._late_at_ms)
-        self._late_at_ms = node.clock()  # the creator stops waiting now
+        # The creator stops waiting now, so the watch is late if it has not begun yet.
+        self._late_at_ms = node.clock()
         # Add the watch before checking `_has_begun`, because the node thread may receive the answer at any time.
         self._overdue_watches.add(self)
         if self._has_begun:
@@ -343,7 +366,8 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         """
         Make the callbacks' thread or task wait for the watch to begin, or raise NoQuorum after `CLOSE_CHECK_MS`.
 
-        A slow cluster may never answer that quickly, so a query without a deadline is kept running in the background.
+        The short deadline lets the caller notice that the watch has been closed. A slow cluster may never answer that
+        quickly, so `_begin_soon` also keeps a query without a deadline running in the background.
         """
         try:
             yield from self._begin_gen(self._node.clock() + CLOSE_CHECK_MS)
@@ -437,7 +461,8 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             yield from self._wait_gen()
         if self._is_closed:
             return
-        # Enter the activity before taking the change. That can fail, and `revision` counts a taken change as delivered.
+        # Entering the activity raises if the cluster object is closing. Take the change only afterwards, because
+        # `revision` counts a change as delivered as soon as it has been taken.
         with self._callback_activity():
             if self._change_in_callback is None:
                 self._change_in_callback = self._take()
@@ -447,7 +472,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             self._change_in_callback = None
 
     def _callback_activity(self) -> Activity:
-        """Return the context manager that registers a running callback with the cluster object."""
+        """Return a context manager that registers a running callback, so that closing the cluster waits for it."""
         name = f"a watch of map {self._name!r}"
         return Activity(self._node.activities, ActivityKind.HANDLER, name, self._node.clock() + HUNG_MS)
 
@@ -484,7 +509,8 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             revision = yield from revision_gen(self._node)
         ask = partial(ask_gen, self._node, RequestKind.QUERY)
         scanned_at, flat = yield from scan_gen(ask, feed.name, feed.span, limit=None, keys_only=False, revision=at)
-        # A scan of the present reports the map's last change, which may be before or after the revision read above.
+        # For a scan of the present, `scanned_at` is the revision of the map's last change. If that change came after
+        # the revision read above, the scan already includes it, and the feed must not deliver it again.
         revision = max(revision, scanned_at)
         rows = self._rows_of_reload(revision, flat)
         if self._on_reload is not None and not self._is_closed:
@@ -495,13 +521,18 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         self._is_late = False
 
     def _rows_of_reload(self, revision: int, flat: list[bytes]) -> list[ChangeRow]:
-        """Return a write for each item of the scan `flat`, and a removal for each known key that it lacks."""
+        """
+        Return a write for each item of a scan, and a removal for each known key that the scan lacks.
+
+        `flat` is the scan's result, as [key, value, key, value, ...]. The known keys are those that were reported to
+        the callback. A watch of a single key always knows that key, so it reports either its value or its removal.
+        """
         start, _ = self._feed.span
         is_single_key = self._feed.span == single_key_span(start)
         known_keys = [start] if is_single_key else sorted(map(encode_key, self._reported_keys))
-        records: dict[bytes, bytes | None] = dict.fromkeys(known_keys)
+        records: dict[bytes, bytes | None] = dict.fromkeys(known_keys)  # None means that the key was removed
         for key, value in zip(flat[::2], flat[1::2], strict=True):
-            records[key] = bytes(VALUE_AT) + value  # a watch ignores the revisions at the start of a record
+            records[key] = bytes(VALUE_AT) + value  # a record with a header of zeros, which a watch never reads
         return [
             ChangeRow(self._feed.name, revision, date_ms=None, key=key, new_record=record, old_record=None)
             for key, record in records.items()
@@ -523,6 +554,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         raise NotImplementedError
 
     def _has_backlog(self) -> bool:
+        """Return True if the callback has changes left to handle, and can do so while the calling thread waits."""
         owner = self._owner
         if owner is None or has_finished(owner) or not runs_in_parallel(owner):
             return False
@@ -651,7 +683,9 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
         if on_change is None:
             self._begin_soon()
         else:
-            ensure_running(self._node)  # a later start would resume the watch a second time
+            # Starting the node resumes everything in `background`. Start it before this watch is added there, or the
+            # watch would get a second task.
+            ensure_running(self._node)
             self._late_at_ms = self._node.clock() + ASYNC_LATE_AFTER_MS
             self._resume()
             self._node.background[self] = None

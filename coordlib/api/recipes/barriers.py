@@ -1,11 +1,20 @@
 """
-Barriers and latches, which let processes wait for each other.
+Barriers and latches, which let processes wait for each other. `Cluster.barrier` and `Cluster.latch` return them.
 
-Each party of a barrier writes an `EphemeralKey` and watches the barrier's keys. The last party to arrive runs the
-action, and then sends one conditional batch that removes all parties of the round and writes the marker "passed". A
-party that times out writes the marker "broken", on the condition that its own key still exists.
+Each of them is a range of keys in an internal map. An *item* is the name of a key within that range.
+
+A *party* is one call of `Barrier.wait`, and a *round* is a set of parties that pass the barrier together. Each party
+writes an `EphemeralKey` under a random name, which the cluster deletes if the session of the party's process expires.
+The party then watches the barrier's items through a `WatchCache`, until one of these things happens:
+
+* The round is full. Its last party runs the action, and then *opens* the barrier with one atomic write, which deletes
+  the keys of the whole round and sets the marker "passed". Every party sees both changes together, and returns.
+* A party times out. It sets the marker "broken", on the condition that its own key still exists, and all parties raise.
+* The party's key is deleted without the marker "passed", because the barrier was reset or the session has expired.
 
 Invariant: a round has exactly `parties` parties. If one of them passes, none of them gets a BrokenBarrierError.
+
+A latch is simpler. Each finished *part* of the job is a permanent key, and a waiter counts the keys.
 """
 
 from __future__ import annotations
@@ -90,7 +99,8 @@ class _BarrierBase:
         self._prefix = KeyPrefix(self._node, "barrier", name)
         self._action = action
         self._timeout = timeout
-        self._value = encode_value(parties)  # of each party's key, so that a disagreement about the number shows
+        # Each party stores the expected number of parties in its key, so that a disagreement can be detected.
+        self._value = encode_value(parties)
 
     def _error(self, message: str) -> RuntimeError:
         return threading.BrokenBarrierError(message)
@@ -100,7 +110,7 @@ class _BarrierBase:
 
     def _wait_gen(self, party: str, timeout: float | None) -> OpGen[int]:
         node = self._node
-        if timeout == -1:
+        if timeout == -1:  # the default of `wait`, which stands for the barrier's own timeout
             timeout = self._timeout
         until_ms = deadline_of(node, timeout)
         while True:
@@ -123,12 +133,14 @@ class _BarrierBase:
             try:
                 index = yield from self._follow_gen(cache, party, until_ms)
             except (NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted, SessionExpired) as error:
+                # These errors would suggest that nothing has happened, but the party's key has been written.
                 raise IndeterminateError(
                     f"this party has arrived at barrier {self.name!r}, and the others may have passed it: {error}"
                 ) from error
         except BaseException:
             yield ephemeral.withdrawal()
             raise
+        # The party's key is gone. If it was deleted without passing, the cause is a reset or the end of its session.
         view = ephemeral.request.view
         now = self._node.clock()
         if index is not None:
@@ -157,12 +169,17 @@ class _BarrierBase:
 
         Return None if the party was removed from the barrier without passing. The party's key has been written, but
         it only appears in the cache when the watch has caught up.
+
+        The index is the party's place among the sorted names of its round, so that each party computes a different one.
         """
         node = self._node
         give_up_ms = until_ms + node.request_timeout_ms  # leaves time to learn what happened at the timeout
         items = cache.items
-        last_attempt: list[str] = []  # the parties for which this one has last tried to open the barrier
+        # The round for which this party last tried to open the barrier. After a failed attempt, the cache takes a
+        # while to show the reason, and the action must not run again for the same round in the meantime.
+        last_attempt: list[str] = []
         while True:
+            # The party cannot time out until its key is in the cache. Before that, only `give_up_ms` applies.
             step_until_ms = until_ms if party in items else give_up_ms
             changes = yield from cache.step_gen(step_until_ms)
             is_waiting = party in items
@@ -171,6 +188,7 @@ class _BarrierBase:
                     return None
                 return sorted(_parties_of(changes)).index(party)
             if is_waiting and (party in changes or _BROKEN in changes):
+                # Either the party's key has just appeared, so all earlier parties are known, or the barrier has broken.
                 self._check_can_wait(items, party)
             if cache.feed.found:
                 continue  # catch up with the latest revision before deciding
@@ -185,7 +203,8 @@ class _BarrierBase:
                         return sorted(next_round).index(party)
                 elif node.clock() >= until_ms:
                     yield from self._time_out_gen(party, arrived=len(waiting))
-                    until_ms = give_up_ms  # the next changes will show why this party was removed
+                    # That did not raise, so the party's key is already gone. Wait for the changes that show why.
+                    until_ms = give_up_ms
             if node.clock() >= give_up_ms:
                 raise CommitTimeout(f"barrier {self.name!r}: no answer in time; the others may have passed it")
 
@@ -220,14 +239,15 @@ class _BarrierBase:
         try:
             return (yield from prefix.write_gen(changes, [is_unbroken, *are_waiting]))
         finally:
-            # The parties see the marker in the watch history, so we can delete it. An idle barrier then has no keys.
+            # The other parties receive the write of the marker as a change, even if it has been deleted since. Delete
+            # it in the background, so that an idle barrier has no keys.
             yield Request(RequestKind.COMMAND, Maps.delete.encode(*prefix.place(_PASSED)), is_detached=True)
 
     def _abort_gen(self) -> OpGen[None]:
         yield from self._prefix.write_gen({_BROKEN: _MARK})
 
     def _reset_gen(self) -> OpGen[None]:
-        # Remove the parties along with the marker. They have seen the barrier break, so they no longer count.
+        """Delete the marker "broken" and the keys of all parties. Start again if a key changes after the read."""
         prefix = self._prefix
         while True:
             revision, items = yield from prefix.read_gen()

@@ -1,8 +1,15 @@
 """
 Leader election, and two ways to run work in only one process: `leader_only` and `once_per`.
 
-An election is a lock whose holder is the leader. The leader announces itself by writing an `EphemeralKey` that is
-guarded by its grant.
+An election is a lock whose holder is the leader, so this module builds on the terms of `api.locks`:
+
+* An *acquisition* is one attempt to get a lock. A *campaign* is an acquisition of an election's lock.
+* A successful acquisition has a *grant*, whose *fencing token* is greater than that of every earlier holder.
+* A *hold* is one use of a grant, such as a `with` block. The lock is released when its last hold ends.
+
+A lock cannot carry a payload, so the winner also writes an *announcement*: a map key with its name, token and payload,
+which other processes read and watch. The key is an `EphemeralKey`, so it disappears if the leader dies. Its write is
+*guarded* by the grant, which means that the cluster refuses it unless the writer still holds the lock.
 
 Invariant: the fencing tokens in the announcements of an election never decrease.
 """
@@ -43,7 +50,7 @@ T = TypeVar("T")
 L = TypeVar("L", Lock, AsyncLock)
 _LEADER: Final = "leader"  # the item that stores the announcement
 _LOCK_PREFIX: Final = "coordlib.election."
-# How `leader_only` waits for another thread or task of this process to finish winning or resigning.
+# `leader_only` polls for about two seconds while another thread or task of this process is winning or resigning.
 _POLLS_MAX: Final = 200
 _POLL_SECONDS: Final = 0.01
 
@@ -77,7 +84,7 @@ class _Campaign(Acquisition):
     grant is released or lost.
     """
 
-    is_leadership = True
+    is_leadership = True  # tells the lock code that this grant may be kept indefinitely, and released by any thread
 
     def __init__(self, candidate: _Candidate, spec: LockSpec, timeout: float | None, owner: Owner | None) -> None:
         super().__init__(spec, timeout, owner)
@@ -88,11 +95,13 @@ class _Campaign(Acquisition):
         return _Campaign(self._candidate, self.spec, self.timeout, self.owner)
 
     def _request_token_gen(self) -> OpGen[int]:
+        """Get the lock as any acquisition does, announce the new leader, and return the fencing token."""
         token = yield from super()._request_token_gen()
         try:
             yield from self._announce_gen(token, self._candidate.payload)
         except LockLost as error:
-            # The guard failed, so the session has expired or the lock was broken. Campaign again in either case.
+            # The guard failed, because this process's session has expired or the lock was broken by force. Report both
+            # as an expired session, which makes the acquisition ask for the lock again.
             raise SessionExpired(f"{self.name!r} was lost just after it was granted") from error
         self.check_cancelled()
         self._candidate.latest = self
@@ -105,6 +114,7 @@ class _Campaign(Acquisition):
             yield from self._announce_gen(self.token, payload)
             self.ensure_held()  # from here on, a loss or a resignation retracts the new announcement
         except BaseException:
+            # The new announcement may or may not have replaced the previous one, so remove both.
             self._retract(previous)
             self._retract(self._announcement)
             raise
@@ -112,11 +122,12 @@ class _Campaign(Acquisition):
     def _announce_gen(self, token: int, payload: Any) -> OpGen[None]:
         info = yield from info_gen(self.spec)
         value = encode_value([info.owner, token, payload])
-        guard = (self.spec.keys[0], token)
+        guard = (self.spec.keys[0], token)  # an election's lock has exactly one key
         self._announcement = EphemeralKey(self._candidate.prefix, _LEADER, value, guard)
         yield from self._announcement.write_gen()
 
     def _retire(self) -> None:
+        """Remove the announcement. `Acquisition` calls this method when it gives up the lock or its request."""
         super()._retire()
         self._retract(self._announcement)
         self._announcement = None
@@ -150,6 +161,7 @@ class _ElectionBase(Generic[L]):
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
 
+    # `async with` is defined here for both classes, because a blocking `Lock` supports it too.
     async def __aenter__(self) -> Grant:
         return await self._lock.__aenter__()
 
@@ -186,7 +198,7 @@ class _ElectionBase(Generic[L]):
             with suppress(CoordError):
                 yield from self._resign_gen()
             raise
-        except BaseException:
+        except BaseException:  # an interrupted or cancelled operation must not wait, so resign in the background
             for hold in self._holds():
                 hold.abandon()
             raise
@@ -197,6 +209,7 @@ class _ElectionBase(Generic[L]):
         latest = self._candidate.latest
         if latest is None:
             return []
+        # The campaign may also have the holds of running `@leader_only` calls, which belong to no lock object.
         return [hold for hold in latest.holds if hold.lock is self._lock]
 
     def _resign_gen(self) -> OpGen[None]:
@@ -210,7 +223,7 @@ class _ElectionBase(Generic[L]):
             return None
         holder = yield from info_gen(self._spec)
         if holder.token != leader.token:
-            return None  # an announcement can briefly outlive its grant
+            return None  # the announced leader no longer holds the lock, and its announcement has yet to be removed
         return leader
 
 
@@ -323,7 +336,7 @@ class _NotLeading(Enum):
     """Why this process cannot run a `@leader_only` function at present."""
 
     VACANT = auto()  # no process leads, so a campaign may succeed
-    TAKEN = auto()  # by another process, or by a campaign of this one that was lost or has resigned
+    TAKEN = auto()  # another process holds the lock, or this process still does but has lost or resigned the leadership
 
 
 class LeaderOnly:
@@ -347,6 +360,7 @@ class LeaderOnly:
                 return _NotLeading.VACANT
             if holder.session != session.session_id:
                 return _NotLeading.TAKEN
+            # This process holds the lock. Find the campaign that won it among all the grants of its session.
             for campaign in list(session.grants.values()):
                 if isinstance(campaign, _Campaign) and campaign.spec.keys == (self._key,) and campaign.holds:
                     # After a resignation, only the holds of running `@leader_only` calls remain, which have no owner.
@@ -361,6 +375,7 @@ class LeaderOnly:
         """Campaign if the election is vacant. Return the winning campaign if it is this process's, or else None."""
         leadership = self._node.run(self._leadership_gen())
         if leadership is _NotLeading.VACANT:
+            # A campaign that wins is never resigned here, so this process stays the leader for later calls.
             Election(self._node, self._name).campaign(blocking=False)
             leadership = self._node.run(self._leadership_gen())  # another thread of this process may have won
         return None if isinstance(leadership, _NotLeading) else leadership
@@ -403,7 +418,11 @@ class LeaderOnly:
 
 
 class _LeaderCall(Activity):
-    """A running call of a `@leader_only` function. As with a block, `close()` stops waiting if the grant is lost."""
+    """
+    A running call of a `@leader_only` function, registered so that `Cluster.close()` waits for it to return.
+
+    As with a `with lock:` block, `close()` stops waiting if the grant is lost.
+    """
 
     def __init__(self, campaign: Acquisition) -> None:
         self._campaign = campaign
@@ -429,7 +448,7 @@ def _holding(campaign: Acquisition) -> Iterator[None]:
             yield
     finally:
         hold.is_block = False
-        hold.abandon()
+        hold.abandon()  # this releases the lock only if no other hold remains, as after a resignation
 
 
 def once_per_gen(node: Node, name: str, seconds: float) -> OpGen[bool]:
@@ -439,13 +458,15 @@ def once_per_gen(node: Node, name: str, seconds: float) -> OpGen[bool]:
     The winner inserts a key, which the cluster removes at the end of the period.
     """
     encode_name(name, "period")  # validates the name
-    milliseconds(seconds, "seconds", high=10**12)  # also rejects None
+    # Validate the period, up to about 30 years. This also rejects None, which `encode_ttl` would take as no expiry.
+    milliseconds(seconds, "seconds", high=10**12)
     periods = ReplicatedMap(node, b"coordlib.once_per")
     key = encode_key(name)
     is_taken = yield from periods.contains_gen(key)
     if is_taken:
-        return False  # a read avoids writing a log entry
-    node.activities.check_accepts(f"once_per({name!r})")  # leave this period to a process that can do its work
+        return False  # the insert would fail too, but unlike this read, it would cost a log entry
+    # Raise if the cluster object is closing, so that the period is left to a process that can still do the work.
+    node.activities.check_accepts(f"once_per({name!r})")
     try:
         yield from periods.insert_gen(key, encode_value(None), guard=None, ttl_ms=encode_ttl(node, seconds))
     except KeyExists:

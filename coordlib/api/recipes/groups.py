@@ -1,8 +1,12 @@
 """
-Process groups, which track their live members and distribute keys among them.
+Process groups, which track their live members and distribute keys among them. `Cluster.group` returns one.
 
-Each join writes its own `EphemeralKey` with the value [member, payload], so a delayed request can never overwrite or
-remove a later join.
+A group is a range of keys in an internal map. Each join writes an `EphemeralKey` with the value [member, payload]. The
+cluster deletes such a key when the *session* of its process expires, which happens when the process has died or has
+been out of contact for `session_ttl`. A process that is still alive then opens a new session, and joins again.
+
+Every join uses a new key, so a delayed request can never overwrite or remove a later join. In this module, a *member*
+is a member of the group, and has nothing to do with the members of the cluster.
 
 Source: keys are distributed by rendezvous hashing (Thaler and Ravishankar, 1998).
 """
@@ -104,15 +108,18 @@ class _Membership:
     """
     A group membership, which is renewed in each new session of this process.
 
-    The node thread may renew the membership while the caller is ending it, and neither takes a lock. The node thread
-    adds a key and then reads `is_over`, whereas the caller sets `is_over` and then reads the keys, so at least one of
-    them withdraws the new key.
+    The node thread (coordlib's background thread) may renew the membership while the caller is ending it, and neither
+    takes a lock. The node thread adds a key and then reads `is_over`, whereas the caller sets `is_over` and then reads
+    the keys, so at least one of them removes the new key.
+
+    Args:
+        unique: A globally unique name, from which the names of the keys are derived.
     """
 
     def __init__(self, prefix: KeyPrefix, unique: str, member: str, payload: Any) -> None:
         self.member = member
         self.is_over = False
-        self.driver: RequestDriver | None = None  # the driver of the group's shard
+        self.driver: RequestDriver | None = None  # submits requests to the group's shard; set by `_Memberships.add`
         self._prefix = prefix
         self._unique = unique
         self._numbers = count()
@@ -161,14 +168,15 @@ class _Membership:
 
 class _Memberships:
     """
-    A `Node.component` that tracks the membership of each group object in this process.
+    The membership of each group object that has joined in this process. It renews them whenever a session opens.
 
-    A forked child starts with none.
+    `Node.component` creates one instance for each cluster object and process, and dictates the signatures of `__init__`
+    and `close`. A forked child therefore starts with no memberships.
     """
 
     def __init__(self, node: Node) -> None:
         self.by_group: dict[_GroupBase, _Membership] = {}
-        self._listened: dict[NodeDriver, None] = {}  # one for each shard
+        self._listened: dict[NodeDriver, None] = {}  # the drivers, one per shard, that report their sessions to us
 
     def add(self, group: _GroupBase, membership: _Membership) -> None:
         """Register `membership`, so that it is renewed in every new session."""
@@ -178,6 +186,7 @@ class _Memberships:
         if driver not in self._listened:
             self._listened[driver] = None
             driver.add_listener(partial(self._session_changed, driver))
+        # The session may have changed since the first key was written, before the listener could renew this membership.
         membership.renew(driver, driver.view)
 
     def _session_changed(self, driver: RequestDriver, view: SessionView, state: SessionState) -> None:
@@ -222,7 +231,9 @@ class _GroupBase:
         before = memberships.by_group.get(self)
         memberships.add(self, membership)
         if before is not None:
-            with suppress(CoordError):  # the removal continues in the background, and the later join wins
+            # End the previous membership only now, so that the member is never missing from the roster. If this fails,
+            # the removal continues in the background, and the join has still succeeded.
+            with suppress(CoordError):
                 yield from before.end_gen()
         return member
 

@@ -1,9 +1,12 @@
 """
-Leases: exclusive claims that outlive the process that acquired them.
+Leases: exclusive claims that outlive the process that acquired them. `Cluster.lease` returns one.
 
-A lease is one entry with a ttl in the map "coordlib.lease". The entry's key is the name of the lease, and its value is
-the random key of the current holder. Acquiring inserts the entry, and the revision of that write is the fencing token.
-Extending and releasing compare the value in the same log entry, so a stale key cannot affect a later holder.
+A held lease is one *entry* with a ttl in the map "coordlib.lease". The entry is stored under the name of the lease. Its
+value is a random string, which the API calls the lease's *key*, and which proves that a caller is the holder.
+
+Acquiring inserts the entry. The revision (log index) of that write is the *fencing token*, a number that is greater for
+each new holder. Extending and releasing are compare-and-set operations on the value, so the key of an earlier holder
+cannot affect a later one.
 
 Source: the same scheme as Redis's `SET name key NX PX ttl`, with the tokens of Kleppmann, "How to do distributed
 locking".
@@ -55,7 +58,13 @@ class LeaseGrant(NamedTuple):
 
 
 class _LeaseGrantInEventLoop(LeaseGrant):
-    """The result of a blocking `acquire()` in an event loop. Awaiting it by mistake would lose the key."""
+    """
+    The result of a blocking `acquire()` that was called in an event loop.
+
+    A caller that writes `await lease.acquire()` by mistake gets an error instead of the key, so the lease would stay
+    held until it expires. Awaiting this object therefore releases the lease first. Otherwise, it behaves like a plain
+    `LeaseGrant`, and is printed and pickled as one.
+    """
 
     lease: Lease
 
@@ -96,7 +105,7 @@ class _LeaseBase:
             (revision,) = commands.decode_reply(reply)
         except KeyExists:
             return None
-        except DefiniteError:
+        except DefiniteError:  # nothing was written, so there is nothing to undo
             raise
         except BaseException:
             # The lease may have been granted, but the caller will never have its key.
@@ -140,9 +149,11 @@ class _LeaseBase:
 
 def _undo_acquire_gen(request: Request, place: tuple[bytes, bytes], value: bytes) -> OpGen[None]:
     """
-    Release the lease if `request` has acquired it.
+    Release the lease if `request`, whose outcome is unknown, has acquired it. This runs in the background.
 
-    A lease outlives its session, so this continues in later sessions.
+    The first attempt is a `Withdrawal`, which also stops `request` from taking effect if it arrives later. That attempt
+    fails if this process's session with the cluster ends. A lease outlives the session, so each further attempt deletes
+    the entry at `place` if it still has `value`.
     """
     step: Request = Withdrawal(request, partial(undo_write, place, value))
     while True:

@@ -1,9 +1,17 @@
 """
-The building blocks of groups, elections, barriers and latches, which need no commands of their own.
+The building blocks of groups, elections, barriers and latches.
 
-Each of these objects stores its state under a `KeyPrefix` in one of coordlib's internal maps. A process participates by
-writing an `EphemeralKey`, which expires with its session. It waits for changes with a `WatchCache`, a local copy of the
-keys that is kept up to date by a watch.
+The cluster has no special commands for these objects, which are called *recipes*. They are built from map keys:
+
+* A `KeyPrefix` is the range of keys that belongs to one recipe object, in one of coordlib's internal maps. An *item* is
+  the name of a key without that prefix.
+* An `EphemeralKey` is the key through which a process takes part. The cluster deletes it when the process's *session*
+  expires, which happens when the process has died or has been out of contact for `session_ttl`.
+* A `WatchCache` is a local copy of the items, with which a process waits for changes. Its *feed* fetches the changes
+  from the cluster in the order of their *revisions*, which are the indexes of the log entries that made them.
+* `Observer` and `AsyncObserver` let the application iterate over the states of such a cache.
+
+A map stores each value as a *record*: a header with the key's revisions, and then the value, from offset `VALUE_AT`.
 """
 
 from __future__ import annotations
@@ -74,6 +82,7 @@ class KeyPrefix:
         return self.map, encode_key(self._prefix + item)
 
     def item_of(self, key: bytes) -> str:
+        """Return the item that is stored under the encoded `key`."""
         return str(decode_key(key)).removeprefix(self._prefix)
 
     def has(self, item: str, value: bytes | None) -> Part:
@@ -99,10 +108,11 @@ class KeyPrefix:
             flat += page.flat
             if page.flat:
                 last_key = page.flat[-2]
-                start = last_key + b"\0"
+                start = last_key + b"\0"  # the first possible key after it
         keys = flat[::2]
         records = flat[1::2]
-        oldest_first = sorted(zip(records, keys, strict=True))  # a record begins with its create revision
+        # A record begins with the revision that created its key, in big-endian form, so records sort by age.
+        oldest_first = sorted(zip(records, keys, strict=True))
         return revision, {self.item_of(key): record[VALUE_AT:] for record, key in oldest_first}
 
     def write_gen(self, changes: Mapping[str, bytes | None], conditions: Sequence[Part] = ()) -> OpGen[bool]:
@@ -117,21 +127,30 @@ class KeyPrefix:
                 writes.append(Maps.delete_key.part(*self.place(item)))
             else:
                 writes.append(Maps.put_key.part(*self.place(item), value))
+        # An empty transaction id makes this a plain batch. Because `otherwise` is given, a failed condition commits the
+        # batch with no writes instead of aborting it, so only a quota can cause an abort.
         body = Transactions.decide.encode(b"", conditions=conditions, writes=writes, otherwise=())
         fields = yield from ask_gen(self.node, RequestKind.COMMAND, body)
         decision = TxDecision.from_fields(fields)
         if decision.status != TxStatus.COMMITTED:
             raise QuotaExceeded("the write would exceed a replicated limit; nothing was written")
-        return decision.failed_condition < 0
+        return decision.failed_condition < 0  # the index of the first condition that failed, or -1 for none
 
 
 class EphemeralKey:
     """
     A key that exists until it is withdrawn or the session of this process expires.
 
-    Its name or its value must be unique.
+    To *withdraw* the key is to remove it in the background, whether or not its write has arrived yet. A removal deletes
+    the item only if it still has this value. No other writer may therefore use both the same item and the same value.
 
     Invariant: once the key has been withdrawn it never reappears, even if the request that writes it arrives later.
+
+    Args:
+        guard: A lock and a fencing token. If given, the write fails unless that token still holds the lock.
+
+    Attributes:
+        request: The command that writes the key. Once it has been sent, its `view` is the session that owns the key.
     """
 
     def __init__(self, prefix: KeyPrefix, item: str, value: bytes, guard: Guard = None) -> None:
@@ -183,7 +202,8 @@ def undo_write(place: tuple[bytes, bytes], value: bytes, sequence: int) -> bytes
     If the key at `place` has `value`, the command deletes it. Otherwise, the command makes the cluster reject the
     original request, identified by `sequence`, in case it arrives later.
     """
-    # A lock release makes the cluster reject the named request if it arrives later, even if no lock is involved.
+    # `give_back` is meant for cancelling a request for a lock, but it makes the cluster reject any request with that
+    # sequence number. It needs the name of a lock, for which the map's name stands in.
     map_name, _key = place
     refuse = Locks.give_back.part(map_name, sequence)
     is_written = Maps.key_equals.part(*place, value)
@@ -200,7 +220,7 @@ class WatchCache:
 
     def __init__(self, prefix: KeyPrefix) -> None:
         self._prefix = prefix
-        self.feed = MapFeed(prefix.node, prefix.map, prefix.span, since=0)
+        self.feed = MapFeed(prefix.node, prefix.map, prefix.span, since=0)  # `load_gen` sets the real revision
         self.items: Items = {}
         self.is_loaded = False
 
@@ -214,7 +234,8 @@ class WatchCache:
         """
         Wait for the next revision that changes a cached key, apply its changes to the cache, and return them.
 
-        Return an empty dict if nothing changes for about a second.
+        The result maps each changed item to its new value, or to None if it was deleted. It is empty if nothing changes
+        for about a second or until `until_ms`, or if no member answers.
 
         Raises:
             RevisionCompacted: The cluster has already discarded the next changes.
@@ -255,6 +276,7 @@ class WatchCache:
                 yield from self.load_gen()
                 return
             if not self.feed.found:
+                # Fetch here, because `step_gen` would only log a NoQuorum, which the caller may want to have raised.
                 yield from self.feed.fill_gen(until_ms)
             if self.feed.found:
                 yield from self.step_gen()
@@ -277,22 +299,23 @@ class _ObserverBase(FeedIteratorBase[T]):
         self._cache = WatchCache(prefix)
         super().__init__(node, self._cache.feed, has_begun=True)
         self._view_of = show
-        # Each of these has at most one element. They are containers because None can be a state.
-        self._last: list[T] = []  # the latest state that was found
-        self._next: deque[T] = deque()  # the same, until the iterator has returned it
+        # Each of these holds one state or is empty. None cannot stand for "no state", because it is the state of an
+        # election without a leader.
+        self._last: list[T] = []  # the latest state that was found, so that an equal state is not yielded again
+        self._next: deque[T] = deque()  # the state that the iterator has yet to return
 
     @property
     def _found(self) -> deque[T]:
         return self._next
 
     def _show(self, found: Any) -> Any:
-        return found
+        return found  # `_wait_gen` has already converted it
 
     def _wait_gen(self) -> OpGen[None]:
         cache = self._cache
         while not self._next and not self._is_closed:
             yield from cache.follow_gen(may_raise=True)
-            if cache.is_loaded and not cache.feed.found:
+            if cache.is_loaded and not cache.feed.found:  # all fetched changes have been applied
                 present = [self._view_of(cache.items)]
                 if present != self._last:
                     self._next = deque(present)
@@ -325,7 +348,8 @@ class AsyncObserver(_ObserverBase[T], AsyncFeedIterator[T]):
     """
 
     async def __anext__(self) -> T:
-        await self._node.arun(self._wait_gen())  # a state may be None
+        # The inherited method takes None for the end of the iteration, but here None can be a state.
+        await self._node.arun(self._wait_gen())
         if self._is_closed:
             raise StopAsyncIteration
         return self._take()

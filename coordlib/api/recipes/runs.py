@@ -1,10 +1,16 @@
 """
-How the scheduler adapters share runs between processes. See docs/internals/adr/0029-claiming-runs.md.
+Claims on scheduled runs, which let a scheduler run in many processes while each run of a job starts in only one.
 
-A map stores a record of the last run of each job. A process claims a run by replacing that record with compare-and-set,
-and restores the old record if it then fails to deliver the run. This module is independent of any particular scheduler.
+The adapters for Celery beat and APScheduler use this module, which is independent of any particular scheduler. A *run*
+is one occurrence of a job, such as today's 03:00 backup. To *deliver* it is to hand it over for execution, for example
+by sending a task to a broker.
 
-Invariant: no run is claimed before it is due by the cluster's clock. The local wall clock is irrelevant.
+A map stores a record of the last run of each job. A process *claims* a run by replacing that record with
+compare-and-set, so only one process succeeds. If it then fails to deliver the run, it *gives the run back* by restoring
+the old record. See docs/internals/adr/0029-claiming-runs.md.
+
+Invariant: no run is claimed before it is due by the cluster's date, which is the wall-clock time that the cluster
+reports. The local wall clock is irrelevant.
 """
 
 from __future__ import annotations
@@ -40,7 +46,12 @@ RETRY_SECONDS: Final = 1.0
 OUTAGES: Final = (NoQuorum, Overloaded, SessionExpired, IndeterminateError)
 """Temporary errors that indicate a problem with the cluster rather than with a particular job."""
 AHEAD_MAX: Final = timedelta(minutes=1)
-"""The largest backward step of the cluster's clock that jobs wait out. A larger step resets their schedules."""
+"""
+How far a record may be ahead of the cluster's date, which happens when the cluster's clock is set back.
+
+Up to this limit, the job simply waits for the date to catch up. A record that is further ahead is deleted, because it
+could otherwise stop its job for a long time.
+"""
 
 
 class RunRecord(NamedTuple):
@@ -52,7 +63,7 @@ class RunRecord(NamedTuple):
     """
 
     time: datetime
-    note: str
+    note: str  # free text for the adapter's own use, such as the scheduler's time zone
     stored: bytes  # the encoded value in the map, which compare-and-set compares
 
     @classmethod
@@ -90,8 +101,8 @@ class Runs:
         self._node = shard_for(node, name)
         self._map = ReplicatedMap(self._node, encode_name(name, "map"))
         self._offset_seconds = 0.0  # the cluster's date minus the monotonic clock
-        self._is_clock_wrong = False
-        self._undelivered: list[_Claim] = []
+        self._is_clock_wrong = False  # this host's clock disagrees with the cluster's date, and that has been logged
+        self._undelivered: list[_Claim] = []  # the claims that `give_back` has yet to undo
 
     def now(self) -> datetime:
         """Return the cluster's current date and time, extrapolated from the last `read` with the monotonic clock."""
@@ -177,7 +188,7 @@ class Runs:
             if new.time > self.now() or not self.replace(job, last, new, ttl):
                 return False
         except BaseException as error:
-            if not isinstance(error, DefiniteError):  # so the record may have been replaced
+            if not isinstance(error, DefiniteError):  # the outcome is unknown, so the record may have been replaced
                 self._undelivered.append(claim)
             raise
         try:
@@ -195,5 +206,7 @@ class Runs:
             present = self._fetch([claim.job]).get(claim.job)
             if present == claim.new:
                 self.replace(claim.job, claim.new, claim.last, claim.ttl)
-            if present != claim.last:  # otherwise a claim that has timed out may still arrive
+            # If the old record is still there, a claim that timed out may yet take effect, so keep it for the next
+            # call. With any other record, the claim has just been undone or another claim has replaced the record.
+            if present != claim.last:
                 self._undelivered.remove(claim)

@@ -1,6 +1,6 @@
 """
 The client side of event streams. The members' side is in `coordlib.machine.streams`.
 
-Start with `stream`, whose `backends` send the requests. `events` encodes events, `subscriptions` follows new events,
-and `aggregates` rebuilds objects from their events.
+Start with `stream`, which has the public classes. They send their requests through `backends`. `events` encodes events,
+`subscriptions` follows new events, and `aggregates` rebuilds objects from their events.
 """

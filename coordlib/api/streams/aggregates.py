@@ -1,9 +1,18 @@
 """
-Aggregates, which are objects whose state is derived from their events. Each aggregate has its own stream.
+Aggregates, which are objects whose state is derived from their events.
 
-A snapshot is stored as an event in the same stream, and holds the state from just before the events that are appended
-with it. It can therefore never be ahead of its stream or disagree with it. Loading an aggregate reads a single stream,
-backwards from its end to the latest snapshot.
+The application subclasses `Aggregate`, and loads and saves instances through `Aggregates` or `AsyncAggregates`. Each
+aggregate has its own stream, named "<category>-<id>", such as "Account-alice". An event's *version* is its number in
+that stream, and its *position* is its number among the events of all streams.
+
+Loading an aggregate *applies* its stored events, by running the event method of each. Calling an event method *records*
+a new event: it is applied at once, and is appended to the stream when the aggregate is saved.
+
+Two things spare a load from applying every event. It reads the stream backwards, and stops at the first of them:
+
+* A *snapshot* is a special event in the same stream, which holds the state after all the events before it. When one is
+  due, a save appends it just ahead of the new events, so it can never be ahead of its stream or disagree with it.
+* The *cache* of each `Aggregates` object keeps, in memory, the results of recent loads that were expensive.
 """
 
 from __future__ import annotations
@@ -42,16 +51,17 @@ _READ_ONLY: Final = "the aggregate can be changed only in `with aggregates.edit(
 
 _IMMUTABLE: Final = frozenset([type(None), bool, int, float, str, bytes])
 SNAPSHOT: Final = "$snapshot"
-"""The event type of snapshots. It cannot clash with the name of a method."""
+"""The event type of snapshots. The "$" keeps it apart from the names of classes and methods."""
 
 CACHE_AFTER_EVENTS: Final = 10
 """
 The number of events that a load must apply before its result is cached, unless it has decoded a snapshot.
 
-Copying a state costs as much as a few events.
+A cached state must be copied for each load, which costs as much as applying a few events.
 """
 
 _classes_by_category: Final[dict[str, list[type]]] = {}
+"""The aggregate classes that this process has defined, newest first."""
 
 
 @dataclass_transform()
@@ -96,8 +106,10 @@ class Aggregate:
     version: int
     position: int
     _caused: list[NewEvent]  # the events recorded since it was loaded
-    _refusal: str  # why it cannot record events, or empty if it can
-    _snapshot: list[NewEvent]  # a snapshot of the loaded state, if one is due
+    # Why the aggregate cannot record events, as the text of the error. This also tells its three states apart:
+    # "" if it can record events, `_READ_ONLY`, or any other text while an event is being applied or after that failed.
+    _refusal: str
+    _snapshot: list[NewEvent]  # one snapshot of the loaded state if one is due, and otherwise empty
 
     def __init_subclass__(cls, *, category: str = "", schema: int = 1) -> None:
         cls._category = category or cls.__name__
@@ -117,6 +129,7 @@ class Aggregate:
         _classes_by_category[cls._category] = [cls, *_classes_by_category.get(cls._category, ())]
 
     def __new__(cls, *_: Any, **__: Any) -> Any:
+        # These attributes are set here because `dataclass` generates each subclass's `__init__`.
         self = super().__new__(cls)
         self.id = ""
         self.version = 0
@@ -135,12 +148,13 @@ class Aggregate:
         """Apply and record a new event. This is what calling an event method on an instance does."""
         name = method.__name__
         if self._is_applying and _overrides(type(self), method):
-            # An event method is calling `super()`, which is a part of the same event and records nothing.
+            # An overriding event method is calling `super().method()`. That is part of applying the override's event,
+            # so run the inherited body without recording a second event.
             method.apply(self, method(*args, **kwargs))
             return
         if self._refusal:
             raise UsageError(f"{name}() was not recorded: {self._refusal}")
-        event = method.type.encode(method(*args, **kwargs))
+        event = method.type.encode(method(*args, **kwargs))  # calling `method` itself only builds the event object
         if _overrides(type(self), method):
             raise UsageError(
                 f"{name}() was not recorded: {type(self).__name__} overrides it, and could not load its event. Call "
@@ -161,11 +175,16 @@ class Aggregate:
 
 
 def _check_mixins(kind: type[Any]) -> None:
-    """Refuse a mutable default in a mixin with events that is not a dataclass, because all instances would share it."""
+    """
+    Raise UsageError if all instances of `kind` would share a mutable attribute of a mixin that has event methods.
+
+    If a mixin is not a dataclass, an attribute such as `tags: list[str] = []` does not become a field. It remains a
+    class attribute, so an event that changes it would change every aggregate.
+    """
     declared = {field.name for field in fields(kind)}
     for base in kind.__mro__:
         attributes = vars(base)
-        if "__dataclass_fields__" in attributes:
+        if "__dataclass_fields__" in attributes:  # the base is itself a dataclass
             continue
         has_events = any(isinstance(attribute, EventMethod) for attribute in attributes.values())
         if not has_events:
@@ -209,7 +228,7 @@ methods_of: Callable[[Any], dict[str, EventMethod[Any]]] = cache(_find_methods)
 
 
 def _overrides(kind: type[Aggregate], method: EventMethod[Any]) -> bool:
-    """Return True if loading `kind` would not use `method` for its events, so that only `super()` can reach it."""
+    """Return True if `kind` has overridden the inherited `method`, which a load therefore never calls directly."""
     return methods_of(kind).get(method.type.names[0]) is not method
 
 
@@ -260,6 +279,7 @@ def _copy(aggregate: A) -> A:
 
     Lists and dicts of immutable items are copied directly, because `deepcopy` is slow.
     """
+    # `deepcopy` takes the objects in its memo as already copied.
     memo = {id(value): value.copy() for value in vars(aggregate).values() if _is_flat(value)}
     return deepcopy(aggregate, memo)
 
@@ -276,8 +296,9 @@ def _is_flat(value: Any) -> bool:
 class _State(NamedTuple):
     """The state of an aggregate immediately after a particular event in its stream."""
 
-    event: RecordedEvent  # the whole event, because a restore can reuse its version
-    snapshot_version: int  # the version of the newest snapshot
+    # The version alone would not identify the event. After a backup is restored, another event may get that version.
+    event: RecordedEvent
+    snapshot_version: int  # the version of the newest snapshot, or the version before the first event if there is none
     aggregate: Any
 
 
@@ -293,6 +314,8 @@ class _AggregatesBase(Generic[A]):
         self._lock = threading.Lock()
         methods = methods_of(kind)  # raises if two events have the same type
         node.stored_names.add([category_use(kind)])
+        # Check that no other class uses the same names. An aggregate reads only its own streams, so its use of an event
+        # type's name is "confined", and a clash with another aggregate is only a warning.
         for method in methods.values():
             node.stored_names.add(use._replace(is_confined=True) for use in method.type.uses)
         self._snapshots = Snapshots(kind, kind._schema, methods)
@@ -316,15 +339,18 @@ class _AggregatesBase(Generic[A]):
         stream = self._stream(id)
         cached = self._cache.get(id)
         events: list[RecordedEvent] = []  # newest first
+        # The leader answers for the first page. Any member that has reached its revision may answer for the others.
         revision = 0
         while True:
             before = events[-1].version if events else None
             after = cached.event.version - 1 if cached else 0  # include the cached event, to check that it is there
+            # The limit is chosen so that the first page usually reaches the latest snapshot.
             page = yield from streams_of(self._shard(id)).page_gen(
                 stream, after, before, is_backward=True, limit=self._snapshot_every + 1, revision=revision
             )
             revision = page.revision
-            if events and page.deleted >= events[0].version:  # the stream was deleted during the read
+            # `page.deleted` is the version up to which the stream has been deleted, or 0.
+            if events and page.deleted >= events[0].version:  # the stream was deleted during the read, so start again
                 events = []
                 continue
             for event in page.events:
@@ -333,19 +359,20 @@ class _AggregatesBase(Generic[A]):
                     return self._build(id, state, events, refusal)
                 if event.type == SNAPSHOT:
                     restored = self._snapshots.read(event)
-                    if restored is not None:
+                    if restored is not None:  # otherwise this version of the class cannot use the snapshot
                         return self._build(id, _State(event, event.version, restored), events, refusal)
                 events.append(event)
             if not page.is_more:
                 if after <= page.deleted:  # the read has reached the beginning of the stream
                     return self._build(id, None, events, refusal)
-                cached = None  # its event is no longer in the stream, so read further back
+                cached = None  # the read stopped where the cached event should be, without finding it; read further
 
     def _build(self, id: str, state: _State | None, events: list[RecordedEvent], refusal: str) -> A:
         """
         Build an aggregate by applying `events`, which are listed newest first, to `state`.
 
-        If `state` is None, start from a new instance.
+        If `state` is None, start from a new instance. Also cache the result if the load was expensive, and prepare a
+        snapshot if one is due.
         """
         aggregate: A = state.aggregate if state else self._kind()
         aggregate.id = id
@@ -362,12 +389,12 @@ class _AggregatesBase(Generic[A]):
 
         is_from_snapshot = state is not None and state.event.type == SNAPSHOT
         was_costly = len(events) >= CACHE_AFTER_EVENTS or is_from_snapshot
-        # An event without a position belongs to a transaction that may still abort, so do not cache its result.
+        # An event at position 0 is only buffered by a transaction that may still abort, so do not cache its result.
         if was_costly and self._cache_size and last_event.position:
-            with suppress(Exception):  # it cannot be copied, so the next load applies the events again
+            with suppress(Exception):  # if the aggregate cannot be copied, the next load applies the events again
                 self._add_to_cache(id, _State(last_event, snapshot_version, _copy(aggregate)))
         is_snapshot_due = last_event.version - snapshot_version >= self._snapshot_every
-        if is_snapshot_due and not refusal:
+        if is_snapshot_due and not refusal:  # a read-only aggregate is never saved, so it needs no snapshot
             self._prepare_snapshot(aggregate, last_event.stream)
         aggregate.version = last_event.version
         aggregate.position = last_event.position

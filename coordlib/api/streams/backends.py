@@ -4,8 +4,16 @@ The backends that append and read encoded events on behalf of streams, aggregate
 `streams_of` chooses one. Outside a transaction, `ReplicatedStreams` sends each request to the cluster. Inside one,
 `TransactionStreams` buffers appends until the commit, and adds the buffered events to what the transaction reads.
 
-Members number the events of their own shard. The positions that this module returns have one *part* per shard (see
-`feeds.positions`).
+This module uses these terms:
+
+* An event's *version* is its number within its stream. Deleting a stream hides its events and makes it report version
+  0, but the numbering continues: if 5 events were deleted, the next event has version 6.
+* An event's *position* is its number among the events of all streams. Each shard numbers its own events, so a position
+  packs one number, or *part*, for each shard into a single int (see `feeds.positions`).
+* Restoring a backup skips some positions, which leaves a *gap*. Old events are *dropped* by the retention limits.
+* An append names the version that it *expects* the stream to have, or else NO_STREAM, EXISTS or ANY.
+* The caller may give an append an id, so that it is safe to repeat. The cluster then keeps a *receipt* for a while,
+  with the append's result and a *digest* (hash) of its events. A digest of 0 means that there is no id or no receipt.
 """
 
 from __future__ import annotations
@@ -54,7 +62,7 @@ SCHEMA: Final = "schema"
 """The metadata key under which an event's schema version is stored."""
 
 TRANSACTION: Final = "coordlib.tx"
-"""The metadata key under which the gtid of an event's transaction is stored, if it had participants. See `gate`."""
+"""The metadata key for the id of an event's transaction, if that had participants such as databases. See `gate`."""
 
 _ID_MAX: Final = (1 << 128) - 1
 
@@ -63,9 +71,9 @@ class Page(NamedTuple):
     """One page of events read from a stream, together with the state of the stream at that time."""
 
     version: int  # the stream's version, or 0 if it has had no event since it was last deleted
-    deleted: int  # the version up to which the stream is deleted
-    revision: int  # the cluster's revision when the page was read
-    is_more: bool
+    deleted: int  # the version up to which the stream is deleted, or 0 if it has never been deleted
+    revision: int  # the cluster's revision (log index) when the page was read
+    is_more: bool  # further events are in the requested range
     events: list[RecordedEvent]
 
 
@@ -104,7 +112,7 @@ class ReplicatedStreams:
         try:
             return (yield from self._write_gen(stream, expected, packed, digest, guard))
         except (VersionConflict, LockLost, QuotaExceeded):
-            if not digest:
+            if not digest:  # without an id, this cannot be the repetition of an earlier append
                 raise
             # The error would be misleading if an earlier attempt with the same id has succeeded.
             earlier_result = yield from self._find_earlier_gen(stream, expected, packed, digest)
@@ -115,6 +123,8 @@ class ReplicatedStreams:
     def _write_gen(
         self, stream: str, expected: int, events: list[EventFields], digest: int, guard: EncodedGuard
     ) -> OpGen[tuple[int, int]]:
+        """Send an append to the cluster, and return the version and position of its last event."""
+        # Refuse the write if the caller works for a transaction that this backend is not a part of.
         check_for_escape(self._node)
         body = Streams.append.encode_guarded(guard, encode_name(stream, "stream"), expected, events, digest)
         fields = yield from ask_gen(self._node, RequestKind.COMMAND, body)
@@ -136,13 +146,14 @@ class ReplicatedStreams:
         receipt = AppendReceipt(*fields)
         if receipt.digest == digest:
             return receipt.version, with_part(0, self._index, receipt.position)
-        if expected in (ANY, EXISTS):
+        if expected in (ANY, EXISTS):  # the events could be at any version
             return None
-        with suppress(RevisionCompacted):
-            start = expected
-            if expected == NO_STREAM:  # a deleted stream continues its numbering
+        with suppress(RevisionCompacted):  # the events at that version have been dropped
+            start = expected  # the earlier attempt's events would follow this version
+            if expected == NO_STREAM:  # they would follow the deleted events, if there are any
                 empty_page = yield from self.page_gen(stream, after=UINT_MAX)
                 start = empty_page.deleted
+            # Read the one event at the version that the append's last event would have.
             page = yield from self.page_gen(stream, after=start + len(events) - 1, limit=1)
             if page.events:
                 stored = page.events[0]
@@ -196,16 +207,18 @@ class ReplicatedStreams:
         spans = yield from self._spans_gen()
         parts = []
         for span in spans:
+            # The very first event is number 1 once the gaps are left out, even if a restore gave it a higher position.
             has_dropped = without_gaps(span.gaps, span.oldest) > 1
             parts.append(span.oldest - 1 if has_dropped else 0)
         return join(parts)
 
     def counts_gen(self, position: int) -> OpGen[tuple[int, int]]:
         """
-        Convert `position` and the position of the newest event to event counts, and return both.
+        Return the number of events up to `position`, and the number of all events that have been appended.
 
-        Restoring a backup leaves gaps in the positions. The counts exclude those gaps, so their difference is the
-        number of events after `position`.
+        A count is a position without the gaps that restores have left. Like a position, it has one part per shard, so
+        the functions of `feeds.positions` apply to it. The `distance` between the two counts is the number of events
+        after `position`.
         """
         newest = 0
         spans = yield from self._spans_gen()
@@ -219,7 +232,7 @@ class ReplicatedStreams:
         parts = parts_of(position)
         shard_count = yield from count_gen(self._node)
         for index, part in enumerate(parts[:shard_count]):
-            if part:
+            if part:  # a part of 0 is before the shard's first event, and cannot have been lost
                 fields = yield from ask_gen(self._node, RequestKind.QUERY, Streams.span.encode(), to=index)
                 try:
                     check_not_lost(EventSpan.from_fields(fields).gaps, "position", part)
@@ -296,7 +309,7 @@ class TransactionStreams(ReplicatedStreams):
         name = encode_name(stream, "stream")
         append_id = id_of(events[0])
         last_id = id_of(events[-1])
-        if digest:
+        if digest:  # the append has an id, so it may have been committed before this transaction
             earlier = yield from self._receipt_gen(name, append_id)
             if earlier.digest:
                 check_digest(earlier.digest, digest)
@@ -306,9 +319,10 @@ class TransactionStreams(ReplicatedStreams):
             version = deleted = 0
         else:
             version, deleted = yield from self._version_gen(name)
-        start = version or deleted  # the buffered events follow this version
+        start = version or deleted  # the last version that was used, even in a deleted stream; buffered events follow
         buffered = self._buffered_events(name)
 
+        # In both cases, `count` is the number of buffered events up to and including the last event of this append.
         if buffered_digest := self._buffered_digest(name, append_id):  # the transaction repeats one of its appends
             check_digest(buffered_digest, digest)
             count = [id_of(event) for event in buffered].index(last_id) + 1
@@ -321,6 +335,7 @@ class TransactionStreams(ReplicatedStreams):
                     version=version,
                 )
             count = len(buffered) + len(events)
+            # The buffer keeps one write per stream, under the query that reads the stream, so extend that write.
             self._buffer.write(version_query(name), Streams.append_events.part(name, [*buffered, *events]), guard)
             if digest:
                 remember = Streams.remember.part(name, append_id, digest, last_id)
@@ -361,7 +376,7 @@ class TransactionStreams(ReplicatedStreams):
 
 
 def streams_of(node: Node, within: WriteBuffer | None = None) -> ReplicatedStreams:
-    """Return the stream backend for the caller, which depends on whether a transaction is active."""
+    """Return the backend for the transaction whose buffer is `within`, or else for the caller's transaction, if any."""
     buffer = within or current_buffer(node)
     return ReplicatedStreams(node) if buffer is None else TransactionStreams(node, buffer)
 
@@ -372,7 +387,7 @@ def _digest(events: Sequence[NewEvent]) -> int:
 
     Metadata is left out, because values such as trace ids may change when an append is retried.
     """
-    digest = blake2b(digest_size=7)
+    digest = blake2b(digest_size=7)  # 7 bytes, so that the result still fits in a 64-bit integer after adding 1
     for type, data, _ in events:
         digest.update(b"%a%d:%b" % (type, len(data), data))
     return int.from_bytes(digest.digest()) + 1
@@ -385,10 +400,11 @@ def _pack(stream: str, events: Sequence[NewEvent], id: UUID | None, metadata: Ma
             raise UsageError(f"{key!r} is a reserved key in the metadata: choose another key")
     plain_metadata = encode_value(dict(metadata), "metadata") if metadata else b""
     first_id = id or uuid4()
-    # The other events get consecutive ids, counted from `base`.
+    # The other events get consecutive ids, counted from `base`. A caller may number its appends consecutively too, so
+    # counting from its id could produce the ids of its other appends. Count from a hash of that id instead.
     base = first_id
     if id is not None and len(events) != 1:
-        base = uuid5(id, stream)  # the numbers that follow a caller's id may be the ids of other appends
+        base = uuid5(id, stream)
     packed = []
     for offset, (type, data, schema) in enumerate(events):
         if offset == 0:

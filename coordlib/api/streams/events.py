@@ -1,9 +1,19 @@
 """
 Events as Python objects: how event types are declared, how events are stored, and how old versions of them are read.
 
-An event is either an instance of a class (`@event class OrderPlaced`) or the arguments of an aggregate's method
-(`@event def deposited(self, amount: int)`). Its fields are stored in the same way as map values (see `value_types`).
-Each stored event records the name of its type and the schema version of its fields.
+The application declares an event type with the decorator `event`, in one of two ways:
+
+* On a class (`@event class OrderPlaced`), whose instances are the events.
+* On a method of an *aggregate*, which is an object whose state is built from its events
+  (`@event def deposited(self, amount: int)`). The method becomes an `EventMethod`, which generates a dataclass with one
+  field for each parameter.
+
+Either way, an `EventType` encodes and decodes the instances of that class, in the same way as map values (see
+`value_types`). Each stored event records the *stored name* of its type, and the *schema version* of its fields.
+*Upcasters* are the application's functions that convert the fields of old events to the current schema version.
+
+The default stored name of a method is "<category>.<method>", such as "Account.deposited". An aggregate's *category* is
+the prefix of the names of its streams, and defaults to the name of its class.
 """
 
 from __future__ import annotations
@@ -77,13 +87,15 @@ class RecordedEvent(NamedTuple):
 
 
 class Declaration(NamedTuple):
-    """The arguments of the `event` decorator, and the class that declares the event if it is a method."""
+    """The arguments of the `event` decorator and, for an event method, where it was declared."""
 
     name: str | None = None
     upcasters: tuple[Upcaster, ...] = ()
     formerly: tuple[str, ...] = ()
-    owner: type | None = None
-    category: str = ""  # that of the owner, unless the method has its name from a base class
+    owner: type | None = None  # the aggregate class or mixin that declares the method; None for an event class
+    # The owner's category, with which `StoredNames` detects that two aggregates use one name by accident. It is empty
+    # for an event class, and for a method that shares its name on purpose (see `EventMethod.is_shared`).
+    category: str = ""
 
 
 class EventType:
@@ -92,7 +104,7 @@ class EventType:
 
     Attributes:
         names: The type names under which its events may be stored. New events use the first name.
-        uses: The same names with their origin, for `StoredNames`.
+        uses: The same names, each with the class that declares it. `StoredNames` checks these for clashes.
         content: The class of the events.
         schema: The current schema version, which is the number of upcasters plus one.
     """
@@ -138,7 +150,7 @@ class EventType:
         if stored.schema < self.schema:
             fields = decode_value(data)
             try:
-                for upcast in self._upcasters[stored.schema - 1 :]:
+                for upcast in self._upcasters[stored.schema - 1 :]:  # the upcaster at index 0 reads version 1
                     fields = dict(upcast(fields))
                 data = encode_value(fields)
             except Exception as error:
@@ -193,12 +205,17 @@ class EventMethod(Generic[P]):
 
     Calling it on an instance, as in `account.deposited(100)`, records and applies the event. Calling it on the class,
     as in `Account.deposited(100)`, only returns the event object.
+
+    The method also serves as a key in a dict of handlers. If `Order` and `Invoice` inherit `cancelled`, they may need
+    different handlers, so `Order.cancelled` and `Invoice.cancelled` each return their own `_InheritedMethod`.
     """
 
     def __init__(self, function: Callable[Concatenate[Any, P], None], declared: Declaration) -> None:
         self._function: Callable[..., None] = function
         self._declared = declared
-        self._owners: list[type] = []  # more than one if another class body has `cancelled = Order.cancelled`
+        # The classes whose bodies contain this method. The first one defines it. Any others have borrowed it with an
+        # assignment such as `cancelled = Order.cancelled`.
+        self._owners: list[type] = []
         self._inherited: dict[type, EventMethod[P]] = {}  # this method as seen through each subclass
         self.__doc__ = function.__doc__
         self.__name__ = function.__name__
@@ -221,7 +238,7 @@ class EventMethod(Generic[P]):
         if not self._owners or owner is self.holder:
             return self
         inherited = self._inherited.get(owner)
-        if inherited is None:  # `setdefault` gives the same object to threads that get here together
+        if inherited is None:  # if two threads get here together, `setdefault` gives both the same object
             inherited = self._inherited.setdefault(owner, _InheritedMethod(self, owner))
         return inherited
 
@@ -231,7 +248,12 @@ class EventMethod(Generic[P]):
         return self._owners[0]
 
     def is_shared(self, name: str) -> bool:
-        """Return True if `holder` got the stored name `name` from a base class, or has lent this method to a class."""
+        """
+        Return True if the stored name `name` is not enough to tell that an event belongs to this method's class.
+
+        That is the case if another class has borrowed the method, if the method overrides one with the same stored
+        name, or if it is inherited (see `_InheritedMethod`).
+        """
         if len(self._owners) > 1:
             return True
         return any(name in method.type.names for method in self._overridden_methods())
@@ -246,6 +268,7 @@ class EventMethod(Generic[P]):
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Build and return the event object without changing any aggregate."""
+        # An override might call `Base.deposited(self, amount)` to run the inherited body, which would not work.
         is_given_aggregate = bool(args) and isinstance(args[0], tuple(self._owners))
         if is_given_aggregate and getattr(args[0], "_is_applying", False):
             raise UsageError(
@@ -296,6 +319,7 @@ class EventMethod(Generic[P]):
                 raise UsageError(f"{self.__name__} has an event of its own class: declare its name and upcasters there")
             _, event_class, _ = self._fields[0]
             return type_of(event_class)
+        # A borrowed method is named after the last class that has borrowed it by the time of this first use.
         owner = self._owners[-1]
         name = f"{category_of(owner)}.{self.__name__}"
         category = "" if self.is_shared(self._declared.name or name) else category_of(owner)
@@ -379,8 +403,9 @@ def event(target: Any = None, /, *, upcasters: Sequence[Upcaster] = (), formerly
     method's only argument is an instance of a declared event class, that instance is the event.
 
     Args:
-        name: The stored name of the type. It defaults to the name of the class or, for a method, a name such as
-            "Account.deposited". Set it before you rename the method or class, or old events will not be recognised.
+        name: The stored name of the type, passed by position, as in `@coordlib.event("Deposited")`. It defaults to the
+            name of the class or, for a method, a name such as "Account.deposited". Set it before you rename the method
+            or class, or old events will not be recognised.
             Names are cluster-wide, so a cluster object raises UsageError for a second class with the same default name.
         upcasters: Functions that upgrade the fields of old events, given as a dict. The first converts version 1 to
             version 2, the second converts version 2 to version 3, and so on. New events use the latest version. Never
@@ -395,6 +420,7 @@ def event(target: Any = None, /, *, upcasters: Sequence[Upcaster] = (), formerly
             return _mark(target, declared)
         return EventMethod(target, declared)
 
+    # `target` is the `name` in `@event("name")`, the class or method in a bare `@event`, and otherwise None.
     name = plain_name(target) if isinstance(target, str) else None
     declared = Declaration(name, tuple(upcasters), tuple(map(plain_name, formerly)))
     if callable(target):  # used as `@event`, without parentheses

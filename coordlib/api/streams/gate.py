@@ -2,15 +2,19 @@
 The gate that holds an event back until the database rows that were committed with it are visible.
 
 A transaction can both append events and write to databases. Its events are appended when the cluster records the
-decision to commit, but its *branches*, one in each database, commit only afterwards. A handler that received such an
-event at once might not find the rows that belong to it.
+decision to commit, but its *branches*, one in each database (or *resource*), commit only afterwards. The cluster lists
+a branch as *pending* until then. A handler that received such an event at once might not find the rows that belong to
+it.
 
-So the process that commits stores the transaction's id (*gtid*) in each event, with `with_transaction`. Before a
-subscription delivers an event that has a gtid, its `Gate` polls the cluster until that transaction has finished.
+So the process that commits stores the transaction's id (*gtid*) in each event, with `with_transaction`. A subscription
+fetches events into the queue `found` of its *feed*. Before it delivers an event that has a gtid, its `Gate` polls the
+cluster until that transaction has finished.
 
-Invariant: an event is delivered only after the cluster has stopped listing its transaction's branches as pending. The
-branches of listeners (`LISTENERS`) do not count, because they have no rows. The decision is already in the log of the
-event's shard, so a transaction that the leader of that shard does not list has finished for good.
+Invariant: an event is delivered only after the cluster has stopped listing its transaction's branches as pending.
+
+The gate asks the leader of the event's shard. That leader recorded the decision together with the event, so if it does
+not list the transaction, the transaction has finished. The gate ignores the branches of the pseudo-resource
+`LISTENERS`, which only notify a called application of the outcome, and have no rows.
 """
 
 from __future__ import annotations
@@ -41,7 +45,12 @@ PAUSE_MS_MAX: Final = 200
 """The pause between two checks is `PAUSE_SHARE` of the wait so far, up to this limit."""
 
 STUCK_MS: Final = 3000
-"""A wait is reported after this time, by which the initiator has left the branches to recovery."""
+"""
+The length of a wait after which it is reported as stuck.
+
+The committing process gives up on an unreachable database sooner (see `txn.commit.GRACE_MS`). A branch that is still
+pending after this time has therefore been left for background recovery to finish.
+"""
 
 ROWS_MAX: Final = 1000  # transactions per query
 _TRANSACTION_KEY: Final = TRANSACTION.encode()
@@ -51,6 +60,7 @@ def with_transaction(change: StateChange, gtid: bytes) -> StateChange:
     """Return `change` with `gtid` in the metadata of each event that it appends."""
     writes = []
     for write in change.writes:
+        # A write is a tuple of the number of its operation, followed by the operation's arguments.
         if write[0] == Streams.append_events.number:
             _number, stream, events = write
             writes.append(Streams.append_events.part(stream, _with_gtid(events, gtid)))
@@ -165,7 +175,7 @@ class Gate:
             log.warning("%s", error, extra={"event": "consumer.stuck"})
             wait = wait._replace(error=error)
         self.wait = wait
-        pause_ms = min(1 + waited_ms * PAUSE_SHARE, PAUSE_MS_MAX)
+        pause_ms = min(1 + waited_ms * PAUSE_SHARE, PAUSE_MS_MAX)  # at least 1 ms, because a pause must be positive
         yield Pause(pause_ms / 1000)
 
     def _unfinished_gen(self, gtids: set[bytes]) -> OpGen[dict[bytes, list[str]]]:
@@ -174,7 +184,7 @@ class Gate:
         # The listing is sorted by gtid, so read it from just before the lowest one until the highest has been passed.
         lowest = int.from_bytes(min(gtids))
         after = max(0, lowest - 1).to_bytes(GTID_BYTES)
-        limit = 1 if len(gtids) == 1 else ROWS_MAX
+        limit = 1 if len(gtids) == 1 else ROWS_MAX  # a single gtid is either the first row or not listed at all
         is_more = True
         while is_more and after < max(gtids):
             body = Transactions.listing.encode(after, limit, is_only_pending=True)

@@ -1,11 +1,16 @@
 """
 The selection of events by type, for the `types` of a reader and for the handlers of a consumer.
 
-Normally, a type selects every event that is stored under one of its names, in any stream.
+The application names a type by an event class, by an aggregate's event method such as `Order.cancelled`, or by a
+string. A stored event only has the *stored name* of its type, and the name of its stream. A `Selection` finds the
+decoder or handler for those two names.
+
+Normally, a type selects every event that is stored under one of its names, current or former, in any stream.
 
 Inherited event methods are the exception. If `Order` and `Invoice` both inherit `cancelled` from `Document`, both store
 it as "Document.cancelled". Selecting `Order.cancelled` therefore also requires the stream to belong to `Order` or to
-one of its subclasses. If several types match an event, the one from the class nearest to the stream's class wins.
+one of its subclasses. The stream's class is known from its *category*, which is the "Order" in "Order-17". If both
+`Order.cancelled` and `Document.cancelled` are selected, the type from the class nearest to the stream's class wins.
 """
 
 from __future__ import annotations
@@ -34,15 +39,17 @@ class Selection(Generic[T]):
     A mapping from the selected event types to their decoders or handlers.
 
     Args:
-        stored_names: The cluster object's names, against which each type is checked.
+        stored_names: The cluster object's record of which class uses each stored name. Each selected type is added to
+            it, so that two classes with the same name are detected.
         is_confined: True if the events come from only one stream or category.
     """
 
     def __init__(self, stored_names: StoredNames, *, is_confined: bool) -> None:
         self._stored_names = stored_names
         self._is_confined = is_confined
-        self._in_any_stream: dict[str, T] = {}
-        # By name and then by category: the class through which the method was selected, and the value.
+        self._in_any_stream: dict[str, T] = {}  # the decoders or handlers of the normal types, by stored name
+        # Those of inherited methods, by stored name and then by category, each with the class that it was selected
+        # through. For example, `Order.cancelled` gives {"Document.cancelled": {"Order": (Order, handler)}}.
         self._inherited: dict[str, dict[str, tuple[type, T]]] = {}
 
     @property
@@ -91,7 +98,12 @@ class Selection(Generic[T]):
         return replaced
 
     def _uses_of(self, kind: Any) -> Iterator[NameUse]:
-        """Yield the stored names of `kind` for the check against clashes, noting which apply only to some streams."""
+        """
+        Yield the stored names of `kind`, in the form in which `StoredNames` checks them for clashes.
+
+        A use is *confined* if it applies only to some streams. If two classes have the same name but both uses are
+        confined, they may never meet, so `StoredNames` only warns instead of raising.
+        """
         if isinstance(kind, str):
             return
         is_method = isinstance(kind, EventMethod)
@@ -111,7 +123,8 @@ class Selection(Generic[T]):
                     if selected is None:
                         continue
                     holder, value = selected
-                    # A base class may have the same category as an unrelated class.
+                    # A stream of the selected category itself always matches. A match through a base class must be
+                    # with the selected class, and not with an unrelated class that happens to have the same category.
                     if base is kind or is_same_class(base, holder):
                         return value
         return self._in_any_stream.get(name)
