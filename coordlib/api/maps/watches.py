@@ -119,7 +119,7 @@ def single_key_span(key: bytes) -> Span:
 
 def revision_gen(node: Node) -> OpGen[Revision]:
     """Return the cluster's current revision, which is at least that of every write that has already returned."""
-    _, revision = yield from ask_gen(node, RequestKind.QUERY, Transactions.read.encode())
+    _failed_condition, revision = yield from ask_gen(node, RequestKind.QUERY, Transactions.read.encode())
     return Revision(revision)
 
 
@@ -202,7 +202,7 @@ def wait_for_gen(
         encoded_values: list[bytes | None] = []  # oldest first, with None where the key did not exist
         try:
             if feed is None:
-                _, revision, current = yield from retry_in_outage_gen(node, until_ms, read_key_gen)
+                _failed_condition, revision, current = yield from retry_in_outage_gen(node, until_ms, read_key_gen)
                 feed = MapFeed(node, name, single_key_span(key), revision)
                 encoded_values = [current]
             else:
@@ -320,7 +320,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         # This process's later writes wait for the reply to an `OrderedQuery`, so the watch cannot miss them.
         reply = yield OrderedQuery(RequestKind.QUERY, Transactions.read.encode(), deadline_ms)
         self._overdue_watches.discard(self)
-        _, present, *_ = commands.decode_reply(reply)
+        _failed_condition, present, *_ = commands.decode_reply(reply)
         since = self._requested_since
         if since is None:
             return int(present)
@@ -474,7 +474,8 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     def _callback_activity(self) -> Activity:
         """Return a context manager that registers a running callback, so that closing the cluster waits for it."""
         name = f"a watch of map {self._name!r}"
-        return Activity(self._node.activities, ActivityKind.HANDLER, name, self._node.clock() + HUNG_MS)
+        hung_at_ms = self._node.clock() + HUNG_MS
+        return Activity(self._node.activities, ActivityKind.HANDLER, name, hung_at_ms)
 
     def _track_reported_key(self, change: Change[K, V]) -> None:
         if change.value is ABSENT:
@@ -565,7 +566,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             return True
         query = _changes_query(self._feed.name, *self._feed.span, self._feed.since)
         try:
-            _, rows = self._node.run(ask_gen(self._node, RequestKind.QUERY, query))
+            _up_to, rows = self._node.run(ask_gen(self._node, RequestKind.QUERY, query))
         except RevisionCompacted:
             return True  # the watch is about to reload
         return bool(rows)

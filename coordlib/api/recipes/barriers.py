@@ -141,11 +141,11 @@ class _BarrierBase:
             yield ephemeral.withdrawal()
             raise
         # The party's key is gone. If it was deleted without passing, the cause is a reset or the end of its session.
-        view = ephemeral.request.view
+        session = ephemeral.request.view
         now = self._node.clock()
         if index is not None:
             return index
-        has_lost_session = view is not None and not view.is_valid(now)
+        has_lost_session = session is not None and not session.is_valid(now)
         if has_lost_session and now < until_ms:
             return None
         raise self._error(f"barrier {self.name!r} was reset, or this process has lost its session")
@@ -252,17 +252,16 @@ class _BarrierBase:
         while True:
             revision, items = yield from prefix.read_gen()
             is_unchanged = Maps.range_is_at.part(prefix.map, revision, *prefix.span)
-            deletions = dict.fromkeys([_BROKEN, *_parties_of(items)])
-            is_reset = yield from prefix.write_gen(deletions, [is_unchanged])
+            is_reset = yield from prefix.delete_gen([_BROKEN, *_parties_of(items)], [is_unchanged])
             if is_reset:
                 return
 
     def _waiting_gen(self) -> OpGen[int]:
-        _, items = yield from self._prefix.read_gen()
+        _revision, items = yield from self._prefix.read_gen()
         return 0 if _BROKEN in items else len(_parties_of(items))
 
     def _is_broken_gen(self) -> OpGen[bool]:
-        _, items = yield from self._prefix.read_gen()
+        _revision, items = yield from self._prefix.read_gen()
         return _BROKEN in items
 
 
@@ -387,7 +386,7 @@ class _LatchBase:
         yield from self._prefix.write_gen({part: _MARK})
 
     def _remaining_gen(self) -> OpGen[int]:
-        _, items = yield from self._prefix.read_gen()
+        _revision, items = yield from self._prefix.read_gen()
         return max(0, self.count - len(items))
 
     def _wait_gen(self, timeout: float | None) -> OpGen[bool]:
@@ -401,11 +400,10 @@ class _LatchBase:
         return True
 
     def _reset_gen(self) -> OpGen[None]:
-        _, items = yield from self._prefix.read_gen()
+        _revision, items = yield from self._prefix.read_gen()
         parts = list(items)
         for start in range(0, len(parts), WRITES_MAX):
-            deletions = dict.fromkeys(parts[start : start + WRITES_MAX])
-            yield from self._prefix.write_gen(deletions)
+            yield from self._prefix.delete_gen(parts[start : start + WRITES_MAX])
 
 
 class Latch(_LatchBase):

@@ -217,7 +217,7 @@ class _ElectionBase(Generic[L]):
             yield from hold.release_gen()
 
     def _leader_gen(self) -> OpGen[Leader | None]:
-        _, items = yield from self._prefix.read_gen()
+        _revision, items = yield from self._prefix.read_gen()
         leader = _leader_of(items)
         if leader is None:
             return None

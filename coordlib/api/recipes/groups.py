@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from coordlib.api.base import Node, NodeDriver, encode_name
 from coordlib.api.encoding.codec import decode_value, encode_key, encode_value
@@ -34,6 +34,14 @@ __all__ = ["AsyncGroup", "Group", "Roster"]
 
 Key = TypeVar("Key", bound=str | bytes | int)
 log = logging.getLogger("coordlib")
+
+_RECENT_KEYS_MAX: Final = 4
+"""
+The number of keys, one per session, that a membership remembers so that leaving the group can remove them.
+
+The latest key is not enough, because the cluster may not have expired a session that this process has already replaced.
+Older keys are left to expire with their sessions.
+"""
 
 
 class Roster(Mapping[str, Any]):
@@ -131,20 +139,24 @@ class _Membership:
 
     def renew(self, driver: RequestDriver, view: SessionView) -> None:
         """Rejoin the group in the session `view`, unless this membership has already joined in that session."""
-        if view.state is not SessionState.CONNECTED or self.ephemerals[-1].request.view is view:
+        if view.state is not SessionState.CONNECTED:
+            return
+        session_of_latest_key = self.ephemerals[-1].request.view
+        if session_of_latest_key is view:
             return
         ephemeral = self._new_ephemeral_key()
+        # This may run in the node thread, which must not wait for a reply, so send the write in the background.
         request = ephemeral.request
-        request.view = view
-        request.is_detached = True
-        request.wake = partial(self._renewed, request)
+        request.view = view  # send it only in this session
+        request.is_detached = True  # retransmit it until it is answered or the session expires
+        request.wake = partial(self._log_if_refused, request)  # called when the request completes
         self.ephemerals.append(ephemeral)
-        del self.ephemerals[:-4]  # older keys have expired with their sessions
+        del self.ephemerals[:-_RECENT_KEYS_MAX]
         driver.submit(request)
         if self.is_over:
             driver.submit(ephemeral.withdrawal())
 
-    def _renewed(self, request: Request) -> None:
+    def _log_if_refused(self, request: Request) -> None:
         if isinstance(request.error, QuotaExceeded):
             extra = {"event": "group.join-failed"}
             log.error("member %r could not join its group again: %s", self.member, request.error, extra=extra)
@@ -228,13 +240,13 @@ class _GroupBase:
         except BaseException:
             yield from membership.withdraw_gen()
             raise
-        before = memberships.by_group.get(self)
+        previous = memberships.by_group.get(self)
         memberships.add(self, membership)
-        if before is not None:
+        if previous is not None:
             # End the previous membership only now, so that the member is never missing from the roster. If this fails,
             # the removal continues in the background, and the join has still succeeded.
             with suppress(CoordError):
-                yield from before.end_gen()
+                yield from previous.end_gen()
         return member
 
     def _leave_gen(self) -> OpGen[None]:
@@ -243,18 +255,18 @@ class _GroupBase:
             yield from membership.end_gen()
 
     def _remove_gen(self, member: str) -> OpGen[bool]:
-        _, items = yield from self._prefix.read_gen()
-        deletions: dict[str, None] = {}
+        _revision, items = yield from self._prefix.read_gen()
+        items_of_member = []
         for item, value in items.items():
             joined_as, *_ = decode_value(value)
             if joined_as == member:
-                deletions[item] = None
-        if not deletions:
+                items_of_member.append(item)
+        if not items_of_member:
             return False
-        return (yield from self._prefix.write_gen(deletions))
+        return (yield from self._prefix.delete_gen(items_of_member))
 
     def _members_gen(self) -> OpGen[Roster]:
-        _, items = yield from self._prefix.read_gen()
+        _revision, items = yield from self._prefix.read_gen()
         return _roster_of(items)
 
 

@@ -89,14 +89,14 @@ class _LeaseBase:
         self.name = encode_name(name, "lease").decode()
         self._node = shard_for(node, _MAP)
         self._map = ReplicatedMap(self._node, _MAP.encode())
-        self._entry = encode_key(self.name)
+        self._map_key = encode_key(self.name)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
 
     def _acquire_gen(self, key: str, ttl: float) -> OpGen[LeaseGrant | None]:
         node = self._node
-        place = (self._map.name, self._entry)
+        place = (self._map.name, self._map_key)
         value = encode_value(key)
         body = Maps.put_expiring.encode(*place, value, self._ttl_ms(ttl), ends_with_session=False, is_new=True)
         request = Request(RequestKind.COMMAND, body, node.clock() + node.request_timeout_ms)
@@ -116,19 +116,19 @@ class _LeaseBase:
     def _extend_gen(self, key: str, ttl: float) -> OpGen[None]:
         value = _encode_lease_key(key)
         ttl_ms = self._ttl_ms(ttl)
-        is_held = yield from self._map.compare_and_set_gen(self._entry, value, new=value, guard=None, ttl_ms=ttl_ms)
+        is_held = yield from self._map.compare_and_set_gen(self._map_key, value, new=value, guard=None, ttl_ms=ttl_ms)
         if not is_held:
             raise self._stale()
 
     def _release_gen(self, key: str) -> OpGen[None]:
         value = _encode_lease_key(key)
-        was_held = yield from self._map.compare_and_set_gen(self._entry, value, new=None, guard=None, ttl_ms=None)
+        was_held = yield from self._map.compare_and_set_gen(self._map_key, value, new=None, guard=None, ttl_ms=None)
         if not was_held:
             raise self._stale()
 
     def _remaining_gen(self, key: str = NOT_GIVEN) -> OpGen[float | None]:
         expected = None if key is NOT_GIVEN else _encode_lease_key(key)
-        is_held, seconds = yield from self._map.ttl_gen(self._entry, expected)
+        is_held, seconds = yield from self._map.ttl_gen(self._map_key, expected)
         if expected is not None and not is_held:
             raise self._stale()
         return seconds

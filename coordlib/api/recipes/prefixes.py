@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -136,6 +136,10 @@ class KeyPrefix:
             raise QuotaExceeded("the write would exceed a replicated limit; nothing was written")
         return decision.failed_condition < 0  # the index of the first condition that failed, or -1 for none
 
+    def delete_gen(self, items: Iterable[str], conditions: Sequence[Part] = ()) -> OpGen[bool]:
+        """Delete `items` atomically if all `conditions` hold, and return True on success."""
+        return self.write_gen(dict.fromkeys(items), conditions)
+
 
 class EphemeralKey:
     """
@@ -188,7 +192,7 @@ class EphemeralKey:
         if self.request.reply is None:  # the write may still arrive
             yield self.withdrawal()
         is_unchanged = self._prefix.has(self._item, self._value)
-        yield from self._prefix.write_gen({self._item: None}, [is_unchanged])
+        yield from self._prefix.delete_gen([self._item], [is_unchanged])
 
     def withdrawal(self) -> Withdrawal:
         """Return a request that removes the key in the background."""
@@ -243,13 +247,13 @@ class WatchCache:
         if not self.feed.found:
             yield from self.feed.poll_gen(until_ms)
         unapplied = self.feed.found
-        if not unapplied:
-            return {}
-        revision = ChangeRow(*unapplied[0]).revision
+        revision: int | None = None  # that of the first change
         changes: dict[str, bytes | None] = {}
         while unapplied:
             change = ChangeRow(*unapplied[0])
-            if change.revision != revision:
+            if revision is None:
+                revision = change.revision
+            elif change.revision != revision:
                 break
             item = self._prefix.item_of(change.key)
             if change.new_record is None:
@@ -292,13 +296,13 @@ class _ObserverBase(FeedIteratorBase[T]):
     """
     The base class of `Observer` and `AsyncObserver`.
 
-    `show` converts the raw items into the state that the user sees.
+    The argument `show` converts the raw items into the state that the user sees.
     """
 
     def __init__(self, node: Node, prefix: KeyPrefix, show: Callable[[Items], T]) -> None:
         self._cache = WatchCache(prefix)
         super().__init__(node, self._cache.feed, has_begun=True)
-        self._view_of = show
+        self._state_of = show
         # Each of these holds one state or is empty. None cannot stand for "no state", because it is the state of an
         # election without a leader.
         self._last: list[T] = []  # the latest state that was found, so that an equal state is not yielded again
@@ -316,7 +320,7 @@ class _ObserverBase(FeedIteratorBase[T]):
         while not self._next and not self._is_closed:
             yield from cache.follow_gen(may_raise=True)
             if cache.is_loaded and not cache.feed.found:  # all fetched changes have been applied
-                present = [self._view_of(cache.items)]
+                present = [self._state_of(cache.items)]
                 if present != self._last:
                     self._next = deque(present)
                     self._last = present

@@ -84,7 +84,7 @@ class ReplicatedStreams:
         self._node = node
 
     @property
-    def _index(self) -> int:
+    def _shard_index(self) -> int:
         """The index of the node's shard, which is only known after the first reply."""
         return self._node.index if isinstance(self._node, Shard) else 0
 
@@ -129,7 +129,7 @@ class ReplicatedStreams:
         body = Streams.append.encode_guarded(guard, encode_name(stream, "stream"), expected, events, digest)
         fields = yield from ask_gen(self._node, RequestKind.COMMAND, body)
         reply = StreamAppendReply(*fields)
-        return reply.version, with_part(0, self._index, reply.position)
+        return reply.version, with_part(0, self._shard_index, reply.position)
 
     def _find_earlier_gen(
         self, stream: str, expected: int, events: list[EventFields], digest: int
@@ -145,7 +145,7 @@ class ReplicatedStreams:
         fields = yield from ask_gen(self._node, RequestKind.QUERY, body)
         receipt = AppendReceipt(*fields)
         if receipt.digest == digest:
-            return receipt.version, with_part(0, self._index, receipt.position)
+            return receipt.version, with_part(0, self._shard_index, receipt.position)
         if expected in (ANY, EXISTS):  # the events could be at any version
             return None
         with suppress(RevisionCompacted):  # the events at that version have been dropped
@@ -188,7 +188,7 @@ class ReplicatedStreams:
         deadline_ms = self._node.clock() + self._node.request_timeout_ms
         reply = yield Request(kind, body, deadline_ms, sequence=revision)
         page = StreamPage(*commands.decode_reply(reply))
-        index = self._index
+        index = self._shard_index
         events = [unpack(event, index) for event in page.events]
         return Page(page.version, page.deleted, page.revision, page.is_more, events)
 
@@ -286,7 +286,8 @@ class TransactionStreams(ReplicatedStreams):
         write = self._buffer.written(version_query(name))
         if write is None:
             return []
-        events: list[EventFields] = write[-1]  # the last argument of `Streams.append_events`
+        events: list[EventFields]
+        _operation, _stream, events = write  # a call of `Streams.append_events`
         return events
 
     def _buffered_digest(self, name: bytes, append_id: bytes) -> int:
@@ -294,7 +295,8 @@ class TransactionStreams(ReplicatedStreams):
         write = self._buffer.written(Streams.receipt.part(name, append_id))
         if write is None:
             return 0
-        digest: int = write[-2]  # the last but one argument of `Streams.remember`
+        digest: int
+        _operation, _stream, _append_id, digest, _last_id = write  # a call of `Streams.remember`
         return digest
 
     def _write_gen(
@@ -313,7 +315,7 @@ class TransactionStreams(ReplicatedStreams):
             earlier = yield from self._receipt_gen(name, append_id)
             if earlier.digest:
                 check_digest(earlier.digest, digest)
-                return earlier.version, with_part(0, self._index, earlier.position)
+                return earlier.version, with_part(0, self._shard_index, earlier.position)
 
         if expected == ANY:  # reading the version would make the transaction conflict with other appends
             version = deleted = 0

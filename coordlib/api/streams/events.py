@@ -61,7 +61,7 @@ T = TypeVar("T")
 Upcaster = Callable[[dict[str, Any]], Mapping[str, Any]]
 """A function that converts the fields of an old event to the next schema version."""
 
-_MARK: Final = "__coordlib_event__"  # the attribute of an event class that holds its `Declaration`
+_DECLARATION_ATTRIBUTE: Final = "__coordlib_event__"  # the attribute of an event class that holds its `Declaration`
 
 
 class NewEvent(NamedTuple):
@@ -112,7 +112,7 @@ class EventType:
     def __init__(self, content: type[Any]) -> None:
         if inspect.isfunction(content):
             raise UsageError(f"{content.__qualname__} is not an event: decorate it with `@coordlib.event`")
-        declared = vars(content).get(_MARK, Declaration())
+        declared = vars(content).get(_DECLARATION_ATTRIBUTE, Declaration())
         self.names = (declared.name or content.__name__, *declared.formerly)
         origin = declared.owner or content
         is_explicit = bool(declared.name) or has_explicit_category(declared.owner)
@@ -199,6 +199,14 @@ def has_explicit_category(owner: type | None) -> bool:
     return getattr(owner, "_has_explicit_category", False)
 
 
+class _FieldSpec(NamedTuple):
+    """One field of a generated event class, in the form that `make_dataclass` takes."""
+
+    name: str
+    annotation: Any
+    options: Any  # the result of `dataclasses.field`
+
+
 class EventMethod(Generic[P]):
     """
     An aggregate's method that has been declared as an event. Its arguments are the fields of the event.
@@ -235,7 +243,7 @@ class EventMethod(Generic[P]):
     def __get__(self, aggregate: Any, owner: type) -> EventMethod[P] | Callable[P, None]:
         if aggregate is not None:
             return partial(aggregate._cause, self)
-        if not self._owners or owner is self.holder:
+        if not self._owners or owner is self.reached_through:
             return self
         inherited = self._inherited.get(owner)
         if inherited is None:  # if two threads get here together, `setdefault` gives both the same object
@@ -243,8 +251,9 @@ class EventMethod(Generic[P]):
         return inherited
 
     @property
-    def holder(self) -> type:
+    def reached_through(self) -> type:
         """The class through which the method was reached, such as `Order` for `Order.cancelled`."""
+        # This object is reached only through its first owner, because `__get__` gives other classes their own object.
         return self._owners[0]
 
     def is_shared(self, name: str) -> bool:
@@ -272,18 +281,18 @@ class EventMethod(Generic[P]):
         is_given_aggregate = bool(args) and isinstance(args[0], tuple(self._owners))
         if is_given_aggregate and getattr(args[0], "_is_applying", False):
             raise UsageError(
-                f"{self.holder.__name__}.{self.__name__}(self) only builds an event, and does not run the method. "
-                f"Use super().{self.__name__}()"
+                f"{self.reached_through.__name__}.{self.__name__}(self) only builds an event, and does not run the "
+                f"method. Use super().{self.__name__}()"
             )
-        if self._is_whole:
+        if self._takes_event_object:
             # The only argument is the event, but it may have been passed by keyword. None stands in for `self`.
             bound = inspect.signature(self._function).bind(None, *args, **kwargs)
-            return bound.args[1]
+            return bound.args[1]  # the argument after `self`
         return self.type.content(*args, **kwargs)
 
     @fork.cached_property
-    def _fields(self) -> list[tuple[str, Any, Any]]:
-        """The name, type and default of each of the method's parameters, in the form that `make_dataclass` takes."""
+    def _fields(self) -> list[_FieldSpec]:
+        """The fields of the event, one for each of the method's parameters."""
         try:
             hints = get_type_hints(self._function)
         except NameError as error:
@@ -299,37 +308,38 @@ class EventMethod(Generic[P]):
                 )
             default = MISSING if parameter.default is parameter.empty else parameter.default
             is_keyword = parameter.kind is parameter.KEYWORD_ONLY
-            kind = hints.get(parameter.name, Any)
-            fields.append((parameter.name, kind, field(default=default, kw_only=is_keyword)))
+            annotation = hints.get(parameter.name, Any)
+            fields.append(_FieldSpec(parameter.name, annotation, field(default=default, kw_only=is_keyword)))
         return fields
 
     @fork.cached_property
-    def _is_whole(self) -> bool:
+    def _takes_event_object(self) -> bool:
         """True if the method takes the whole event as a single argument, instead of one argument per field."""
         if len(self._fields) != 1:
             return False
-        _, annotation, _ = self._fields[0]
-        return isinstance(annotation, type) and _MARK in vars(annotation)
+        annotation = self._fields[0].annotation
+        return isinstance(annotation, type) and _DECLARATION_ATTRIBUTE in vars(annotation)
 
     @fork.cached_property
     def type(self) -> EventType:
         """The `EventType` that encodes and decodes this method's events."""
-        if self._is_whole:
+        if self._takes_event_object:
             if self._declared != Declaration():
                 raise UsageError(f"{self.__name__} has an event of its own class: declare its name and upcasters there")
-            _, event_class, _ = self._fields[0]
+            event_class = self._fields[0].annotation
             return type_of(event_class)
         # A borrowed method is named after the last class that has borrowed it by the time of this first use.
         owner = self._owners[-1]
-        name = f"{category_of(owner)}.{self.__name__}"
-        category = "" if self.is_shared(self._declared.name or name) else category_of(owner)
+        default_name = f"{category_of(owner)}.{self.__name__}"
+        stored_name = self._declared.name or default_name
+        category = "" if self.is_shared(stored_name) else category_of(owner)
         declared = self._declared._replace(owner=owner, category=category)
-        event_class = make_dataclass(name, self._fields, frozen=True)
-        return type_of(_mark(event_class, declared))
+        event_class = make_dataclass(default_name, self._fields, frozen=True)
+        return type_of(_attach_declaration(event_class, declared))
 
     def apply(self, aggregate: object, event: Any) -> None:
         """Apply `event` to `aggregate` by running the body of the method."""
-        if self._is_whole:
+        if self._takes_event_object:
             self._function(aggregate, event)
         else:
             self._function(aggregate, **vars(event))
@@ -342,10 +352,10 @@ class _InheritedMethod(EventMethod[P]):
     It has the same events as the original, but is a separate key in a dict of handlers. See `selection`.
     """
 
-    def __init__(self, original: EventMethod[P], holder: type) -> None:
+    def __init__(self, original: EventMethod[P], reached_through: type) -> None:
         super().__init__(original._function, original._declared)
         self._original = original
-        self._owners.append(holder)
+        self._owners.append(reached_through)
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._original.__set_name__(owner, name)
@@ -358,8 +368,8 @@ class _InheritedMethod(EventMethod[P]):
         return self._original.type
 
 
-def _mark(content: type[T], declared: Declaration) -> type[T]:
-    setattr(content, _MARK, declared)
+def _attach_declaration(content: type[T], declared: Declaration) -> type[T]:
+    setattr(content, _DECLARATION_ATTRIBUTE, declared)
     return content
 
 
@@ -417,7 +427,7 @@ def event(target: Any = None, /, *, upcasters: Sequence[Upcaster] = (), formerly
 
     def declare(target: Any) -> Any:
         if isinstance(target, type):
-            return _mark(target, declared)
+            return _attach_declaration(target, declared)
         return EventMethod(target, declared)
 
     # `target` is the `name` in `@event("name")`, the class or method in a bare `@event`, and otherwise None.

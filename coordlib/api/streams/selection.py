@@ -64,8 +64,8 @@ class Selection(Generic[T]):
         for name, by_category in self._inherited.items():
             if name in self._in_any_stream:
                 continue
-            for holder, _ in by_category.values():
-                labels += [f"{name} in {category}" for category in _categories_of(holder)]
+            for selected_class, _ in by_category.values():
+                labels += [f"{name} in {category}" for category in _categories_of(selected_class)]
         return labels
 
     @property
@@ -85,12 +85,12 @@ class Selection(Generic[T]):
         names, _ = reader_of(kind)
         for name in names:
             if isinstance(kind, EventMethod) and kind.is_shared(name):
-                self._stored_names.add([category_use(kind.holder)])
-                category = category_of(kind.holder)
+                self._stored_names.add([category_use(kind.reached_through)])
+                category = category_of(kind.reached_through)
                 by_category = self._inherited.setdefault(name, {})
                 if category in by_category:
                     _, replaced[name] = by_category[category]
-                by_category[category] = (kind.holder, value)
+                by_category[category] = (kind.reached_through, value)
             else:
                 if name in self._in_any_stream:
                     replaced[name] = self._in_any_stream[name]
@@ -110,21 +110,22 @@ class Selection(Generic[T]):
         event_type = kind.type if is_method else type_of(kind)
         for use in event_type.uses:
             is_inherited = is_method and kind.is_shared(use.name)
-            is_alone = use.name not in self._in_any_stream  # two types with one name clash even in a single stream
-            yield use._replace(is_confined=is_inherited or (self._is_confined and is_alone))
+            # If this selection already has the name, the two types clash even if it covers only a single stream.
+            is_name_new = use.name not in self._in_any_stream
+            yield use._replace(is_confined=is_inherited or (self._is_confined and is_name_new))
 
     def find(self, name: str, stream: str) -> T | None:
         """Return the value for an event of type `name` in `stream`, or None if that event is not selected."""
         if name in self._inherited:
             by_category = self._inherited[name]
-            for kind in classes_of_stream(stream):
-                for base in kind.__mro__:  # nearest first
+            for stream_class in classes_of_stream(stream):
+                for base in stream_class.__mro__:  # nearest first
                     selected = by_category.get(category_of(base))
                     if selected is None:
                         continue
-                    holder, value = selected
+                    selected_class, value = selected
                     # A stream of the selected category itself always matches. A match through a base class must be
                     # with the selected class, and not with an unrelated class that happens to have the same category.
-                    if base is kind or is_same_class(base, holder):
+                    if base is stream_class or is_same_class(base, selected_class):
                         return value
         return self._in_any_stream.get(name)
