@@ -1,9 +1,13 @@
 """
-Event positions in a sharded cluster.
+Arithmetic on positions, the integers that record how far a reader of events has got.
 
-Each shard numbers its own events. A position has one 64-bit *part* per shard, with shard 0 in the lowest bits, so it is
-an ordinary number as long as only shard 0 has events. The position of a single event contains only the part for its own
-shard.
+A cluster can be split into *shards*, each of which numbers its own events. So that a reader still needs only one
+integer, a position has one 64-bit *part* per shard, with shard 0 in the lowest bits. For example, a reader that has
+seen 5 events of shard 0 and 3 events of shard 1 is at `5 + (3 << 64)`. A position *covers* the events of each shard up
+to that shard's part. The position of a single event contains only the part for its own shard.
+
+As long as only shard 0 has events, a position is an ordinary number. Otherwise `max`, `min`, `>=` and `-` give wrong
+results, so use `latest`, `earliest`, `reaches` and `distance` instead.
 
 Applications, projections and consumer groups store positions on disk, so this format must not change.
 """
@@ -58,7 +62,7 @@ def parts_of(position: int) -> list[int]:
     """
     Split `position` into its per-shard parts, up to the last non-zero one.
 
-    A negated position gives negated parts.
+    A projection may store a position with a minus sign, as a marker of its own. Such a number gives negated parts.
     """
     if position < 0:
         return [-part for part in parts_of(-position)]
@@ -72,7 +76,7 @@ def join(parts: Iterable[int]) -> int:
 
 def latest(one: int, other: int) -> int:
     """Return the per-shard maximum of two positions, which covers the events of both."""
-    if one <= _PART_MAX and other <= _PART_MAX:
+    if one <= _PART_MAX and other <= _PART_MAX:  # the common case, in which only shard 0 has events
         return one if one > other else other
     parts_by_shard = zip_longest(parts_of(one), parts_of(other), fillvalue=0)
     return join(map(max, parts_by_shard))
@@ -87,6 +91,7 @@ def earliest(positions: Iterable[int]) -> int:
 
 def reaches(one: int, other: int) -> bool:
     """Return True if the position `one` is at or beyond the position `other` on every shard."""
+    # Comparing the integers is enough if only shard 0 has events. Otherwise, a high part could hide a low one's lag.
     return one >= other and (one <= _PART_MAX or latest(one, other) == one)
 
 
@@ -104,7 +109,9 @@ def widen_error(error: RevisionCompacted, after: int, index: int) -> RevisionCom
     """
     Convert a `RevisionCompacted` error from shard `index` so that its positions cover all shards.
 
-    `after` is the position that the reader had reached. The reader can resume after `oldest - 1` of the new error.
+    The shard has deleted events that the reader has not seen, and `error.oldest` is the number of its oldest remaining
+    event. `after` is the position that the reader had reached. In the new error, `oldest - 1` is the position after
+    which the reader can resume: it skips the deleted events of this shard, and equals `after` on all other shards.
     """
     oldest = with_part(after, index, error.oldest - 1) + 1
     details = error.details | {"revision": after, "oldest": oldest}

@@ -1,6 +1,9 @@
 """
 Grants: what the holder of a lock receives, and how it finds out that the lock was lost.
 
+A `Grant` is the public view of an `Acquisition`, the private object that requests a lock and tracks its state. A holder
+can poll its grant, or pass the callbacks `on_lost` and `on_suspended`, which `GrantCallbacks` runs.
+
 Source: fencing tokens are described in Kleppmann, "Designing Data-Intensive Applications", chapter 8. The states
 SUSPENDED and LOST come from Apache Curator, the ZooKeeper client.
 """
@@ -180,7 +183,8 @@ class GrantInEventLoop(Grant):
     """
     The result of a blocking `acquire()` in an event loop, where it is easily mistaken for a coroutine.
 
-    Other grants have no `__await__`, because many frameworks await whatever is awaitable.
+    Awaiting it releases the lock and raises an error that explains the mistake. Other grants have no `__await__`,
+    because many frameworks await any result that is awaitable, and would trigger that error in correct code.
     """
 
     def __await__(self) -> NoReturn:
@@ -222,9 +226,10 @@ class GrantCallbacks:
 
 class _CallbackThread:
     """
-    The component that runs the callbacks of all locks.
+    The thread that runs the callbacks of all locks of a cluster object. `Node.component` creates it on first use.
 
-    It has its own thread, because the node thread must not block.
+    The node thread, which communicates with the cluster, detects that a lock is lost. It cannot run the callbacks
+    itself, because they may block.
     """
 
     def __init__(self, node: Node) -> None:
@@ -234,13 +239,13 @@ class _CallbackThread:
         """
         Leave the pool open, because closing the session can still trigger callbacks.
 
-        Its thread exits when it is idle.
+        The pool's thread exits once it is idle, so nothing is left behind.
         """
 
 
 def _call(callback: GrantCallback, grant: Grant) -> None:
     try:
-        with like_a_request():
+        with like_a_request():  # lets a framework such as Django clean up this thread's database connections
             result = callback(grant)
         if isinstance(result, Coroutine):
             result.close()

@@ -1,4 +1,13 @@
-"""Operations that inspect or break a lock without acquiring it."""
+"""
+Operations that inspect or break a lock without acquiring it.
+
+`Lock` and `AsyncLock` run these generators for `info`, `locked`, `contenders` and `break_`, and run `explain_gen` to
+tell the application why a `with` statement timed out.
+
+To *break* a lock is to take it away from its holders. A *contender* is a holder or a waiter, and the *obstacle* is the
+contender that would block a new request. Each grant has a fencing *token*, a positive number that is greater than those
+of all earlier grants. `spec.keys` has the encoded names of the lock, of which only a multilock has more than one.
+"""
 
 from __future__ import annotations
 
@@ -152,7 +161,7 @@ def _describe_contention(node: Node, obstacle: LockObstacle, report: LockReport,
     if holder is None:
         return f"It has no holder and {queue}"
     held_ms = {contender.token: contender.held_ms for contender in contenders}
-    if holder.token not in held_ms:
+    if holder.token not in held_ms:  # the contenders were fetched after the report
         return f"It has been released since, and had {queue}"
     by_whom = ""
     if holder.token != obstacle.token:  # otherwise the previous sentence has named the holder
@@ -162,7 +171,7 @@ def _describe_contention(node: Node, obstacle: LockObstacle, report: LockReport,
 
 def _describe_owner(node: Node, session: int, owner: str, token: int) -> str:
     """Name the process that has a lock. If it is this one, also name the thread or task."""
-    view = node.driver.view
+    view = node.driver.view  # this process's session
     if session != view.session_id:
         return repr(owner) if owner else "a process whose session has ended"
     holds = []

@@ -1,8 +1,13 @@
 """
 Reentrant locks, semaphores and read-write locks.
 
-The cluster grants all of them by the same rule (see `coordlib.machine.locks`). On the caller's side, they differ only
-in their number of permits and in whether one thread or task can hold them several times.
+To the cluster, they are all the same kind of lock. Each request states its *permits*, the number of simultaneous
+holders that it tolerates: 1 for a lock or a writer, n for a semaphore, and the huge number `SHARED` for a reader.
+
+On the caller's side, they also differ in whether one *owner*, which is a thread or an asyncio task, can have several
+holds at once. A *hold* is one `with` block or one successful `acquire()`, and is *open* until it is released. The
+nested holds of a reentrant lock share one `Acquisition`, that is, one request to the cluster. Each hold of a semaphore
+has its own.
 """
 
 from __future__ import annotations
@@ -31,8 +36,8 @@ class _Reentrant(LockBase):
     A lock that its owner can re-enter, through any reentrant lock object with the same name.
 
     The thread alone does not identify the owner, because a thread pool or an event loop runs many requests on one
-    thread. A hold therefore only belongs to the caller if it is in the caller's context and was started by the same
-    thread or task.
+    thread. A hold therefore only belongs to the caller if it is in the caller's `contextvars` context and was started
+    by the same thread or task.
     """
 
     _nests = True
@@ -40,7 +45,7 @@ class _Reentrant(LockBase):
 
     def _own_holds(self, owner: Owner) -> list[Hold]:
         """Return the holds of `owner` in the current context, through any rlock with this name, newest first."""
-        cluster = root_of(self._node)
+        cluster = root_of(self._node)  # the same for all locks of one cluster object, whatever their shards
         return [
             hold
             for hold in reversed(context_holds())
@@ -59,7 +64,9 @@ class _Reentrant(LockBase):
             return None  # a forked child is not inside its parent's lock
         is_nested = is_block or any(hold.is_block or hold.lock is self for hold in holds)
         if not is_nested and isinstance(owner, threading.Thread):
-            # A worker may run all its jobs in one context, so the earlier acquire() may have served another request.
+            # Both calls are acquire(), on different lock objects, so nothing shows that one is inside the other. A
+            # worker thread may run all its jobs in one context, and an earlier job may have left the lock held on
+            # purpose. Re-entering it would let two jobs hold the lock at once.
             raise UsageError(
                 f"this thread has already called acquire() on another object for rlock {self.name!r}, "
                 "possibly for another job or request. Nest `with` blocks instead, or use cluster.lock() if "
@@ -86,7 +93,8 @@ class RLock(_Reentrant, Lock):
     .. versionadded:: 0.1
     """
 
-    # `threading.Condition` uses these methods to release the lock completely while it waits.
+    # `threading.Condition` uses these methods to release the lock completely while it waits. It passes the result of
+    # `_release_save` to `_acquire_restore` as `state`.
 
     def _recursion_count(self) -> int:
         return len(self._releasable_holds(current_owner()))
@@ -116,6 +124,7 @@ class _Counting(LockBase):
     _nests = True
 
     def _check_count(self, n: int) -> None:
+        """Check that the caller can release `n` permits. For a single permit, the release itself checks that."""
         if type(n) is not int or n < 1:
             raise UsageError(f"n must be one or more; got {n!r}")
         if n > 1 and n > len(self._releasable_holds(current_owner())):
@@ -171,7 +180,9 @@ class _RWLockBase(Generic[L]):
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
 
-    if not TYPE_CHECKING:  # so that a type checker still reports the mistake
+    # `with rwlock:` is a mistake. These methods explain it at run time, and are hidden from type checkers so that those
+    # still report it.
+    if not TYPE_CHECKING:
 
         def __enter__(self, *exception: object) -> None:
             raise UsageError(f"rwlock {self.name!r} has two modes: use its read() or its write() for the block")

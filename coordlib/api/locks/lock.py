@@ -6,7 +6,11 @@ Three kinds of objects take part. The last two are defined in `coordlib.api.lock
 * A `Lock` is what the application creates and may share between threads. It can be acquired any number of times.
 * An `Acquisition` is one attempt to get the lock from the cluster. If it succeeds, the application gets its `Grant`.
 * A `Hold` is one use of an acquisition: a `with` block or a successful `acquire()`. An acquisition usually has exactly
-  one. It is released when its last hold has ended and no transaction retains it (see `LockKeeper`).
+  one. It is released when its last hold has ended and no transaction retains it (such a transaction is its *keeper*).
+
+The *owner* of a hold is the thread or asyncio task that started it. A hold is *open* until it is released, even if the
+lock has been *lost* in the meantime because its session or ttl expired or it was broken. A block's hold can be closed
+while the block still runs, because the block may call `release()` and later `acquire()`, as `threading.Condition` does.
 
 Entering a block runs `Lock.__enter__`, `LockBase._acquire_gen` and `Acquisition.acquire_gen`. Leaving it runs
 `Lock.__exit__`, `Hold.release_gen` and `Acquisition.release_gen`. The methods named `..._gen` are generators that yield
@@ -55,13 +59,14 @@ class LockBase:
         self.name = spec.name
         self._spec = spec
         self._node = spec.node
-        self._new_acquisition = new_acquisition
+        self._new_acquisition = new_acquisition  # projections pass a factory of their own
         # Several threads share these. The dicts are ordered sets, oldest first, and are copied before iteration.
         self._pending: dict[Acquisition, None] = {}  # being acquired, so `cancel` can stop them
-        self._holds: dict[Hold, None] = {}
-        # The holds of `with` blocks that have not begun to exit. The values are True, so `pop` shows if it removed one.
+        self._holds: dict[Hold, None] = {}  # may include released ones, until `_forget_old_holds` removes them
+        # The holds of `with` blocks that have not begun to exit. The values are True, so that if two threads call
+        # `pop(hold, False)` at once, the result tells each whether it was the one that removed the hold.
         self._blocks: dict[Hold, bool] = {}
-        # Every thread or task that has asked this object for the lock.
+        # Every thread or task that has asked this object for the lock. See `_may_release_for`.
         self._callers: WeakSet[Owner] = WeakSet()
 
     def __repr__(self) -> str:
@@ -101,7 +106,8 @@ class LockBase:
         task = current_owner()
         wait = True
         if task in hold.acquisition.cancelled_tasks and isinstance(task, asyncio.Task):
-            # Like asyncio.timeout, replace our own cancellation with an error, but not a cancellation from elsewhere.
+            # `cancel_task` has cancelled this task. Like asyncio.timeout, take that cancellation back. If no other one
+            # is pending, forget the CancelledError, so that `_exit_failed` raises the release's LockLost in its place.
             hold.acquisition.cancelled_tasks.remove(task)
             wait = False
             if not task.uncancel() and isinstance(error, asyncio.CancelledError):
@@ -121,7 +127,11 @@ class LockBase:
     # -- acquiring
 
     def _timeout_of(self, blocking: bool, timeout: float | None) -> float | None:
-        """Interpret `acquire`'s arguments as `threading.Lock` does, except that -1 means the lock's own timeout."""
+        """
+        Return the number of seconds that `acquire(blocking, timeout)` may wait, or None for no limit.
+
+        The arguments are those of `threading.Lock.acquire`, except that the default of -1 means the lock's own timeout.
+        """
         if blocking:
             return self._spec.timeout if timeout == -1 else timeout
         if timeout == -1 or timeout is None:
@@ -139,7 +149,7 @@ class LockBase:
         if self._spec.on_lost is cancel_task and not is_awaited:
             raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs `async with`")
         if frameworks and is_block:
-            self._warn_of_early_release()
+            self._warn_of_early_release()  # a block that begins inside Django's `atomic()` also ends inside it
         owner = current_owner()
         new = self._new_acquisition(self._spec, timeout, owner)
         new.blocks_thread = not is_awaited
@@ -152,6 +162,7 @@ class LockBase:
             self._forget_old_holds()
         try:
             self._pending[new] = None
+            # The lock comes from the caller's outer hold of an rlock, from its transaction, or from the cluster.
             outer = self._reenter(owner, is_block=is_block) if self._nests else None
             if outer is not None:
                 hold.begin(outer)
@@ -160,6 +171,7 @@ class LockBase:
             else:
                 yield from new.acquire_gen()
                 hold.begin(new)
+            # A closing cluster object refuses new work. Reusing a grant or restoring a block continues earlier work.
             if hold.acquisition is new and hold is not vacant:
                 new.check_accepted()
             # Get the grant before recording the hold, because an interrupt here must not leave the block registered.
@@ -173,7 +185,7 @@ class LockBase:
                 self._blocks[hold] = True
             return grant
         except BaseException:
-            if hold is not vacant:
+            if hold is not vacant:  # a vacant block is still running, and ends its own hold when it exits
                 hold.is_block = False
                 hold.acquisition.drop(hold)
             new.abandon()
@@ -182,7 +194,7 @@ class LockBase:
             self._pending.pop(new, None)
 
     def _reenter(self, owner: Owner, *, is_block: bool) -> Acquisition | None:
-        """Return the acquisition through which `owner` already holds this reentrant lock, or None if there is none."""
+        """Return the acquisition of `owner` to re-enter, or None to make a new one. Reentrant locks override this."""
         return None
 
     def _vacant_block(self, owner: Owner) -> Hold | None:
@@ -192,7 +204,7 @@ class LockBase:
                 continue
             if not hold.is_open:
                 return hold
-            if hold.acquisition.lost and not self._nests:
+            if hold.acquisition.lost and not self._nests:  # if holds nest, `acquire()` asks for an additional one
                 return hold
         return None
 
@@ -215,7 +227,8 @@ class LockBase:
             own.sort(key=lambda hold: hold.is_block)  # blocks come last, because they end their own holds
         elif own:
             return own
-        # Oldest first, so that a late release finds the lost acquisition and not that of the next holder.
+        # The caller may also release for another thread or task, and the oldest such hold comes first. Suppose that one
+        # worker lost the lock and a second then acquired it: a late release for the first must not end the second hold.
         others = [hold for hold in self._holds.copy() if hold.owner is not caller and not hold.needs_owner]
         return own + [hold for hold in others if hold.is_open and self._may_release_for(caller, hold.owner)]
 
@@ -224,11 +237,13 @@ class LockBase:
         Return True if the thread or task `caller` may release a lock that `owner` acquired.
 
         This is refused if `caller` has also tried to acquire this lock object, because the release is then probably a
-        mistake. The exception is an owner that has finished, such as the task of `asyncio.wait_for(lock.acquire(), 5)`.
+        mistake, such as a `finally` clause that runs after `acquire()` has timed out. It is always allowed if `owner`
+        has finished, as the task of `asyncio.wait_for(lock.acquire(), 5)` has, because that owner can never release.
         """
         return caller not in self._callers or owner is None or has_finished(owner)
 
     def _release_gen(self, wait: bool) -> OpGen[None]:
+        """End one hold for `release()`. If another thread ends the preferred hold first, try the next one."""
         for hold in self._releasable_holds(current_owner()):
             try:
                 is_released = yield from hold.release_gen(wait=wait)
@@ -253,16 +268,17 @@ class LockBase:
         for framework in frameworks:
             why = framework.explain_early_release()
             if why and current_keeper(self._node) is None:
-                # Between here and the application are the operation, two drivers and the lock's own method.
+                # Point at the application: skip this method, the generator, two `run` calls and the public method.
                 warnings.warn(why, RuntimeWarning, stacklevel=6)
 
     def _claim_block(self) -> Hold:
         """
         Remove and return the hold of the `with` block being exited, which is normally the caller's innermost one.
 
-        Generators and thread pools can exit blocks in any order and on any thread, so there may be several candidates.
-        Those that have lost the lock come first, because releasing a grant that another block still uses would admit a
-        second holder.
+        Python does not tell `__exit__` which block is ending, and several blocks may be using this lock object.
+        Generators and thread pools can even exit them in any order and on any thread. The candidates are the caller's
+        own blocks or, if it has none, all of them. Among these, a block that has lost the lock comes first, because
+        guessing wrongly and releasing a grant that another block still uses would admit a second holder.
         """
         blocks = list(self._blocks)
         if len(blocks) > 1:
@@ -270,7 +286,7 @@ class LockBase:
             innermost_first = [reference() for reference in reversed(hold_references.get())]
             own = [hold for hold in innermost_first if hold and hold in self._blocks and hold.owner is caller]
             candidates = own or blocks
-            # An interrupt in this method would leave the lock held, so do not examine the grants unless they differ.
+            # Ctrl-C in this method would leave the lock held, so keep it short: sort only if the order can change.
             if len({hold.acquisition for hold in candidates}) > 1:
                 candidates.sort(key=lambda hold: not hold.acquisition.lost)
             blocks = candidates + blocks  # the others are a fallback, in case another thread claims the candidates
@@ -413,7 +429,8 @@ class Lock(LockBase):
         return any(hold.is_open for hold in self._own_holds(current_owner()))
 
     def _acquire_restore(self, state: Any) -> None:
-        # Condition ignores the result of acquire(), so after a timeout it would continue without the lock.
+        # Condition calls this to take the lock back after a wait. By default, it would call acquire() and ignore the
+        # result, so after a timeout it would continue without the lock. This version raises LockTimeout instead.
         try:
             self._node.run(self._acquire_gen(self._spec.timeout), "locks.acquire", self.name)
         except LockTimeout as error:

@@ -1,7 +1,16 @@
 """
 The operations that `Map` and `AsyncMap` share, and the types of their results.
 
-Each operation encodes keys and values, passes them to a backend (see `backends`), and decodes the result.
+Each public method of those classes runs one of the `..._gen` operations here, on a thread or in a task. An operation
+encodes the keys and values, passes them to a *backend*, and decodes the result. Normally the backend sends a request to
+the cluster. Inside a transaction, it uses the transaction's *buffer*, which collects the writes until the commit.
+
+A map with a `value_type` is *typed*. Processes may run different versions of that type, so some operations on a typed
+map read the stored value first. A write then keeps the fields that this version does not know (`_merge`), and a
+comparison recognises an equal value that another version has encoded differently (`_is_equal`).
+
+A *revision* is the position of a change in the cluster's log. A *guard* is the grant of a lock, which must still be
+held for a write to succeed.
 """
 
 from __future__ import annotations
@@ -65,7 +74,7 @@ Consistency = Literal["linearizable", "sequential", "eventual"]
 
 def is_sequential(consistency: str, resolve: str | None = None) -> bool:
     """
-    Validate `consistency` and return True if it is "sequential".
+    Validate `consistency` and return True if it is "sequential". The caller has already dealt with "eventual".
 
     Raises:
         UsageError: The consistency level is unknown, or `resolve` was given although only eventual maps accept it.
@@ -79,11 +88,11 @@ def is_sequential(consistency: str, resolve: str | None = None) -> bool:
 
 def updated_items(other: Any, pairs: dict[str, Any], ttl: object) -> list[tuple[Any, Any]]:
     """
-    Convert the arguments of `update` to a list of (key, value) pairs.
+    Convert the arguments of `update(other, ttl=ttl, **pairs)` to a list of (key, value) pairs.
 
     Raises:
-        UsageError: `ttl` is ambiguous, because `dict.update` would treat it as a key and the caller may have intended
-            that.
+        UsageError: `ttl` could be meant as a key, as it would be for a dict. That is the case in `update(ttl=60)` and
+            `update(a=1, ttl=60)`, but not in `update({"a": 1}, ttl=60)`.
     """
     if ttl is not NOT_GIVEN and (pairs or other is NOT_GIVEN):
         raise UsageError(
@@ -132,30 +141,42 @@ class _MapBase(HasValues[K, V]):
         super().__init__(name, codec, value_type)
         self._node = shard_for(node, name)
         self._replicated = ReplicatedMap(self._node, encode_name(name, "map"))
-        self._within = within  # set by `Transaction.map`
+        self._within = within  # the buffer of the transaction whose `map` method created this object, if any
         if within is not None:
-            within.use(self._node)
+            within.use(self._node)  # raises if the transaction already uses another shard
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
 
     @property
     def _backend(self) -> MapBackend:
-        """The backend of the map's own or the caller's transaction, or else the one that talks to the cluster."""
+        """
+        The backend for the current call.
+
+        It uses the transaction that created this map object, or else the caller's current transaction. If there is
+        neither, it is `_replicated`, which talks to the cluster.
+        """
         buffer = self._within or current_buffer(self._node)
         return self._replicated if buffer is None else TransactionMap(buffer, self._replicated.name)
 
     @property
     def _writes(self) -> MapBackend:
-        """The backend for a write, after checking that the write does not escape from a transaction."""
+        """
+        The backend for a write.
+
+        This raises an error if the caller works for a transaction that the write would bypass, for example because the
+        transaction belongs to another cluster object.
+        """
         if self._within is None:
             check_for_escape(self._node)
         return self._backend
 
     @property
     def _reads(self) -> MapReads:
-        """The backend for a read. A view of the past overrides this."""
+        """The backend for the reads that a `PastMap` also offers. `_PastBase` overrides this."""
         return self._backend
+
+    # -- reading and watching
 
     def _decode_item(self, key_data: bytes, data: bytes) -> tuple[K, V]:
         key: K = decode_key(key_data)
@@ -187,7 +208,7 @@ class _MapBase(HasValues[K, V]):
     def _history_gen(self, key: K, limit: int | None) -> OpGen[list[Version[V]]]:
         versions: list[Version[V]] = []
         key_data = encode_key(key)
-        at = None
+        at = None  # the revision from which the next page goes back in time, or None for the present
         try:
             while limit is None or len(versions) < limit:
                 remaining = UINT_MAX if limit is None else limit - len(versions)
@@ -202,7 +223,7 @@ class _MapBase(HasValues[K, V]):
                     break
                 at = rows[-1].revision - 1
         except RevisionCompacted:
-            pass  # the remaining versions have just been dropped from the history
+            pass  # the cluster has dropped the older versions since the previous page, so the history ends here
         return versions
 
     def _keep_history_gen(self, changes: int | None, seconds: float | None) -> OpGen[None]:
@@ -269,9 +290,11 @@ class _MapBase(HasValues[K, V]):
         items = yield from self._reads.items_gen(*encode_range(**wanted))
         return list(starmap(self._decode_item, items))
 
+    # -- writing
+
     def _merge_gen(self, items: dict[bytes, bytes]) -> OpGen[None]:
         """Update `items` in place to preserve fields that exist only in the stored values. See `HasValues._merge`."""
-        if self._has_classes:
+        if self._has_classes:  # only a `value_type` that contains classes has fields
             stored = yield from self._backend.stored_gen(list(items))
             for (key, data), old in zip(items.items(), stored, strict=True):
                 items[key] = self._merge(decode_key(key), old, data)
@@ -286,7 +309,14 @@ class _MapBase(HasValues[K, V]):
         *,
         is_new: bool = False,
     ) -> OpGen[Revision]:
-        items = {encode_key(key): self._encode(value)}
+        """
+        Set `key` to `value`, and return the revision of the change.
+
+        Args:
+            ephemeral: Whether the key is removed when this process's session ends.
+            is_new: Whether to raise `KeyExists` if the key exists, as `insert` does.
+        """
+        items = {encode_key(key): self._encode(value)}  # a dict, because `_merge_gen` needs one
         if not is_new:
             yield from self._merge_gen(items)
         key_data, data = items.popitem()
@@ -311,6 +341,7 @@ class _MapBase(HasValues[K, V]):
     def _add_gen(self, key: K, amount: int, guard: Guard = NOT_GIVEN, ttl: float | None = None) -> OpGen[int]:
         if type(amount) is not int or amount not in INT_RANGE:
             raise UsageError(f"the amount must be an int that fits in 64 bits; got {amount!r:.50}")
+        # The cluster does the addition, and only understands integers in the default encoding, `CANONICAL`.
         if self._codec is not CANONICAL and self._codec.encode(amount) != CANONICAL.encode(amount):
             raise UsageError(
                 "add() cannot be used because the map's codec does not store plain integers: use "
@@ -368,6 +399,7 @@ class _MapBase(HasValues[K, V]):
         ttl_ms = encode_ttl(self._node, ttl)
         if self._is_typed and expected_data is not None:
             # The cluster compares bytes, but another version of the class may have encoded an equal value differently.
+            # So if the stored value is equal to the expected one, send the stored bytes as the expected value.
             (stored,) = yield from self._backend.stored_gen([key_data])
             if self._is_equal(stored, expected_data):
                 expected_data = stored

@@ -12,6 +12,12 @@ Conditional batches, which compare and write keys of several maps atomically in 
 
 Code that has to read values before deciding what to write should use a transaction (`api.transactions`), which produces
 the same kind of log entry.
+
+A batch encodes each condition and write as soon as it is added, as a *part*: a tuple `(method number, map name, key,
+...)` that names a method of the replicated maps and gives its arguments. `commit` sends all the parts in one request.
+
+Maps with a `value_type` need one more step, because processes may run different versions of that type. Before it sends
+the batch, `commit` reads the stored values of their keys, and adjusts the parts to those values.
 """
 
 from __future__ import annotations
@@ -41,7 +47,7 @@ _IN_TRANSACTION: Final = (
     "a batch cannot be used in a transaction: use the maps themselves, because the commit is already atomic"
 )
 
-_Stored: TypeAlias = dict[bytes, dict[bytes, bytes | None]]  # values by map and key
+_Stored: TypeAlias = dict[bytes, dict[bytes, bytes | None]]  # map name -> key -> stored value, or None if missing
 
 
 class Equals(NamedTuple):
@@ -125,12 +131,13 @@ class _BatchBase:
     """The base class of `Batch` and `AsyncBatch`. Batches are immutable, so each builder method returns a new batch."""
 
     def __init__(self, node: Node, conditions: tuple[Any, ...] = ()) -> None:
+        # Encoding checks that the conditions belong to `node`. Only then can their maps narrow it down to one shard.
         self._node = node
         self._conditions = tuple([self._encode_condition(condition) for condition in conditions])
         self._node = self._shard_with(conditions)
         self._then: tuple[_Step, ...] = ()
         self._otherwise: tuple[_Step, ...] = ()
-        self._guards: tuple[tuple[bytes, int], ...] = ()
+        self._guards: tuple[tuple[bytes, int], ...] = ()  # the name and fencing token of each lock that must be held
 
     def __repr__(self) -> str:
         return (
@@ -145,7 +152,11 @@ class _BatchBase:
         return batch
 
     def _shard_with(self, items: tuple[Any, ...]) -> Node:
-        """Return the node of the shard that the batch shares with the maps of `items`. See `routing.together`."""
+        """
+        Return the node to which the batch must be sent once it includes the conditions or writes `items`.
+
+        If the cluster is split into shards, all the maps must be on one shard, and `together` checks that.
+        """
         return reduce(together, [item.map._node for item in items], self._node)
 
     def then(self, *writes: Put | Delete) -> Self:
@@ -174,7 +185,7 @@ class _BatchBase:
         """Check that a condition or write may be used in this batch, and return its encoded map name and key."""
         if not isinstance(item.map, (Map, AsyncMap)) or root_of(item.map._node) is not root_of(self._node):
             raise UsageError(f"a batch only accepts maps of its own cluster object; got {item.map!r}")
-        if item.map._within is not None:
+        if item.map._within is not None:  # the map came from `Transaction.map`
             raise UsageError(_IN_TRANSACTION)
         return item.map._replicated.name, encode_key(item.key)
 
@@ -220,7 +231,7 @@ class _BatchBase:
         if current_buffer(root_of(self._node)) is not None:
             raise unsupported_in_transaction(_IN_TRANSACTION)
         if self._then or self._otherwise:
-            check_for_escape(self._node)
+            check_for_escape(self._node)  # raises if the writes would bypass a transaction that the caller works for
         stored = yield from self._stored_gen()
         conditions = [_as_stored(step, stored) for step in self._conditions]
         then = [_merged(step, stored) for step in self._then]
@@ -260,7 +271,12 @@ def _as_stored(condition: _Step, stored: _Stored) -> commands.Part:
 
 
 def _merged(write: _Step, stored: _Stored) -> commands.Part:
-    """Return the encoded form of a write, with the stored fields that its value's class does not declare added."""
+    """
+    Return the encoded form of a write, adjusted for the value that is currently stored.
+
+    The stored value may have fields that this version of its class does not declare. They are copied into the new
+    value, so that the write does not erase them.
+    """
     if write.typed is None:
         return write.part
     number, name, key, value, *expiry = write.part

@@ -1,7 +1,9 @@
 """
 Replicated counters.
 
-Like a map, a counter delegates to one of two backends: the cluster or the current transaction.
+`Counter` and `AsyncCounter` pass each call to one of two backends. `ReplicatedCounter` sends it to the cluster. Inside
+a transaction, `TransactionCounter` records it in the transaction's *buffer*, which collects the writes until the
+commit. A *guard* is the grant of a lock, which must still be held for a write to succeed.
 """
 
 from __future__ import annotations
@@ -59,7 +61,10 @@ class TransactionCounter:
     """
     The counter backend used inside a transaction.
 
-    It reads at the transaction's revision and buffers writes until the commit.
+    It reads from the transaction's snapshot, and buffers at most one write per counter until the commit. That write is
+    a `Part`, the tuple `(operation, name, amount)`. Its operation is `Counters.increase`, or `Counters.replace` once
+    the transaction has called `set`. Further additions only change the amount: `set(5)` and then `add(2)` are buffered
+    as "replace with 7".
     """
 
     def __init__(self, buffer: WriteBuffer, name: bytes) -> None:
@@ -69,7 +74,7 @@ class TransactionCounter:
 
     @property
     def _written(self) -> Part:
-        """The buffered write: `Counters.increase` or `Counters.replace`. It increases by 0 if there is none."""
+        """The buffered write to this counter, or an increase by 0 if there is none."""
         return self._buffer.written(self._question) or Counters.increase.part(self._name, 0)
 
     def value_gen(self) -> OpGen[int]:
@@ -101,20 +106,22 @@ class _CounterBase:
         self.name = plain_name(name)
         self._node = shard_for(node, name)
         self._replicated = ReplicatedCounter(self._node, encode_name(name, "counter"))
-        self._within = within  # set by `Transaction.counter`
+        self._within = within  # the buffer of the transaction whose `counter` method created this object, if any
         if within is not None:
-            within.use(self._node)
+            within.use(self._node)  # raises if the transaction already uses another shard
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
 
     @property
     def _backend(self) -> CounterBackend:
+        """The backend for the transaction that created this object, or else the caller's, or else for the cluster."""
         buffer = self._within or current_buffer(self._node)
         return self._replicated if buffer is None else TransactionCounter(buffer, self._replicated.name)
 
     @property
     def _writes(self) -> CounterBackend:
+        """The backend for a write. This raises if the write would bypass a transaction that the caller works for."""
         if self._within is None:
             check_for_escape(self._node)
         return self._backend

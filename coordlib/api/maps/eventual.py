@@ -1,12 +1,21 @@
 """
 Eventually consistent maps, which are read and written locally and converge across processes shortly afterwards.
 
-Each process has a `Replica`, which holds the `Contents` of each map. For every key, these hold an encoded *state*: the
-value, together with what the map's *strategy* needs to merge concurrent writes (see `eventual.strategies`). A deleted
-key still has a state, which is not *live*. The classes here convert between states and the application's values.
+Each process has a `Replica`, which holds the `Contents` of each map and which a background thread exchanges with the
+cluster's members. The classes here convert between the application's values and what the replica stores:
+
+* The *state* of a key is a byte string with its value and whatever is needed to merge concurrent writes. A key that was
+  never written has the state b"". A deleted key still has a state, but one that is not *live*.
+* The map's *strategy*, which `resolve=` selects, builds and merges the states. It is `LastWriterWins`,
+  `CounterStrategy`, or `Causal`, which tracks concurrent writes and implements "keep-all", "set", "max" and "min".
+* A *stamp* identifies one write, by its time and its process.
+
+If a map's `value_type` contains classes (`_has_classes`), other processes may run other versions of those classes. A
+write then reads the stored value first, in order to keep the fields that this version does not know.
 
 Apart from `flush` and the first use of a map, nothing here waits for another node, so threads and tasks use the same
-methods. See docs/guide/consistency.md.
+methods. They are in `_EventualMapBase`, which is followed by the watches and then by the two public classes. See also
+docs/guide/consistency.md.
 """
 
 from __future__ import annotations
@@ -120,10 +129,15 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         return is_in_time
 
     def _first_read_gen(self, contents: Contents) -> OpGen[bool]:
-        """Wait for the map's initial contents while a member keeps replying, up to roughly the request timeout."""
+        """
+        Wait for the map's initial contents, and return True if they have arrived completely.
+
+        A large map arrives in several replies. Give up if no reply arrives during one wait of `FIRST_READ_MS`, or after
+        roughly the request timeout.
+        """
         node = self._node
         replica = _replica_of(node)
-        replies = -1  # the number of replies before the latest wait; another wait follows only if it has grown
+        replies = -1  # the replica's count before the latest wait; -1 ensures that there is a first wait
         deadline_ms = node.clock() + node.request_timeout_ms
         while replies < replica.download_replies and node.clock() < deadline_ms:
             replies = replica.download_replies
@@ -149,7 +163,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             return cast(V, strategy.value(state))
         assert isinstance(strategy, Causal)
         values = [self._decode(key, value) for value in strategy.values(state)]
-        return cast(V, values if strategy.keeps_all else values[0])
+        return cast(V, values if strategy.keeps_all else values[0])  # "max" and "min" have a single value
 
     def __getitem__(self, key: K) -> V:
         _, contents = self._open()
@@ -239,9 +253,12 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
     def _write(self, key: K, change: Callable[[bytes, Stamp], bytes]) -> bytes:
         """Replace the state of `key` with `change(state, stamp)`, and return the old state (b"" for a new key)."""
         check_for_escape(self._node)
-        check_may_wait()  # the node thread may be in the middle of changing the replica
+        # Refuse a write from a finalizer that the garbage collector runs on coordlib's own thread, because that thread
+        # may be in the middle of changing the replica.
+        check_may_wait()
         replica, contents = self._open()
-        # Members refuse these changes, too, but the caller does not wait for their answer.
+        # The members refuse writes from a process with a read-only key. The caller does not wait for their answer and
+        # would never find out, so refuse the write here too.
         if (claims := self._node.driver.read_only_claims) is not None:
             raise claims.denial("writing to an eventual map")
         return replica.write(contents, encode_key(key), change)
@@ -262,7 +279,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             UsageError: The value cannot be stored, or the map holds counters.
         """
         strategy = self._strategy
-        ttl_ms = 0 if ttl is None else milliseconds(ttl, "ttl")
+        ttl_ms = 0 if ttl is None else milliseconds(ttl, "ttl")  # to the strategy, 0 means that it never expires
         if isinstance(strategy, LastWriterWins):
             data = self._encode(value)
             if self._has_classes:
@@ -282,7 +299,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def _encode_causal(self, key: K, value: V, strategy: Causal) -> list[bytes]:
         """Encode the argument of `put`, which is a collection for "keep-all" and "set", or else a single value."""
-        if not strategy.keeps_all:
+        if not strategy.keeps_all:  # "max" or "min"
             if type(value) not in (int, float, str):
                 raise UsageError(f"{self._resolve} only compares int, float and str; got {value!r:.50}")
             return [self._encode(value)]
@@ -402,7 +419,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         return self._wait_gen(contents, replica.written, deadline_ms)
 
     def _wait_gen(self, contents: Contents, written: int, deadline_ms: int) -> OpGen[None]:
-        """Wait until `contents` is loaded, and this process's writes up to sequence number `written` are durable."""
+        """Wait until `contents` is loaded, and this process's writes up to number `written` (0: none) are durable."""
         yield Request(RequestKind.FLUSH, contents.id, deadline_ms, sequence=written)
 
 
@@ -413,8 +430,11 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
     """
     The base class for watches of eventual maps, which follow this process's replica and not the cluster.
 
-    A `Watcher` takes the place of the feed, so the constructor of `_WatchBase` is not called, and the methods that
-    would use the feed are overridden.
+    Other watches fetch their changes from the cluster through a *feed*. This one registers a `Watcher` with the replica
+    instead, so it does not call the constructor of `_WatchBase`, and overrides the methods that would use the feed.
+
+    The replica records each changed key and its previous state in `watcher.before`. `Replica.take` moves these pairs to
+    `watcher.taken`, from which the inherited iteration reads them (`_found`) and converts them to changes (`_show`).
     """
 
     def __init__(self, map: _EventualMapBase[K, V], key: K, prefix: str | bytes | None, *, has_callback: bool) -> None:
@@ -438,9 +458,16 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
             self._follow(*map._open())
 
     def _follow_in_background(self) -> None:
-        """Follow the map once its contents have arrived. If they do not arrive in time, report every key instead."""
+        """
+        Start a watch that has a callback.
+
+        Normally, wait for the map's initial contents first, so that they are not reported as changes. If they do not
+        arrive in time, the rest will be reported as they arrive. In that case also report the keys that are already
+        here, so that the callback receives every key and not an arbitrary part of them.
+        """
         replica, contents = self._map._open(wait=False)
-        # If one map has waited in vain for the cluster, the others do not wait, so that the waits do not add up.
+        # If one map has waited in vain for the cluster, the others do not wait, so that the waits do not add up. The
+        # cluster's id is empty until this process has reached a member.
         has_waited = any(other.was_awaited for other in list(replica.maps.values()))
         is_cut_off = has_waited and not self._node.driver.cluster_uuid
         is_late = is_cut_off or not self._map._await_contents(contents)
@@ -449,7 +476,7 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
             self._follow(replica, contents)
             if is_late:
                 for key in filter(contents.live, contents.entries):
-                    self._watcher.changed(key, b"")
+                    self._watcher.changed(key, b"")  # as if the key had just been created
 
     def _follow(self, replica: Replica, contents: Contents) -> None:
         watcher = Watcher(*self._span)
@@ -494,11 +521,14 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
         """Do nothing, because watches of eventual maps never reload and need not track the keys they reported."""
 
     def _wait_gen(self) -> OpGen[None]:
+        """Wait until `watcher.taken` has a change, or the watch is closed."""
         node = self._node
         replica = self._replica
         watcher = self._watcher
 
         def wake_on_change(request: Request) -> None:
+            """Complete `request`, the `Join` step below, as soon as there is a change. Nothing is sent."""
+
             def wake() -> None:
                 request.reply = b""
                 wake_all([request])
@@ -512,9 +542,9 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
                 raise ForkedError(
                     "this watch was started before a fork or a restart and no longer receives changes: start a new one"
                 )
-            with suppress(NoQuorum):  # nothing has changed yet
+            with suppress(NoQuorum):  # this is how a `Join` times out, so it only means that nothing has changed yet
                 yield Join(wake_on_change, node.clock() + CLOSE_CHECK_MS)
-            replica.take(watcher, wake=lambda: None)
+            replica.take(watcher, wake=lambda: None)  # collect the changes, and unregister the finished step's `wake`
 
     def _show(self, found: Any) -> Change[K, V]:
         key_data, old_state = found
