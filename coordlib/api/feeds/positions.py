@@ -62,7 +62,8 @@ def parts_of(position: int) -> list[int]:
     """
     Split `position` into its per-shard parts, up to the last non-zero one.
 
-    A projection may store a position with a minus sign, as a marker of its own. Such a number gives negated parts.
+    A projection negates its stored position to record that its view has the events of another cluster. Such a position
+    gives negated parts.
     """
     if position < 0:
         return [-part for part in parts_of(-position)]

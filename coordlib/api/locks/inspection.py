@@ -190,18 +190,11 @@ def contenders_gen(spec: LockSpec) -> OpGen[list[Contender]]:
 def break_gen(spec: LockSpec, timeout: float | None, force: bool) -> OpGen[bool]:
     """Break a lock and wait for its holders to confirm. Return True if it had any holders. See `Lock.break_`."""
     node = spec.node
-    command = Locks.seize if force else Locks.revoke
     deadline_ms = FOREVER_MS if timeout is None else node.clock() + wait_ms(timeout)
-    tokens = {}
-    for key in spec.keys:
-        fields = yield from ask_gen(node, RequestKind.COMMAND, command.encode(key))
-        tokens[key] = fields[-1]  # both replies end with a holder's token, or with 0 if there was no holder
-    was_held = any(tokens.values())
     if force:
-        return was_held
-    for key, token in tokens.items():
-        if not token:
-            continue
+        return (yield from _seize_gen(spec))
+    newest_tokens = yield from _revoke_gen(spec)
+    for key, token in newest_tokens.items():
         while True:
             state = yield from _broken_holder_state_gen(node, key, token)
             if state is None:
@@ -213,7 +206,27 @@ def break_gen(spec: LockSpec, timeout: float | None, force: bool) -> OpGen[bool]
                     lock=spec.name,
                 )
             yield Pause(BREAK_POLL_SECONDS)
+    return bool(newest_tokens)
+
+
+def _seize_gen(spec: LockSpec) -> OpGen[bool]:
+    """Take the lock away from its holders without waiting for them. Return True if it had any."""
+    was_held = False
+    for key in spec.keys:
+        had_holder, _oldest_token = yield from ask_gen(spec.node, RequestKind.COMMAND, Locks.seize.encode(key))
+        if had_holder:
+            was_held = True
     return was_held
+
+
+def _revoke_gen(spec: LockSpec) -> OpGen[dict[bytes, int]]:
+    """Ask the holders to release the lock. Return the token of the newest holder of each name that has a holder."""
+    newest_tokens: dict[bytes, int] = {}
+    for key in spec.keys:
+        (token,) = yield from ask_gen(spec.node, RequestKind.COMMAND, Locks.revoke.encode(key))
+        if token:  # 0 means that there is no holder
+            newest_tokens[key] = token
+    return newest_tokens
 
 
 def _broken_holder_state_gen(node: Node, key: bytes, token: int) -> OpGen[str | None]:
@@ -226,4 +239,5 @@ def _broken_holder_state_gen(node: Node, key: bytes, token: int) -> OpGen[str | 
         info = yield from _read_info_gen(node, key)
     except DefiniteError:
         return "broken"  # raising the error would wrongly tell the caller that the break did not happen
+    # The token is 0 if the lock is free, and greater than `token` if the lock has passed on to a new holder.
     return info.state if 0 < info.token <= token else None

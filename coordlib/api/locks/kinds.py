@@ -40,7 +40,7 @@ class _Reentrant(LockBase):
     by the same thread or task.
     """
 
-    _nests = True
+    _allows_nesting = True
     _is_reentrant = True
 
     def _own_holds(self, owner: Owner) -> list[Hold]:
@@ -121,7 +121,7 @@ class AsyncRLock(_Reentrant, AsyncLock):
 class _Counting(LockBase):
     """The base class of the semaphores, of which one thread or task can hold several permits."""
 
-    _nests = True
+    _allows_nesting = True
 
     def _check_count(self, n: int) -> None:
         """Check that the caller can release `n` permits. For a single permit, the release itself checks that."""

@@ -53,7 +53,7 @@ class LockBase:
     """The base class of `Lock` and `AsyncLock`, which implements acquiring and releasing, and tracks the holders."""
 
     _is_reentrant = False  # only the thread or task that has acquired a reentrant lock can release it
-    _nests = False  # whether one thread or task can have several holds at once, as with an rlock or a semaphore
+    _allows_nesting = False  # whether one owner can have several holds at once, as with an rlock or a semaphore
 
     def __init__(self, spec: LockSpec, new_acquisition: Callable[..., Acquisition] = Acquisition) -> None:
         self.name = spec.name
@@ -109,7 +109,7 @@ class LockBase:
             # `cancel_task` has cancelled this task. Like asyncio.timeout, take that cancellation back. If no other one
             # is pending, forget the CancelledError, so that `_exit_failed` raises the release's LockLost in its place.
             hold.acquisition.cancelled_tasks.remove(task)
-            wait = False
+            wait = False  # the lock has been lost, and the cluster may well be unreachable
             if not task.uncancel() and isinstance(error, asyncio.CancelledError):
                 error = None
         try:
@@ -163,7 +163,7 @@ class LockBase:
         try:
             self._pending[new] = None
             # The lock comes from the caller's outer hold of an rlock, from its transaction, or from the cluster.
-            outer = self._reenter(owner, is_block=is_block) if self._nests else None
+            outer = self._reenter(owner, is_block=is_block) if self._allows_nesting else None
             if outer is not None:
                 hold.begin(outer)
             elif (keeper := current_keeper(self._node)) is not None:
@@ -204,7 +204,7 @@ class LockBase:
                 continue
             if not hold.is_open:
                 return hold
-            if hold.acquisition.lost and not self._nests:  # if holds nest, `acquire()` asks for an additional one
+            if hold.acquisition.lost and not self._allows_nesting:  # with nesting, `acquire()` asks for one more hold
                 return hold
         return None
 
@@ -223,7 +223,7 @@ class LockBase:
     def _releasable_holds(self, caller: Owner) -> list[Hold]:
         """Return the holds that `release()` may end for this caller, in order of preference."""
         own = [hold for hold in self._own_holds(caller) if hold.is_open]
-        if self._nests:
+        if self._allows_nesting:
             own.sort(key=lambda hold: hold.is_block)  # blocks come last, because they end their own holds
         elif own:
             return own

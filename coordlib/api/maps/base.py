@@ -29,6 +29,7 @@ from coordlib.api.encoding.codec import CANONICAL, Codec, Span, decode_key, enco
 from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.encoding.values import HasValues
 from coordlib.api.maps.backends import (
+    DURATION_MS_MAX,
     KeyExpiry,
     MapBackend,
     MapReads,
@@ -74,7 +75,7 @@ Consistency = Literal["linearizable", "sequential", "eventual"]
 
 def is_sequential(consistency: str, resolve: str | None = None) -> bool:
     """
-    Validate `consistency` and return True if it is "sequential". The caller has already dealt with "eventual".
+    Validate `consistency` and return True if it is "sequential". The caller has already handled "eventual".
 
     Raises:
         UsageError: The consistency level is unknown, or `resolve` was given although only eventual maps accept it.
@@ -229,7 +230,7 @@ class _MapBase(HasValues[K, V]):
     def _keep_history_gen(self, changes: int | None, seconds: float | None) -> OpGen[None]:
         if changes is not None and (type(changes) is not int or changes < 0):
             raise UsageError(f"changes= must be a non-negative integer, or None for the default; got {changes!r}")
-        age_ms = None if seconds is None else milliseconds(seconds, "seconds", high=10**12)
+        age_ms = None if seconds is None else milliseconds(seconds, "seconds", high=DURATION_MS_MAX)
         body = Maps.keep_history.encode(self._replicated.name, changes, age_ms)
         yield from ask_gen(self._node, RequestKind.COMMAND, body)
 
@@ -403,7 +404,7 @@ class _MapBase(HasValues[K, V]):
             (stored,) = yield from self._backend.stored_gen([key_data])
             if self._is_equal(stored, expected_data):
                 expected_data = stored
-                if new_data:
+                if new_data:  # None deletes the key, which leaves no fields to preserve
                     new_data = self._merge(key, stored, new_data)
         backend = self._writes
         encoded_guard = guard_of(guard, self._node)

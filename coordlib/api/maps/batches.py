@@ -114,16 +114,19 @@ class _Step(NamedTuple):
     """
     An encoded condition or write in a batch.
 
-    `typed` is the step's map if the value must be reconciled with the stored value because of the map's `value_type`.
+    Attributes:
+        part: The tuple that is sent to the cluster.
+        typed_map: The step's map, if its `value_type` requires `part` to be adjusted to the stored value. Otherwise
+            None, and `part` is sent as it is.
     """
 
     part: commands.Part
-    typed: Map | AsyncMap | None = None
+    typed_map: Map | AsyncMap | None = None
 
     @property
-    def place(self) -> tuple[bytes, bytes]:
+    def map_and_key(self) -> tuple[bytes, bytes]:
         """The name of the map and the key, which are the first two arguments of every condition and write."""
-        _, name, key, *_ = self.part
+        _method, name, key, *_ = self.part
         return name, key
 
 
@@ -181,7 +184,7 @@ class _BatchBase:
         node, key, token = fence_of(grant, self._node)
         return self._with(_guards=(*self._guards, (key, token)), _node=together(self._node, node))
 
-    def _place(self, item: Any) -> tuple[bytes, bytes]:
+    def _encode_map_and_key(self, item: Any) -> tuple[bytes, bytes]:
         """Check that a condition or write may be used in this batch, and return its encoded map name and key."""
         if not isinstance(item.map, (Map, AsyncMap)) or root_of(item.map._node) is not root_of(self._node):
             raise UsageError(f"a batch only accepts maps of its own cluster object; got {item.map!r}")
@@ -191,22 +194,23 @@ class _BatchBase:
 
     def _encode_condition(self, item: Any) -> _Step:
         if isinstance(item, Equals):
-            place = self._place(item)
+            name, key = self._encode_map_and_key(item)
             if item.value is ABSENT:
-                return _Step(Maps.key_equals.part(*place, None))
-            part = Maps.key_equals.part(*place, item.map._encode(item.value))
+                return _Step(Maps.key_equals.part(name, key, None))
+            part = Maps.key_equals.part(name, key, item.map._encode(item.value))
             return _Step(part, item.map if item.map._is_typed else None)
         if isinstance(item, Unchanged):
             if type(item.revision) is not int or item.revision < 0:
                 raise UsageError(f"a revision must be a non-negative integer; got {item.revision!r}")
-            return _Step(Maps.key_is_at.part(*self._place(item), item.revision))
+            return _Step(Maps.key_is_at.part(*self._encode_map_and_key(item), item.revision))
         raise UsageError(f"a condition must be an Equals or an Unchanged; got {item!r}")
 
     def _encode_write(self, item: Any) -> _Step:
         if isinstance(item, Delete) or (isinstance(item, Put) and item.value is ABSENT):
-            return _Step(Maps.delete_key.part(*self._place(item)))
+            return _Step(Maps.delete_key.part(*self._encode_map_and_key(item)))
         if isinstance(item, Put):
-            part = Maps.put_key.part(*self._place(item), item.map._encode(item.value), encode_ttl(self._node, item.ttl))
+            name, key = self._encode_map_and_key(item)
+            part = Maps.put_key.part(name, key, item.map._encode(item.value), encode_ttl(self._node, item.ttl))
             return _Step(part, item.map if item.map._has_classes else None)
         raise UsageError(f"a write must be a Put or a Delete; got {item!r}")
 
@@ -218,8 +222,8 @@ class _BatchBase:
         """
         wanted: dict[bytes, dict[bytes, None]] = {}  # an ordered set of keys for each map
         for step in (*self._conditions, *self._then, *self._otherwise):
-            if step.typed is not None:
-                name, key = step.place
+            if step.typed_map is not None:
+                name, key = step.map_and_key
                 wanted.setdefault(name, {})[key] = None
         stored: _Stored = {}
         for name, keys in wanted.items():
@@ -233,20 +237,23 @@ class _BatchBase:
         if self._then or self._otherwise:
             check_for_escape(self._node)  # raises if the writes would bypass a transaction that the caller works for
         stored = yield from self._stored_gen()
-        conditions = [_as_stored(step, stored) for step in self._conditions]
-        then = [_merged(step, stored) for step in self._then]
-        otherwise = [_merged(step, stored) for step in self._otherwise]
+        conditions = [_adjust_condition(step, stored) for step in self._conditions]
+        then = [_adjust_write(step, stored) for step in self._then]
+        otherwise = [_adjust_write(step, stored) for step in self._otherwise]
         if not (self._then or self._otherwise or self._guards):  # there are only conditions, so a query is enough
             query = Transactions.read.encode(conditions)
             failed, revision = yield from ask_gen(self._node, RequestKind.QUERY, query)
             return _result(failed, revision)
+        # To the cluster, a batch is a transaction with an empty id, which means that it has no participants.
         body = Transactions.decide.encode(
             b"", guards=self._guards, conditions=conditions, writes=then, otherwise=otherwise
         )
         fields = yield from ask_gen(self._node, RequestKind.COMMAND, body)
         decision = TxDecision(*fields)
         if decision.status == TxStatus.COMMITTED:
-            yield from reach_writes_gen(self._node, [write[1] for write in then + otherwise], decision.revision)
+            # Wait until this process's local copies of these maps, if it has any, show the writes.
+            map_names = [name for _method, name, *_ in then + otherwise]
+            yield from reach_writes_gen(self._node, map_names, decision.revision)
             return _result(decision.failed_condition, decision.revision)
         if decision.reason == "lock-lost":
             raise StaleGrant("a lock that guards the batch is no longer held; nothing was written")
@@ -254,34 +261,34 @@ class _BatchBase:
         raise QuotaExceeded("the batch would exceed a replicated limit; nothing was written")
 
 
-def _as_stored(condition: _Step, stored: _Stored) -> commands.Part:
+def _adjust_condition(condition: _Step, stored: _Stored) -> commands.Part:
     """
     Return the encoded form of a batch condition, adjusted for the value that is currently stored.
 
     The cluster compares bytes, but different versions of a class may encode equal values differently. If the stored
     value equals the expected value, the condition therefore uses the stored bytes.
     """
-    if condition.typed is None:
+    if condition.typed_map is None:
         return condition.part
-    number, name, key, value = condition.part
+    method, name, key, value = condition.part
     stored_value = stored[name][key]
-    if condition.typed._is_equal(stored_value, value):
-        return number, name, key, stored_value
+    if condition.typed_map._is_equal(stored_value, value):
+        return method, name, key, stored_value
     return condition.part
 
 
-def _merged(write: _Step, stored: _Stored) -> commands.Part:
+def _adjust_write(write: _Step, stored: _Stored) -> commands.Part:
     """
     Return the encoded form of a write, adjusted for the value that is currently stored.
 
     The stored value may have fields that this version of its class does not declare. They are copied into the new
     value, so that the write does not erase them.
     """
-    if write.typed is None:
+    if write.typed_map is None:
         return write.part
-    number, name, key, value, *expiry = write.part
-    merged = write.typed._merge(decode_key(key), stored[name][key], value)
-    return number, name, key, merged, *expiry
+    method, name, key, value, *expiry = write.part
+    merged = write.typed_map._merge(decode_key(key), stored[name][key], value)
+    return method, name, key, merged, *expiry
 
 
 def _result(failed: int, revision: int) -> BatchResult:

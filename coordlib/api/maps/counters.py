@@ -70,31 +70,32 @@ class TransactionCounter:
     def __init__(self, buffer: WriteBuffer, name: bytes) -> None:
         self._buffer = buffer
         self._name = name
-        self._question = Counters.value.part(name)  # also identifies the counter in the buffer
+        self._value_query = Counters.value.part(name)  # the buffer also files the counter's write under this query
 
     @property
     def _written(self) -> Part:
         """The buffered write to this counter, or an increase by 0 if there is none."""
-        return self._buffer.written(self._question) or Counters.increase.part(self._name, 0)
+        return self._buffer.written(self._value_query) or Counters.increase.part(self._name, 0)
 
     def value_gen(self) -> OpGen[int]:
-        operation, _, amount = self._written
+        operation, _name, amount = self._written
         if operation == Counters.replace.number:
             return int(amount)
+        # The second argument builds the condition for the commit: the counter must still have the value that was read.
         (value,) = yield from self._buffer.ask_gen(
-            self._question, lambda value: Counters.equals.part(self._name, value)
+            self._value_query, lambda value: Counters.equals.part(self._name, value)
         )
         return int(value + amount)
 
     def add_gen(self, amount: int, guard: EncodedGuard) -> OpGen[int | None]:
-        operation, name, before = self._written
-        _check_int64(before + amount)
-        self._buffer.write(self._question, (operation, name, before + amount), guard)
+        operation, name, buffered_amount = self._written
+        _check_int64(buffered_amount + amount)
+        self._buffer.write(self._value_query, (operation, name, buffered_amount + amount), guard)
         return None
         yield  # unreachable, but makes this function a generator
 
     def set_gen(self, value: int, guard: EncodedGuard) -> OpGen[None]:
-        self._buffer.write(self._question, Counters.replace.part(self._name, value), guard)
+        self._buffer.write(self._value_query, Counters.replace.part(self._name, value), guard)
         return
         yield  # unreachable, but makes this function a generator
 

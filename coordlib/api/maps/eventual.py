@@ -286,6 +286,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
                 _, contents = self._open()
                 if stored := contents.live(encode_key(key)):
                     data = self._merge(key, strategy.value(stored), data)
+            # `strategy.put` builds a state from the new value alone, which is then merged like another process's write.
             self._write(key, lambda state, stamp: strategy.merge(state, strategy.put(data, stamp, ttl_ms)))
             return
         if ttl is not None:
@@ -345,13 +346,13 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
                 raise UsageError(f"a counter only accepts integers; got {value!r:.50}")
             self._write(key, lambda state, stamp: strategy.add(state, value, stamp))
         else:
-            set_strategy = self._set_strategy("add")
+            set_strategy = self._require_set_strategy("add")
             data = self._encodings_of(key, value, set_strategy)[0]  # an equal element keeps its stored encoding
             self._write(key, lambda state, stamp: set_strategy.add(state, data, stamp))
 
     def discard(self, key: K, value: Any) -> None:
         """Remove `value` from the set stored at `key`, if it is present."""
-        strategy = self._set_strategy("discard")
+        strategy = self._require_set_strategy("discard")
         encodings = self._encodings_of(key, value, strategy)
         self._write(key, lambda state, _: reduce(strategy.discard, encodings, state))
 
@@ -371,7 +372,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         matches = [encoding for encoding in stored if self._is_equal(encoding, data)]
         return matches or [data]
 
-    def _set_strategy(self, method: str) -> Causal:
+    def _require_set_strategy(self, method: str) -> Causal:
         """Return the map's strategy, or raise UsageError on behalf of `method` if the map does not hold sets."""
         strategy = self._strategy
         if not isinstance(strategy, Causal) or strategy.name != "set":
@@ -412,7 +413,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def _flush_gen(self, timeout: float | None) -> OpGen[None]:
         node = self._node
-        if timeout == -1:
+        if timeout == -1:  # the default of `flush`
             timeout = node.request_timeout_ms / 1000
         deadline_ms = deadline_of(node, timeout)
         replica, contents = self._open()
@@ -550,7 +551,7 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
         key_data, old_state = found
         key: K = decode_key(key_data)
         strategy = self._contents.strategy
-        new_state, _ = self._contents.entries.get(key_data, (b"", 0))
+        new_state, _change_number = self._contents.entries.get(key_data, (b"", 0))
         new = new_state if new_state and strategy.is_live(new_state) else None
         old = old_state if old_state and strategy.is_live(old_state) else None
         time = datetime.fromtimestamp(milliseconds_of(strategy.time(new_state)) / 1000, UTC)
