@@ -1,13 +1,22 @@
 """
-Snapshots of aggregates. A snapshot is only used if it reproduces exactly the state that replaying the events would.
+Snapshots of aggregates, which save a repository from replaying a long stream of events.
 
-The fields are stored like a map value (see `value_types`). Decoding only guarantees an equal value, but later events
-could distinguish between equal states. A snapshot therefore also records the key order of each dict, and no snapshot is
-taken of a state that would still be restored differently.
+An *aggregate* is an application's object whose state is built by applying the events of its stream in order. A
+*snapshot* is a special event in that stream which holds the state so far. `aggregates` decides when to write one.
 
-A snapshot is stored on disk as a dict, whose format must not change. "class" is a hash of the structure of the class,
-and "state" is the encoded value. "orders" has one list for each dict in the state, in the order of `_walk`. Each list
-gives the index of each key after decoding, or is empty if the keys are already in order.
+A snapshot is only used if it reproduces exactly the state that replaying the events would. The state is encoded like a
+typed map value (see `value_types`), which only guarantees an *equal* value after decoding. That is not enough, because
+later events could tell equal states apart: two equal dicts may iterate in different orders, and two fields may or may
+not share one list. A snapshot therefore also records the key order of each dict, and no snapshot is taken of a state
+that would still be restored differently.
+
+A snapshot is stored on disk as a dict, whose format must not change:
+
+* "class" is a hash of the structure of the aggregate's class.
+* "state" is the encoded state.
+* "orders" has one list for each dict in the state, in the order of `_walk`. If the keys b, c, a are decoded in the
+  order a, b, c, the list is [1, 2, 0]. The list is empty for a dict that is decoded in the right order, and "orders"
+  itself is empty if all of them are.
 """
 
 from __future__ import annotations
@@ -31,7 +40,10 @@ class Snapshots:
     """
     The encoder and decoder for the snapshots of one aggregate class.
 
-    `methods` maps event type names to its methods.
+    Args:
+        kind: The aggregate class.
+        schema: The version number that the application has given the class. Snapshots of other versions are ignored.
+        methods: The methods of the class that apply events, by the name of the event's type.
     """
 
     def __init__(self, kind: type, schema: int, methods: Mapping[str, EventMethod[Any]]) -> None:
@@ -43,6 +55,7 @@ class Snapshots:
     @fork.cached_property
     def _class(self) -> bytes:
         """A hash of everything that affects the result of replaying old events, apart from the code of the methods."""
+        # An event type whose schema is above 1 has upcasters, which convert its older events before they are applied.
         upcast = sorted((name, method.type.schema) for name, method in self._methods.items() if method.type.schema > 1)
         return blake2b(ascii((describe(self._kind), upcast)).encode(), digest_size=16).digest()
 
@@ -85,7 +98,7 @@ class Snapshots:
         except (Unfit, CBORError, UsageError):
             is_exact = False
         if not is_exact:
-            return None  # a validator has changed
+            return None  # the class now rejects or alters the stored values, for example through a new validator
         dicts = (part for _, part in _walk(aggregate) if isinstance(part, dict))
         for order, part in zip(stored["orders"], dicts, strict=False):
             _reorder(part, order)
@@ -94,9 +107,10 @@ class Snapshots:
 
 def _walk(value: Any, place: str = "the state") -> Iterator[tuple[str, Any]]:
     """
-    Yield (field name, object) for `value` and everything nested in it.
+    Yield (place, object) for `value` and everything nested in it, parents first.
 
-    The caller may reorder a dict when it is yielded.
+    The place is the name of the nearest enclosing attribute, for error messages. A dict is yielded before its items are
+    visited, so the caller may reorder it at that point.
     """
     yield place, value
     if isinstance(value, dict):
@@ -116,6 +130,7 @@ def _attributes(value: Any) -> list[str] | None:
     names = field_names(type(value))
     if names is None:
         return None
+    # pydantic keeps a model's private attributes and undeclared fields outside its `__dict__`.
     hidden = [name for name in ("__pydantic_private__", "__pydantic_extra__") if hasattr(value, name)]
     return sorted({*names, *getattr(value, "__dict__", ()), *hidden})
 

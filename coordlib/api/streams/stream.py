@@ -2,8 +2,17 @@
 Event streams, which are append-only sequences of immutable events.
 
 An event is either an instance of a class, such as a dataclass, or a (type name, dict) pair. The `events` module
-converts events to and from their stored form. The classes in this module encode events, pass them to a backend (see
-`backends`), and decode the results.
+converts events to and from their stored form. The classes in this module encode events, pass them to a *backend*, and
+decode the results. The backend sends requests to the cluster, or buffers appends in a transaction (see `backends`).
+
+* An event's *version* is its number within its stream, and its *position* is its number among the events of all
+  streams. Each shard numbers its own events, so a position packs one *part* per shard into a single integer (see
+  `feeds.positions`).
+* A stream's *category* is its name up to the first "-", such as "order" for "order-1".
+* A *revision* is an index in the cluster's log, which shows how up to date a member is.
+
+The module has three sections: `Event` and the filter `Readers`, then the classes that read events page by page, and
+finally `Stream` and `AsyncStream`.
 """
 
 from __future__ import annotations
@@ -56,7 +65,7 @@ NO_STREAM: Final = machine.NO_STREAM
 ANY: Final = machine.ANY
 EXISTS: Final = machine.EXISTS
 
-AGE_MS_MAX: Final = 100 * 366 * 86_400_000
+AGE_MS_MAX: Final = 100 * 366 * 86_400_000  # a century: the longest retention that `keep_events` accepts
 _PLAIN: Final = dict | tuple | list | str | bytes | int | float | None  # types that are not event classes
 
 
@@ -81,7 +90,7 @@ class Event:
 
     def __init__(self, recorded: RecordedEvent, read: Callable[[RecordedEvent], Any]) -> None:
         self._recorded = recorded
-        self._read: Callable[[RecordedEvent], Any] | None = read
+        self._read: Callable[[RecordedEvent], Any] | None = read  # the decoder, or None once `_data` has its result
         self._data: Any = None
 
     def __repr__(self) -> str:
@@ -162,7 +171,13 @@ class Readers:
     Args:
         types: Event classes, event methods of aggregates, or type names. If it is empty, all events are selected and
             are decoded as dicts.
-        is_confined: True if the events come from only one stream or category.
+        is_confined: True if the events come from only one stream or category. This relaxes the check that no two
+            classes use the same stored name, because the other class may belong to different streams.
+
+    Attributes:
+        names: The stored names of the selected types, or an empty list if all events are selected.
+        depends_on_stream: True if the name of an event is not enough to select it. If the aggregates `Order` and
+            `Invoice` inherit an event method, they store it under one name, and only the stream tells them apart.
     """
 
     def __init__(self, node: Node, types: Sequence[Any], *, is_confined: bool) -> None:
@@ -174,10 +189,10 @@ class Readers:
         for kind in types:
             _, decode = reader_of(kind)
             self._decoders.add(kind, decode)
-        _, self._read_dict = reader_of("")
+        _, self._read_dict = reader_of("")  # the decoder for any type name, even an empty one, returns a dict
         self.names = self._decoders.names
         self.depends_on_stream = self._decoders.depends_on_stream
-        self._reported: set[tuple[str, str]] = set()  # each a type and a category
+        self._reported: set[tuple[str, str]] = set()  # the (type, category) pairs that have had a warning
 
     def is_wanted(self, event: RecordedEvent) -> bool:
         """Return True if `event` is selected. Warn if a missing aggregate class makes that uncertain."""
@@ -185,6 +200,8 @@ class Readers:
             return True
         if event.type not in self.names or classes_of_stream(event.stream):
             return False
+        # The name is selected, but only for certain aggregates. This process knows no class for the event's stream, so
+        # it cannot tell whether that stream belongs to a subclass of one of them.
         self._warn_of_unknown_aggregate(event)
         return False
 
@@ -211,7 +228,12 @@ class Readers:
 
 
 class _Reading:
-    """A paginated read of events, which stops at the event that was the newest when the read started."""
+    """
+    A paginated read of events, which stops at the event that was the newest when the read started.
+
+    The unread events lie strictly between the bounds `_after` and `_before`. Each page raises `_after` when reading
+    forwards, and lowers `_before` when reading backwards.
+    """
 
     def __init__(
         self, node: Node, after: int, is_backward: bool, limit: int | None, types: Sequence[Any], *, is_confined: bool
@@ -224,7 +246,9 @@ class _Reading:
         self._is_backward = is_backward
         self._left = UINT_MAX if limit is None else min(limit, UINT_MAX)  # events that may still be returned
         self._readers = Readers(node, types, is_confined=is_confined)
-        self._revision = 0  # of the last page; any member that has reached it can serve the next
+        # The leader serves the first page, while this is 0. It then holds the revision of the latest page, and any
+        # member that has reached that revision can serve the next.
+        self._revision = 0
         self._is_more = True
 
     def _page_gen(self) -> OpGen[list[RecordedEvent]]:
@@ -278,7 +302,7 @@ class _ReadingOne(_Reading):
             self._stream, self._after, self._before, is_backward=self._is_backward, limit=limit, revision=self._revision
         )
         self._revision = page.revision
-        last_version = page.version or page.deleted
+        last_version = page.version or page.deleted  # `version` is 0 if the stream has had no event since its deletion
         if self._after > last_version:
             yield from self._check_not_restored_gen(last_version)
         self._check_not_deleted(page.deleted)
@@ -292,7 +316,7 @@ class _ReadingOne(_Reading):
         return page.events
 
     def _check_not_restored_gen(self, last_version: int) -> OpGen[None]:
-        """Raise RevisionCompacted if a restore may be the reason why the stream ends before `after`."""
+        """Raise RevisionCompacted if restoring a backup may be the reason why the stream ends before `after`."""
         was_restored = yield from self._backend.was_restored_gen()
         if was_restored:
             raise RevisionCompacted(
@@ -319,6 +343,10 @@ class ReadingAll(_Reading):
     A paginated read of the events of all streams or of one category, which visits one shard at a time.
 
     Its bounds, `_after` and `_before`, are positions within the current shard.
+
+    Attributes:
+        shards: The indexes of the shards that are still to be read, beginning with the current one. The first page
+            fills in all shards, unless the caller has set this to select some.
     """
 
     def __init__(
@@ -328,8 +356,9 @@ class ReadingAll(_Reading):
         self._node = node
         self._category = encode_category(category)
         self._count = self._left  # the number of events that the next query examines
-        self._position = self._after  # when reading forwards, includes the shards already read
-        self.shards: list[int] = []  # the shards still to be read; initially, empty means all
+        # The position with the parts of all shards. When reading forwards, it advances whenever a shard is finished.
+        self._position = self._after
+        self.shards: list[int] = []
 
     def _page_gen(self) -> OpGen[list[RecordedEvent]]:
         if not self.shards:
@@ -339,6 +368,7 @@ class ReadingAll(_Reading):
         if not self._revision:  # the first page from this shard
             self._after = part_of(self._position, index)
             self._before = UINT_MAX
+
         body = machine.Streams.scan.encode(
             self._after, self._before, self._is_backward, self._category, self._readers.names, self._count
         )
@@ -346,11 +376,14 @@ class ReadingAll(_Reading):
         try:
             fields = yield from ask_gen(self._node, kind, body, self._revision, to=index)
         except RevisionCompacted as error:
+            # The shard only reports its own part of the position, but the application needs all parts to resume.
             raise widen_error(error, with_part(self._position, index, self._after), index) from None
+
         scan = machine.EventScan(*fields)
         self._revision = scan.revision
         self._after = scan.after
         self._before = scan.before
+        # Each event's position includes the other shards' parts, so that the application can resume after that event.
         others = with_part(self._position, index, 0)
         if self._after + 1 >= self._before:  # this shard has nothing left between the bounds
             del self.shards[0]
@@ -370,7 +403,7 @@ def encode_category(category: str | None) -> bytes | None:
 
 
 def _check_expected(expected: int) -> None:
-    if type(expected) is not int or expected < EXISTS:
+    if type(expected) is not int or expected < EXISTS:  # the special values are 0, -1 and -2, and EXISTS is the lowest
         raise UsageError(f"expected must be a version, NO_STREAM, EXISTS or ANY; got {expected!r}")
 
 
@@ -381,9 +414,11 @@ class _StreamBase:
         encode_name(name, "stream")
         self.name = plain_name(name)
         self._node = stream_shard(node, name)
-        self._within = within  # set by `Transaction.stream`
+        # A stream from `Transaction.stream` always uses that transaction's buffer. Any other stream uses the buffer of
+        # the caller's current transaction, if there is one.
+        self._within = within
         if within is not None:
-            within.use(self._node)
+            within.use(self._node)  # bind the transaction to this stream's shard
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
@@ -417,7 +452,7 @@ class _StreamBase:
     def _delete_gen(self, expected: int) -> OpGen[int]:
         if self._within or current_buffer(self._node):
             raise unsupported_in_transaction("a stream cannot be deleted in a transaction")
-        check_for_escape(self._node)
+        check_for_escape(self._node)  # also refuse in a transaction's pool job, or another cluster object's transaction
         _check_expected(expected)
         body = machine.Streams.delete.encode(encode_name(self.name, "stream"), expected)
         version, _ = yield from ask_gen(self._node, RequestKind.COMMAND, body)
@@ -432,11 +467,12 @@ def keep_events_gen(node: Node, count: int | None, seconds: float | None) -> OpG
     if count is not None and (type(count) is not int or count < 1):
         raise UsageError(f"count is the number of events to keep, and must be at least 1; got {count!r}")
     age_ms = 0 if seconds is None else milliseconds(seconds, "seconds", high=AGE_MS_MAX)
-    body = machine.Streams.retain.encode(count or 0, age_ms)
+    body = machine.Streams.retain.encode(count or 0, age_ms)  # 0 means no limit
     yield from ask_each_gen(node, RequestKind.COMMAND, body)
 
 
 def _encode(event: Any, stored_names: StoredNames) -> NewEvent:
+    """Encode a (type name, dict) pair or an instance of an event class. Raise `UsageError` for anything else."""
     if type(event) is tuple and len(event) == 2:
         name, fields = event
         if isinstance(name, str) and type(fields) is dict:
@@ -447,7 +483,7 @@ def _encode(event: Any, stored_names: StoredNames) -> NewEvent:
             f"and a dict; got {event!r:.50}"
         )
     event_type = type_of(type(event))
-    stored_names.add(event_type.uses)
+    stored_names.add(event_type.uses)  # raises if another class has been used under the same default name
     return event_type.encode(event)
 
 

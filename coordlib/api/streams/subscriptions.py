@@ -1,8 +1,16 @@
 """
 Subscriptions, which deliver past and future events of all streams once and in order.
 
-A subscription fetches pages of events through a `Feed`, which resumes after failures (see `feeds.feed`). Its `Gate`
-holds back any event whose transaction has not yet committed in all its databases (see `gate`).
+Applications get a `Subscription` or an `AsyncSubscription` from `subscribe`. Projections and consumer groups use a
+`BatchSubscription`. Each combines two objects:
+
+* A `Feed` polls the cluster for pages of events, and resumes after failures (see `feeds.feed`). `feed.found` holds the
+  events that have been fetched but not delivered, and `feed.since` is the position that the next poll starts after.
+* A `Gate` holds back the next event while its transaction has not committed in all its databases (see `gate`). The gate
+  is *closed* during that time, which has nothing to do with closing the subscription.
+
+A *position* is an event's number among the events of all streams. Each shard numbers its own events, so a position
+packs one *part* per shard into a single integer (see `feeds.positions`).
 """
 
 from __future__ import annotations
@@ -29,6 +37,7 @@ from coordlib.wire.messages import WAIT_MS, RequestKind
 __all__ = ["AsyncSubscription", "BatchSubscription", "Subscription"]
 
 FETCH_BYTES: Final = 256 * 1024
+# Sends a query to every shard, and merges the replies into a list of each shard's newest position.
 _NEWEST_OF_EACH: Final = AllShards(lambda spans: [EventSpan.from_fields(span).newest for span in spans])
 
 
@@ -43,8 +52,9 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
     The base class of all subscriptions.
 
     Args:
-        is_whole: If True, a subscription after position 0 must start with the very first event. If False, it starts
-            with the oldest event that is still retained.
+        after: The position to start after, or None to receive only future events.
+        is_whole: What `after=0` does if old events have been dropped. If True, reading raises `RevisionCompacted`. If
+            False, it starts with the oldest event that is still retained.
     """
 
     def __init__(
@@ -61,7 +71,8 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
         def is_wanted(stored: bytes) -> bool:
             return readers.is_wanted(unpack(stored))
 
-        # Members filter by the name of the type, which is not enough for inherited events (see `selection`).
+        # Members filter by the name of the type. Aggregates that inherit an event method store it under the same name,
+        # so selecting it for only one of them takes a second filter here (see `selection`).
         keep = is_wanted if readers.depends_on_stream else None
         feed_class = Feed if node.shard_count == 1 else ShardsFeed
         feed = feed_class(node, question, after or 0, keep)
@@ -92,10 +103,12 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
         feed = self._feed
         if not feed.found:
             return feed.since
+        # The feed is ahead of the application, so go back to just before the first undelivered event, in its shard.
         next_event = StoredEvent.unpack(feed.found[0])
         return with_part(feed.since, feed.index, next_event.position - 1)
 
     def _now_gen(self, deadline_ms: int) -> OpGen[int]:
+        """Return the position of the newest event, which is where a subscription without `after` starts."""
         query = OrderedQuery(RequestKind.QUERY, Streams.span.encode(), deadline_ms, to=_NEWEST_OF_EACH)
         shard_count = yield from count_gen(self._node, query)
         reply = yield query
@@ -105,9 +118,11 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
 
     @property
     def _found(self) -> deque[Any]:
+        """The fetched events, or an empty queue while the gate holds back the first of them."""
         return deque() if self._gate.is_closed else self._feed.found
 
     def _advance_gen(self) -> OpGen[None]:
+        """Try once to make an event available. If the feed has any, they are being held back, so check the gate."""
         return self._check_gen() if self._feed.found else self._feed.fill_gen()
 
     def _check_gen(self) -> OpGen[None]:
@@ -119,6 +134,7 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
                 raise
 
     def _show(self, found: Any) -> Event:
+        """Convert a stored event to the `Event` that the application receives."""
         # Include the other shards' parts in the position, so that the application can resume after this event.
         return self._readers.read(unpack(found, self._feed.index, self._feed.others))
 
@@ -132,7 +148,7 @@ class BatchSubscription(_SubscriptionBase):
 
     @property
     def error(self) -> TimeoutError | None:
-        """The report of a long wait for a transaction, or None."""
+        """An error that describes the wait, if the gate has been holding back an event for a long time, or None."""
         wait = self._gate.wait
         return None if wait is None or self._is_closed else wait.error
 
@@ -146,13 +162,14 @@ class BatchSubscription(_SubscriptionBase):
         """Wait for the next batch of events. Return an empty list if none can be delivered in the time of a poll."""
         if not self._feed.found:
             yield from self._feed.poll_gen(until_ms)
+        # Wait at the gate for no longer than a poll would take, so that the caller regains control regularly.
         until_ms = min(until_ms, self._node.clock() + WAIT_MS)
         while self._gate.is_closed and not self._is_closed:
             yield from self._check_gen()
             if self._node.clock() >= until_ms:
                 break
         events = []
-        while found := self._found:
+        while found := self._found:  # read again each time, because the gate may hold back any of the events
             events.append(self._readers.read(unpack(found.popleft(), self._feed.index)))
         return events
 

@@ -2,7 +2,11 @@
 Transactions and services as the application uses them. The commit protocol itself is in `coordlib.txn`.
 
 The process that begins a transaction is its *initiator*. Another process that joins it, to serve a call of a service or
-an HTTP request, is a *callee*. Several objects could be called "the transaction", and each has one job:
+an HTTP request, is a *callee*. The databases and callees of a transaction are its *participants*. Before a commit in
+two phases, each participant *votes* on whether it can commit. *Hooks* are the application's functions that run just
+before the commit, or once the outcome is known.
+
+Several objects could be called "the transaction", and each has one job:
 
 * `Transaction` is the public object, the `tx` of `with cluster.transaction() as tx`. It only delegates to the others.
   `AsyncTransaction` and `CalleeTransaction` are its variants, and `AutoEnlister` is the same kind of facade for an ORM.
@@ -23,7 +27,7 @@ The modules of this package, in an order for reading:
 * `decorators` runs a function again after a conflict.
 * `services` calls other applications, and `hosting` answers those calls. `signatures` and `service_errors` convert
   their values and exceptions. `exports` carries a transaction over HTTP.
-* `admission` limits the transactions that run at once, and `stalls` looks after those whose event loop is blocked.
+* `admission` limits the transactions that run at once, and `stalls` finishes those whose event loop is blocked.
 * `coordinator` is shared by all transactions of a cluster object. It assigns their ids (`gtids`), and has the `agent`
   that finishes interrupted commits. `migrations` waits for that agent before a schema migration.
 """

@@ -1,16 +1,27 @@
 """
 Limiting the transactions that run at once in this process to what its connection pools can serve.
 
-A transaction keeps its connection after the application has closed its session, and may need the event loop or a pool
-thread before it can return it. Code that waits for that connection could therefore block the only way to get it back.
-Two rules prevent this:
+A transaction keeps its database connection until it commits or rolls back, even after the application has closed its
+ORM session. To get that far, it may need the event loop or one of the server's worker threads. If a burst of requests
+empties the pool, the requests that wait for a connection could occupy that loop or those threads, and no connection
+would ever be returned. Two rules prevent this:
 
-* A transaction is admitted only when it has a *slot*, and there are slots for three quarters of the smallest pool.
-* Admitted transactions never take a pool's last connection. If nesting or a tiny pool requires that, the pool may open
-  another one for as long as the transaction runs.
+* A transaction must be *admitted*, which means that it gets a *slot*. The number of slots is three quarters of the size
+  (`capacity`) of the smallest pool, which leaves the rest to code outside transactions.
+* Admitted transactions never take a pool's last connection. Each *reserves* a connection, which only counts it as
+  taken. If nesting or a tiny pool leaves none to reserve, the pool may open an extra one while the transaction runs.
 
-`coordlib.txn.reservations` has the states that a transaction goes through, and `api.context.ranks` explains why nested
-work does not deadlock. See also docs/internals/adr/0050-bursts-and-blocked-loops.md.
+The rules apply to *joined requests*, which are HTTP requests that take part in their caller's transaction, and to
+transactions in an event loop. They are admitted at one of three points:
+
+* A joined request waits for a slot when it arrives (`wait_gen`, and then `admit_callee`).
+* A transaction without a slot waits for one when it is about to use a database (`admit_late_gen`).
+* Blocking code in an event loop cannot wait at that point. Once an *initiator* (a transaction that this process began)
+  has run such code, all later initiators in coroutines wait as soon as they begin (`admit_initiator_gen`).
+
+A slot's holder may itself be waiting for nested work that needs a slot. To avoid a deadlock, the nested work gets a
+higher *rank*, and work never waits for holders of a lower rank (see `api.context.ranks`). `coordlib.txn.reservations`
+has the states of a slot. See also docs/internals/adr/0050-bursts-and-blocked-loops.md.
 """
 
 from __future__ import annotations
@@ -58,13 +69,15 @@ class Admission:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        # The two roles have separate slots, because a callee may wait for an initiator through a plain request, which
-        # carries no rank. `wait_gen` sets their number.
+        # Joined requests and initiators have separate slots. A joined request may send an ordinary HTTP request, whose
+        # handler begins a transaction here. That request carries no rank, so with shared slots it could wait for the
+        # slot of its own caller. `wait_gen` sets the number of slots.
         self._callee_slots = ConnectionLimit(0, NO_SLOT)
         self._initiator_slots = ConnectionLimit(0, NO_SLOT)
-        self._spare_connections: dict[tuple[str, int], threading.Semaphore] = {}  # by resource and pool size
+        # The connections that can still be reserved in each pool, by the name of the resource and the pool's size.
+        self._spare_connections: dict[tuple[str, int], threading.Semaphore] = {}
         self._unadmitted = threading.Semaphore(UNADMITTED_MAX)
-        self._blocking = LoopBlocking.NEVER
+        self._blocking = LoopBlocking.NEVER  # which kinds of transaction have blocked an event loop so far
         self._lock = threading.RLock()
 
     def wait_gen(self, work: Work) -> OpGen[None]:
@@ -88,6 +101,7 @@ class Admission:
             return slots.acquire(timeout_seconds, rank)
 
         try:
+            # A thread runs the first function, and a coroutine awaits the second. The result releases the slot.
             release = yield Do(acquire_blocking, partial(slots.aacquire, timeout_seconds, rank))
         except WaitTimeout:
             error = work.abort_later("deadline", NO_SLOT, self._node.clock())
@@ -99,9 +113,9 @@ class Admission:
 
     def admit_callee(self, work: Work) -> None:
         """
-        Set aside connections for a joined request that has a slot.
+        Reserve a connection in each pool for a joined request, if `wait_gen` has given it a slot.
 
-        If it has not used a database after `IDLE_SECONDS`, it may lose them and the slot again.
+        If the request has not used a database after `IDLE_SECONDS`, it may lose the connections and the slot again.
         """
         reservations = work.reservations
         if reservations.state is SlotState.HELD:
@@ -123,7 +137,7 @@ class Admission:
 
     @staticmethod
     def applies_to(scope: Scope) -> bool:
-        """Return False for a transaction that has a thread of its own, and so can simply wait for a connection."""
+        """Return True for a joined request or a transaction in an event loop. Any other simply waits for its pool."""
         return scope.loop is not None or scope.role is ScopeRole.HTTP_CALLEE
 
     def admit_late_gen(self, scope: Scope, resource: Resource[Any]) -> OpGen[None]:
@@ -137,6 +151,7 @@ class Admission:
         if not self.applies_to(scope) or not resource.capacity():
             return
         reservations = scope.work.reservations
+        # The tasks of a transaction share one slot. If another task is already waiting for it, poll until it is done.
         while True:
             with self._lock:
                 if scope.has_blocked_loop:
@@ -151,14 +166,14 @@ class Admission:
             yield from self._wait_late_gen(scope, resource)
         self._reserve_connection(reservations, resource)
         if not scope.is_open:
-            reservations.release()  # it has ended while this thread or task was waiting
+            reservations.release()  # the transaction ended during the wait, so nothing else would release these
 
     def _wait_late_gen(self, scope: Scope, resource: Resource[Any]) -> OpGen[None]:
         """Wait for a slot, or continue without one if the caller cannot wait."""
         reservations = scope.work.reservations
         try:
             if holds_lock(scope.node):
-                promote_lock_holder(scope.work)
+                promote_lock_holder(scope.work)  # raise its rank, because the slots' holders may need that lock
             yield from self.wait_gen(scope.work)
         finally:
             with self._lock:
@@ -166,6 +181,7 @@ class Admission:
         with self._lock:
             if reservations.state in (SlotState.HELD, SlotState.UNADMITTED):
                 return
+            # `wait_gen` returned without a slot, because waiting would have blocked the event loop.
             if not self._unadmitted.acquire(blocking=False):
                 raise Overloaded(
                     f"too many transactions are using {resource.name!r} at once, and waiting for them would block the "
@@ -178,13 +194,14 @@ class Admission:
             self._reserve_connection(reservations, resource)
 
     def _reserve_connection(self, reservations: Reservations, resource: Resource[Any]) -> None:
-        """Set aside one of the pool's connections, or let the pool open another one if only its last is left."""
+        """Reserve one of the pool's connections, or let the pool open an extra one if only its last is left."""
         capacity = resource.capacity()
         if not capacity:
             return
         pool = (resource.name, capacity)
         if pool not in self._spare_connections:
-            self._spare_connections.setdefault(pool, threading.Semaphore(capacity - 1))  # the first thread wins
+            # The last connection is never reserved. `setdefault` keeps the first semaphore if two threads get here.
+            self._spare_connections.setdefault(pool, threading.Semaphore(capacity - 1))
         spare = self._spare_connections[pool]
         release = spare.release if spare.acquire(blocking=False) else resource.extend_pool()
         reservations.add_connection(resource.name, release)

@@ -1,17 +1,25 @@
 """
 The background work for transactions: finishing interrupted commits, and recovering the branches of dead processes.
 
-A *branch* is the part of a transaction in one resource, such as a database. It is *in doubt* while it is prepared and
-its outcome is not known here.
+A *resource* is a registered database, or the journal of a hosted service. A *branch* is the part of a transaction in
+one resource, and is named by the transaction's id (*gtid*) and its own (*bqual*). In a two-phase commit, each branch is
+first *prepared*, then the cluster's log records the outcome, and then each branch is *finished*, which means committed
+or rolled back. A prepared branch keeps its rows locked, so some process must finish it even if its own has died. It is
+*in doubt* while its outcome is not known here.
 
-The agent's thread starts when it is first needed. A process with a member always runs it, so that some process always
-sweeps. Once a second it hands the work that is due to a pool, so that a database that hangs does not delay anything
-else. The work itself is in `coordlib.txn.recovery`:
+The agent has five kinds of job, whose logic is in `coordlib.txn.recovery` and `coordlib.txn.service_branches`:
 
+* `finish_later` takes over a commit or a rollback that this process began but could not complete.
 * A *search* lists the prepared branches in a resource, and finishes those whose outcome is known.
-* A *sweep* finds branches that the log still waits for although they have finished, or their callee has died.
-* A *forget* command removes a finished branch from the log's records. Until then, the branch's locks cannot
-  be granted to another holder, and its transaction's events are not delivered.
+* A *forget* command tells the log that a branch has finished. Until then, the log lists the branch as *pending*, its
+  transaction's locks cannot be granted to another holder, and the transaction's events are not delivered.
+* A *sweep* forgets the branches that are still pending although they have finished, or their process has died.
+* An *inquiry* concerns work that this process does as a *callee*, in another application's transaction. It asks the log
+  for the outcome of prepared work, and rolls back unprepared work that has timed out or lost its caller.
+
+The agent's thread starts when it is first needed. A process that runs a cluster member always starts it, so that some
+process always sweeps. Once a second, the thread hands the jobs that are due to a pool, so that a database that hangs
+does not delay anything else.
 """
 
 from __future__ import annotations
@@ -98,9 +106,9 @@ class _FinishedBranches:
         self.pending: list[tuple[bytes, bytes]] = []  # the gtid and bqual of each branch
         self.is_sending = False
         self._node = node
-        self._count = count
+        self._count = count  # increments the counter with the given name
         self._lock = threading.RLock()
-        self._due_ms = 0
+        self._due_ms = 0  # from this time on, a batch is sent even if it is not full
 
     def add(self, branches: Sequence[tuple[bytes, bytes]]) -> bool:
         """Queue finished branches for removal. Return True if the caller should now call `flush`."""
@@ -119,7 +127,7 @@ class _FinishedBranches:
                 self._node.run_in_background(self.send_gen(FOREVER_MS))
             except BaseException as error:
                 self.is_sending = False
-                if not isinstance(error, ClusterClosed):  # in that case, `RecoveryAgent.close` sends them
+                if not isinstance(error, ClusterClosed):  # `RecoveryAgent.close` sends what is left in the queue
                     raise
 
     def send_gen(self, deadline_ms: int) -> OpGen[None]:
@@ -131,6 +139,7 @@ class _FinishedBranches:
                 del self.pending[:FORGET_BATCH_MAX]
             try:
                 if batch:
+                    # `ALL_HIGHEST` sends the command to every shard.
                     yield Request(RequestKind.COMMAND, Transactions.forget.encode(batch), deadline_ms, to=ALL_HIGHEST)
                     self._count("log_entries_lazy")
                 has_more = len(self.pending) >= FORGET_BATCH_MAX
@@ -146,7 +155,7 @@ class _SearchState:
         self.lock = threading.RLock()  # so that an older search cannot overwrite the result of a newer one
         self.due_ms = 0
         self.in_doubt: list[InDoubt] = []
-        self.error = ""
+        self.error = ""  # why the latest search failed, or "" if it succeeded
 
 
 class RecoveryAgent:
@@ -156,6 +165,8 @@ class RecoveryAgent:
     It is thread-safe, and implements `coordlib.txn.recovery.Recovery`.
 
     Attributes:
+        context: The clock, callbacks and counters with which commits in this process reach the agent.
+        call_later: Runs a function on one of the agent's threads. It neither blocks nor raises.
         resources: The registered resources, by name.
         service_branches: This process's work for the transactions of other applications, if it has any.
     """
@@ -170,23 +181,31 @@ class RecoveryAgent:
         self.service_branches: ServiceBranches | None = None
         self._node = node
         self._lock = threading.RLock()
-        self._running: set[bytes] = set()  # gtids that their initiator is still working on
+
+        # The transactions of this process.
+        self._running: set[bytes] = set()  # gtids that this process has begun, and is still working on
         self._unfinished: set[bytes] = set()  # gtids that `finish_later` is working on
         self._finished = _FinishedBranches(node, self.count)
+
+        # The state of the periodic jobs.
         self._searches: dict[str, _SearchState] = {}
         self._is_checking_callers = False
         self._sweep_due_ms = 0
-        # The branches that were pending at the last sweep.
         self._swept: frozenset[tuple[bytes, bytes]] = frozenset()
+
+        # The threads and tasks that run the jobs.
         self._helpers = WorkerPool("coordlib-transactions-help", HELPERS, on_error=_log_failure)
-        self.call_later = self._helpers.submit  # neither blocks nor raises
-        # A separate pool, because waiting for a dead participant can take a minute and a half.
+        self.call_later = self._helpers.submit
+        # `finish_later` has its own pool, because waiting for a dead participant can take a minute and a half.
         self._recovery_pool = WorkerPool("coordlib-transactions-finish", RECOVERY_THREADS, on_error=_log_failure)
-        # Hooks and asynchronous connections may wait for a blocked event loop, so each such branch gets a thread.
+        # An inquiry that runs hooks or uses an asynchronous connection may have to wait for a blocked event loop. Each
+        # gets its own thread from this unlimited pool, so that it cannot hold up the other jobs.
         self._loop_waiters = WorkerPool(
             "coordlib-transactions-help", sys.maxsize, idle_seconds=POLL_SECONDS, on_error=_log_failure
         )
-        self._tasks: set[asyncio.Task[None]] = set()  # event loops keep only weak references
+        self._tasks: set[asyncio.Task[None]] = set()  # kept alive here, because event loops only refer to them weakly
+
+        # The agent's own thread. An item in `_wake` ends its pause early.
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._is_closed = False
@@ -197,21 +216,21 @@ class RecoveryAgent:
         """
         Start searching `resource` for prepared branches periodically, in place of an earlier resource with its name.
 
-        Raise `UsageError` if that resource is of another class.
+        Raise `UsageError` if the earlier resource is of another class.
         """
         with self._lock:
             earlier = self.resources.get(resource.name)
             if earlier is not None and type(earlier) is not type(resource):
                 raise UsageError(f"another resource named {resource.name!r} is already registered here")
             self.resources[resource.name] = resource
-            self._search_state(resource).due_ms = 0
+            self._search_state(resource).due_ms = 0  # search it at once
         self.start()
 
     def check_registered(self, resource: Recoverable) -> None:
         """Raise `UsageError` if `resource` is not registered, because its branches could then never be recovered."""
         name = resource.name
         if self.resources.get(name) is not resource:
-            self._node.register_now(name)
+            self._node.register_now(name)  # the application may have declared it, with the registration still pending
         if (registered := self.resources.get(name)) is None:
             raise UsageError(
                 f"{resource!r} is not registered: pass it to cluster.resource(...) first, "
@@ -220,7 +239,7 @@ class RecoveryAgent:
         if registered is resource:
             return
         if isinstance(resource, FrameworkResource) and resource.rely_on(registered):
-            return
+            return  # an ORM's resource was replaced by one for the same database, whose searches will find its branches
         raise UsageError(
             f"{resource!r} is not registered, because another resource has taken its name. Use the one that was "
             "registered last, and give different databases different names"
@@ -243,6 +262,7 @@ class RecoveryAgent:
 
     @property
     def process_name(self) -> str:
+        """The name under which the log lists this process's branches. It is derived from the current session."""
         return process_name_of(self._node.driver.view.session_id)
 
     def forget(self, branches: Sequence[tuple[bytes, bytes]]) -> None:
@@ -250,7 +270,7 @@ class RecoveryAgent:
         if self._finished.add(branches):
             self._flush()
         elif self._thread is None:
-            self.start()
+            self.start()  # the thread flushes the queue once a second
 
     def _flush(self) -> None:
         if not self._is_closed:
@@ -282,7 +302,7 @@ class RecoveryAgent:
                 )
         finally:
             self._unfinished.discard(unfinished.gtid)
-            self._flush()  # a lock may be waiting for its branches
+            self._flush()  # without delay, because the transaction's locks stay taken until its branches are forgotten
 
     def stats(self) -> dict[str, Any]:
         """Return this process's transaction counters, including the number of transactions known to be in doubt."""
@@ -360,7 +380,7 @@ class RecoveryAgent:
                 self._wake.get(timeout=POLL_SECONDS)
 
     def _start_due_inquiries(self, branches: ServiceBranches) -> None:
-        """Look after this process's branches as a callee: inquire about those that are due, and check their callers."""
+        """Start the inquiries that are due, and a check whether the callers of unprepared work are still alive."""
         for branch in branches.due():
             self._inquire_later(branches, branch)
         if self._is_checking_callers:
@@ -400,7 +420,7 @@ class RecoveryAgent:
     def _search_and_reschedule(self, resource: Recoverable) -> None:
         is_settled = False
         try:
-            if self._node.is_launched():
+            if self._node.is_launched():  # see `_sweep_and_reschedule`
                 is_settled = self.search(resource)
         finally:
             interval_ms = SEARCH_EVERY_MS if is_settled else SEARCH_AGAIN_MS
@@ -408,7 +428,8 @@ class RecoveryAgent:
 
     def _sweep_and_reschedule(self) -> None:
         try:
-            if self._node.is_launched():  # after a failed start, only the application may try again
+            # Using a node whose start has failed would start it again, which only the application may do.
+            if self._node.is_launched():
                 self.sweep()
         except (NoQuorum, Overloaded):
             pass  # the next sweep tries again, and the outage is logged elsewhere
@@ -427,7 +448,11 @@ class RecoveryAgent:
 
     def search(self, resource: Recoverable, stalled: Mapping[bytes, int] = {}) -> bool:
         """
-        Finish the prepared branches in one resource. Return True if none remains in doubt. See `recover_gen`.
+        Finish the prepared branches in one resource. Return True if the search succeeds and none remains in doubt.
+
+        Args:
+            stalled: The deadlines, by gtid, of transactions whose event loop is blocked. A search normally skips the
+                transactions that this process is still working on, but it does not skip these.
 
         Raises:
             ClusterClosed, FatalError: The node has stopped. Other errors are only logged.
@@ -436,7 +461,7 @@ class RecoveryAgent:
         with search.lock:
             try:
                 if isinstance(resource, JournalResource):
-                    resource.deliver_outcomes()
+                    resource.deliver_outcomes()  # repeat any of the service's `commit` or `abort` calls that failed
                 in_doubt = self._node.run(recover_gen(resource, self, stalled))
             except Exception as error:
                 # A journal's `StorageFailed` is about its own file, and does not mean that the node has stopped.
@@ -447,7 +472,7 @@ class RecoveryAgent:
                 return False
             _log_search(resource, search, error="")
             if in_doubt:
-                self._node.run(self.gtids.ensure_time_gen())  # for their age in `stats`
+                self._node.run(self.gtids.ensure_time_gen())  # `stats` needs the cluster's time to report their age
             _log_in_doubt(resource, search.in_doubt, in_doubt)
             search.in_doubt = in_doubt
             return not in_doubt

@@ -1,13 +1,19 @@
 """
-Finishing a transaction that another application began: the callee votes, and the initiator decides.
+Ending a transaction block in a *callee*, a process that serves a call within another application's transaction.
 
-A callee's work is a `ServiceBranch`, whichever way the call arrived. The two kinds differ only in when they vote. A
-service may be called several times, and votes later, when the initiator asks it. An HTTP callee serves one request, and
-sends its vote with the response. `coordlib.txn.service_branches` prepares both, and commits or rolls them back when the
-outcome is known.
+The *initiator*, which began the transaction, decides its outcome. A callee only *votes*: it prepares its databases for
+a two-phase commit, and answers yes, no, or read-only if it wrote nothing. Its work in the transaction is its *branch*,
+a `ServiceBranch`. `Lifecycle` ends the block by calling a `Finisher`, and this module has one for each kind of callee:
+
+* `ServiceCallee` is for a hosted service, which may be called several times and votes later, when the initiator asks.
+* `HttpCallee` is for one HTTP request, which sends its vote with the response.
+
+`coordlib.txn.service_branches` prepares both kinds of branch, and commits or rolls them back once the outcome is known.
 
 The initiator only sends the outcome to branches that have voted yes. A callee that has written nothing may still need
-the outcome, for its hooks for example. It then enlists a `Listener`, a participant without data that votes yes.
+the outcome: for its *hooks* (the application's `on_commit` and `on_abort` functions), for its locks, or for *jobs* that
+it has submitted to a thread pool and that may wait for the commit. It then adds a `Listener` to its branch, which is a
+participant without data that always votes yes.
 """
 
 from __future__ import annotations
@@ -49,9 +55,10 @@ log = logging.getLogger("coordlib")
 
 BLOCKING_VOTE_SECONDS: Final = 0.5
 """
-How long a vote may block the event loop if the handler has blocked it too, as its own commit would have done.
+How long the event loop waits for the vote without running other tasks, if the handler has used a blocking database.
 
-Otherwise, the next request could start to wait for the handler's rows before the vote has been sent.
+Otherwise, the next request could block the loop while it waits for this handler's rows. The vote could then not be
+sent, and the rows would stay locked. Without coordlib, the handler's own commit would have blocked the loop as well.
 """
 
 HOOKS_SECONDS: Final = 1.0
@@ -71,6 +78,7 @@ def log_late_call(branch: ServiceBranch, name: str, now_ms: int) -> None:
 
 
 def _refuse_write(branch: ServiceBranch) -> UsageError:
+    """Prevent the commit because the callee has tried to write to a map, and return the error to raise."""
     branch.refuse(_NO_CHANGES)
     return TransactionRefused(_NO_CHANGES, reason="initiator-only")
 
@@ -89,8 +97,10 @@ class _Subscribers:
         self._activities = node.activities
 
     def __call__(self, is_committed: bool | None) -> None:
+        """Run the on-commit or on-abort hooks. `is_committed` is None if the outcome is unknown."""
+        # `close()` waits for activities. Add this one before the branch's own ends, so that there is no gap.
         activity = Activity(self._activities, ActivityKind.HOOK, "the hooks of a transaction")
-        self._activities.add(activity)  # before the branch's own activity ends
+        self._activities.add(activity)
 
         def run_hooks() -> None:
             try:
@@ -99,7 +109,8 @@ class _Subscribers:
             finally:
                 activity.end()
 
-        # A thread that is reused would pass one tenant's thread-locals on to the next.
+        # Use a new thread, because a pooled one would pass thread-locals, such as the application's current tenant,
+        # from the hooks of one transaction to those of the next.
         thread = DaemonThread(run_hooks, name="coordlib-hooks")
         try:
             thread.start()
@@ -109,6 +120,7 @@ class _Subscribers:
             thread.join(HOOKS_SECONDS)
 
     def _run(self, activity: Activity, hooks: OpGen[None], loop: asyncio.AbstractEventLoop | None) -> None:
+        """Run the hooks of one call in `loop` and wait for them, or run them on this thread if `loop` is None."""
         activity.loop = loop
         activity.enter()
         if loop is None:
@@ -148,11 +160,14 @@ class _Callee:
         self._node = node
         self._branch = branch
         self._driver = sender(node)
-        # The locks belong to the branch, so they outlast this call and are released when the branch ends.
+
+        # The locks belong to the branch, so all its calls share them, and they are released when the branch ends.
         locks = branch.locks if isinstance(branch.locks, TransactionLocks) else TransactionLocks(node, branch)
         self._locks = locks
         branch.locks = locks
-        enter_keeper(locks)
+        enter_keeper(locks)  # the branch retains any lock that the handler takes from here on
+
+        # Install a callee's integrations with web servers, and warn of set-ups that could lose hooks or messages.
         triggers.MAY_BE_CALLEE.fire()
         uwsgi.warn_of_abrupt_stop()
         triggers.SERVING_CALL.fire()
@@ -187,6 +202,7 @@ class ServiceCallee(_Callee):
 
     def flush_gen(self) -> OpGen[None]:
         branch = self._branch
+        # Send the ORM sessions' pending changes to their databases.
         while self._node.clock() < branch.expires_ms:
             flush = next_flush(branch.participants)
             if not flush:
@@ -194,20 +210,23 @@ class ServiceCallee(_Callee):
             yield flush
         self.scope.check_sessions()
         if self.scope.hooks.need_outcome or self.scope.has_running_jobs:
-            if branch.on_outcome is None:
-                # The outcome is only sent to branches that vote yes.
+            if branch.on_outcome is None:  # otherwise an earlier call has already added a listener
                 session = yield from self._node.component(Coordinator).gtids.session_gen()
                 branch.enlist(Listener(branch.name_branch(LISTENERS.tag), session))
             self._subscribe()
         else:
-            self.scope.hooks.on_added = self.scope.check_active  # a late message would never be published
+            # This call will not receive the outcome. A hook that is added after it has returned, for example to send a
+            # task queue's message, would never run, so make adding one raise an error.
+            self.scope.hooks.on_added = self.scope.check_active
 
     def finish_gen(self) -> OpGen[None]:
-        # The thread may serve another transaction next, which a `scoped_session` would give the same session.
+        # This thread may serve another transaction next, and SQLAlchemy's `scoped_session` would then reuse the same
+        # ORM session. So make the sessions forget this call's objects.
         return self.scope.reset_sessions_gen(is_aborted=False)
 
     def fail_gen(self, error: BaseException) -> OpGen[None]:
-        # `ServiceBranches` receives the error, and dooms the branch. It will not vote yes, so it needs no listener.
+        # The error propagates to `ServiceBranches`, which prevents the branch from committing. The on-abort hooks run
+        # when the branch is rolled back, so they need no listener.
         if self.scope.hooks.need_outcome:
             self._subscribe()
         return self.scope.reset_sessions_gen(is_aborted=True)
@@ -217,7 +236,7 @@ class ServiceCallee(_Callee):
 
 
 class _Ballot(Protocol):
-    """The object that takes a callee's vote back to its caller. `exports` implements it."""
+    """The object that puts an HTTP callee's vote in its response. `exports._Request` implements it."""
 
     def explain_oversize(self, vote: ServiceReply) -> str:
         """Return an error message if the response has no room for `vote`, or "" otherwise."""
@@ -229,7 +248,9 @@ class _Ballot(Protocol):
 @dataclass
 class _RequestFailure:
     """
-    The `FailureRecorder` of a joined request. After a failure, it votes to abort, or read-only if it wrote nothing.
+    The record of why an HTTP callee's handler has failed, which implements `FailureRecorder`.
+
+    A request that has failed votes no, or read-only if it wrote nothing.
 
     Attributes:
         reason: The first failure, or "" if there has been none.
@@ -247,7 +268,8 @@ class _RequestFailure:
                 self._branch.has_conflict = True
             is_expected = is_conflict or timeout_note_of(why)
             first_line = quote_error(why).splitlines()[0]  # this goes to the caller, in a header
-            # `loggable` recognises this prefix, and keeps the message of the application's exception out of the log.
+            # An unexpected exception's message may contain private data. `txn.aborts.loggable` recognises the words
+            # "raised SomeError: ", and keeps what follows them out of the log.
             reason = first_line if is_expected else f"it raised {first_line}"
         else:
             reason = why
@@ -263,7 +285,7 @@ class HttpCallee(_Callee):
     The `Finisher` for a request that carries an exported transaction. It prepares the branch and votes.
 
     Args:
-        session: The session to which the outcome will be sent.
+        session: The id of this process's session in the cluster, to which the outcome will be sent.
         ballot: Receives the vote at the end of the block.
         loop: The event loop in which the hooks of an `AsyncCluster` run.
     """
@@ -289,7 +311,7 @@ class HttpCallee(_Callee):
 
     def flush_gen(self) -> OpGen[None]:
         if self._failure.reason:
-            return
+            return  # a failed request will not vote yes, so there is nothing to flush or to listen for
         try:
             yield from self.scope.before_commit_gen()
             self.scope.buffer.check_open()
@@ -307,29 +329,39 @@ class HttpCallee(_Callee):
         return self._node.instruments.measure(self._vote_gen(), "transactions.vote", gtid=self._branch.gtid)
 
     def fail_gen(self, error: BaseException) -> OpGen[None]:
+        """Vote on a request that has raised `error`, unless the error came from the voting itself."""
         if not self._is_voting:
             self._failure.fail(error)
             if not isinstance(error, Exception):
-                self._branch.doom(self._failure.reason)  # it was interrupted, so it must not prepare
+                # A failed request normally prepares, to find out whether it has written. An interrupted one must not.
+                self._branch.doom(self._failure.reason)
             yield from self.finish_gen()
 
     def _vote_gen(self) -> OpGen[None]:
-        """Prepare the branch and cast its vote. Unless that is yes, the branch has ended, so run the on-abort hooks."""
+        """Prepare the branch and cast its vote. Any vote but yes (`VOTED`) ends the branch, and runs on-abort hooks."""
         self._is_voting = True
-        triggers.SERVING_CALL.fire()  # the handler may just have imported a task queue
-        self.scope.hooks.on_added = self._subscribe  # the rest of the request may still send messages
+        triggers.SERVING_CALL.fire()  # again, because the handler may have imported a task queue in the meantime
+        # The request may continue after the vote, and a task queue's message that it sends then adds another hook.
+        self.scope.hooks.on_added = self._subscribe
         if self.scope.hooks.need_outcome:
             self._subscribe()
+
         voting = self._branches.vote_gen(self._branch, self._failure.reason, self._ballot.explain_oversize)
         blocking_seconds = BLOCKING_VOTE_SECONDS if self.scope.has_blocked_loop else 0
         vote = yield from without_loop_gen(self.scope, self._driver, voting, blocking_seconds=blocking_seconds)
-        self._branch.reservations.release()
+        self._branch.reservations.release()  # admit the next request that is waiting for database connections
         self._ballot.cast(vote, self._failure.reason)
+
+        # The ORM sessions must not show their next user rows that were rolled back, or that still may be. If a
+        # middleware is still serving the request, `Scope.serving_request` expires them at its end instead.
         if self._failure.reason or vote.status not in (Status.VOTED, Status.READ_ONLY):
             yield from self.scope.reset_sessions_gen(is_aborted=True)
         elif not self.scope.is_current_request:
             self.scope.expire_sessions()
-        if vote.status == Status.READ_ONLY:  # the caller may well commit
+
+        if vote.status == Status.READ_ONLY:
+            # The caller may still commit, but this branch will not receive the outcome. Its messages are therefore
+            # dropped. Without a failure, they must have been added after `flush_gen` found no need for a listener.
             why = self._failure.reason or "it came late"
             self.scope.hooks.log_dropped(f"its request is not part of the commit: {why}")
         if vote.status != Status.VOTED:
@@ -337,5 +369,6 @@ class HttpCallee(_Callee):
 
     def abandon(self) -> None:
         if not self._is_voting:
-            abandon_branches(self._branch.participants)  # the server moves on to its next request
+            # Detach the databases from the application's connections, which the server's next request may use.
+            abandon_branches(self._branch.participants)
             self._branches.give_up(self._branch)

@@ -1,8 +1,12 @@
 """
 The coordinator, which holds what all transactions of a cluster object share.
 
-It gives a transaction its global id (gtid) once a database or a service takes part. Because it knows the registered
-resources, it can also tell whether a driver's exception means a conflict or a timeout, and in which database.
+It has two jobs of its own. It gives a transaction its global id (*gtid*) once a database or a service takes part. It
+also interprets the exceptions of database drivers, by asking each *resource* (a database that is registered with the
+cluster object) whether it recognises the exception as a conflict or a timeout.
+
+A `Work` is this process's record of one transaction, with its deadline and participants. Its `fault` is the first
+recorded cause of its failure, such as a timeout.
 """
 
 from __future__ import annotations
@@ -35,7 +39,10 @@ class Coordinator:
 
     Attributes:
         agent: The background agent, which also keeps the registered resources.
+        gtids: The source of gtids and of the cluster's time.
         context: The clock, callbacks and counters that the commit protocol needs from this process.
+        admission: Limits the transactions that run at once to what the connection pools can serve.
+        stalls: Finishes the transactions whose event loop is blocked.
     """
 
     def __init__(self, node: Node) -> None:
@@ -53,12 +60,15 @@ class Coordinator:
         work = scope.work
         if work.gtid:
             return
-        scope.buffer.forbid_queueing()  # a participant may lock rows that the head of a retry queue needs
+        # A `@transactional` function may wait at a read until conflicting calls have finished. From now on that could
+        # deadlock, because those calls may need rows that a participant of this transaction has locked.
+        scope.buffer.forbid_queueing()
         gtid, now_ms = yield from self.gtids.mint_gen()
         with self._gtid_lock:
             if not work.gtid:  # otherwise another task was faster, and participants may already know its gtid
                 work.node = self.agent.process_name
                 work.node_tag = node_tag(work.node)
+                # `expires_ms` is the deadline on the local clock, and `deadline_ms` is the same on the cluster's clock.
                 work.deadline_ms = now_ms + max(0, work.expires_ms - self._node.clock())
                 work.gtid = gtid
                 self.agent.began(gtid)
@@ -66,20 +76,21 @@ class Coordinator:
     def is_conflict(self, error: BaseException) -> bool:
         """Return True if `error` was caused by a conflict with another transaction, so that a retry may succeed."""
         if isinstance(error, BaseExceptionGroup):
-            # In a TaskGroup, one task's conflict may have made the others fail.
+            # In a TaskGroup, one task's conflict may have made the others fail, so a single conflict is enough. But a
+            # retry is unsafe if any task's operation may have taken effect.
             return error.subgroup(IndeterminateError) is None and any(map(self.is_conflict, error.exceptions))
         checks = [resource.is_conflict for resource in list(self.agent.resources.values())]
         for cause in causes_of(error):
             if isinstance(cause, IndeterminateError):
-                return False  # it may have committed, and another run would then do the work twice
+                return False  # the operation may have taken effect, and a retry would then do the work twice
             if isinstance(cause, ServiceError):
-                return False  # a service's host would have reported a conflict as such
+                return False  # a conflict inside a service arrives as `TransactionConflict` instead
             if isinstance(cause, TransactionConflict) or any(check(cause) for check in checks):
                 return True
         return False
 
     def describe_conflict(self, work: Work, error: BaseException) -> str:
-        """Return the cause of an abort for an error that `is_conflict` accepts, such as a driver's."""
+        """Describe the conflict behind `error` for the message of an abort. `is_conflict` must be true for `error`."""
         # The application may have wrapped the error in one of its own.
         causes = [cause for cause in causes_of(error) if self.is_conflict(cause)] or [error]
         # Prefer coordlib's own error, and otherwise take the innermost one.
@@ -92,7 +103,8 @@ class Coordinator:
 
     def explain_timeout(self, work: Work, error: BaseException) -> None:
         """Add an explanation to `error` if the timeout of the transaction `work` has caused it."""
-        if work.gtid and self._node.clock() >= work.expires_ms:  # without a gtid, it has no participants
+        # A transaction without a gtid has used no database, so no database can have enforced its timeout.
+        if work.gtid and self._node.clock() >= work.expires_ms:
             add_timeout_note(error, partial(self._note_timeout, work))
 
     def _note_timeout(self, work: Work, error: BaseException) -> str:
@@ -100,12 +112,18 @@ class Coordinator:
         names = self._name_resources(work, lambda resource: resource.is_timeout(error))
         if not names:
             return ""
+        # If a fault is already recorded, the transaction had failed before the statement that raised `error`.
         place = "in" if work.fault is None else "before this use of"
         work.note_fault(work.timeout_fault(f"{names} enforced the timeout: {quote_error(error)}"))
         return f"{TIMED_OUT} {place} {names}. {work.describe_abort('deadline', self._node.clock())}"
 
     def _name_resources(self, work: Work, accepts: Callable[[Recoverable], bool]) -> str:
-        """Name the resources that `accepts` selects, or return "". Those that `work` has enlisted take precedence."""
+        """
+        Return text such as "resource 'a' or resource 'b'" for the resources that `accepts` selects, or "" for none.
+
+        Resources with the same driver recognise the same errors. So if `work` has used any of the selected resources,
+        only those are named.
+        """
         accepted = {resource.name for resource in list(self.agent.resources.values()) if accepts(resource)}
         enlisted = {
             participant.branch.resource.name

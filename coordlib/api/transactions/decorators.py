@@ -5,8 +5,10 @@ One *call* of the function consists of one or more *runs*, each in a new transac
 loop, and `_Call` makes the decisions. Before another run, the call waits in the way that suits the conflict:
 
 * After a conflict over a lock, the next run begins by acquiring the locks that it will need (see `locks`).
-* Otherwise, the call queues behind the other calls that conflict with it (see `api.context.retry_queue`).
-* If it cannot queue, or has queued already, it pauses for a time that grows with each pause.
+* Otherwise, the call joins a cluster-wide *retry queue*, in which conflicting calls take turns. There is one queue for
+  each *subject*, which is the thing that the calls conflict over, such as a map key. While a queue is in use, a run
+  that reads its subject joins the queue too. See `api.context.retry_queue`.
+* If the call cannot queue, or has a conflict although it has queued, it pauses for a time that grows with each pause.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ class Transactional:
 
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
         is_coroutine = check_function(function, _EXAMPLE, needs_async=self.is_async)
-        # The function's own name is the subject for conflicts whose cause is unknown.
+        # If the cause of a conflict is unknown, the call queues behind the other calls of the same function.
         subject: Part = (getattr(function, "__module__", ""), getattr(function, "__qualname__", ""))
         unwritten: set[Part] = set()
         new_call = functools.partial(_Call, self, subject, unwritten)
@@ -85,7 +87,8 @@ class Transactional:
                             for node, name, step in call.lock_steps():
                                 node.run(step, "locks.acquire", name)
                             result = check_result(function, function(*args, **kwargs))
-                        call.end()  # also here, because an interrupt could hit the call in `finally`
+                        # `finally` does this too, but Ctrl-C could interrupt it there. Of two calls, one completes.
+                        call.end()
                         return result
                     except Exception as error:
                         if not call.should_run_again(error):
@@ -132,8 +135,8 @@ class _Call:
     """
     The state of one call of a `@transactional` function, across all its retries.
 
-    Conflicting calls queue up and retry one at a time. The thing that they conflict over, such as a map key, is called
-    a subject. See `coordlib.api.context.retry_queue`.
+    For each run, a wrapper calls `next_run` and `lock_steps`. If the run fails, it calls `should_run_again`, and then
+    either `wait_gen` or `give_up`. It always calls `end` last.
 
     Args:
         subject: The subject to queue on when the cause of a conflict is unknown, as with a conflict in a database.
@@ -147,22 +150,31 @@ class _Call:
         self._node = decorator.node
         self._subject = subject
         self._unwritten = unwritten
+
+        # The latest run. `_initiator` owns its transaction, and is None if the run has joined an outer one instead.
         self._lifecycle: Lifecycle | None = None
-        self._initiator: TransactionInitiator | None = None  # None if the last run joined another transaction
-        self._conflict: Exception | None = None  # the most recent one
-        self._expires_ms = 0  # the deadline for all runs, set after the first conflict
+        self._initiator: TransactionInitiator | None = None
+
+        # What the runs so far have left for the next one.
+        self._conflict: Exception | None = None  # the error of the most recent conflict
+        self._expires_ms = 0  # the deadline for all runs, or 0 until the first conflict
         self._spent_ms = 0  # the time that had been used when the latest run began
         self._retries = 0
         self._pauses = 0
         self._locks = LockHistory()
-        # The activity includes the pauses between the runs, so that `close()` does not mistake a retry for new work.
+
+        # `Cluster.close` refuses new work, but waits for each `Activity` in progress. This one covers the pauses
+        # between the runs too, so that a retry is not mistaken for new work.
         expires_ms = self._node.clock() + decorator.options.timeout_ms
         self._activity = Activity(self._node.activities, ActivityKind.APPLICATION, "a transaction", expires_ms)
+
+        # The ticket is this call's place in the retry queues. A call inside another transaction gets none, because the
+        # outer transaction may be at the head of the queue, or hold something that the call at the head needs.
         self._ticket: RetryTicket | None = None
-        # A nested call does not queue, because the outer transaction may hold the queue lock or something that its
-        # holder needs.
         if innermost_scope() is None:
             self._ticket = RetryTicket(self._node, decorator.options.timeout_ms, unwritten)
+            # A run that cannot wait at a read may be restarted in order to queue. That counts as a retry, so it is only
+            # allowed if the number of retries is unlimited.
             self._ticket.may_restart = decorator.retries is None
 
     def next_run(self) -> Lifecycle:
@@ -194,9 +206,10 @@ class _Call:
 
     def queue_only_between_runs(self) -> None:
         """
-        Keep the reads of this run from waiting for other calls.
+        Keep the reads of this run from waiting in a retry queue.
 
-        In an `async def`, a blocking read would hold up the event loop or a pool thread that those calls need.
+        This is for an `async def` that uses a blocking `Cluster`. A read that waited there would hold up the event loop
+        or a pool thread, which the calls ahead of it in the queue may need.
         """
         if self._initiator is not None:
             self._initiator.scope.buffer.forbid_queueing()
@@ -213,10 +226,11 @@ class _Call:
 
     def should_run_again(self, error: Exception) -> bool:
         """
-        Return True if the attempt that raised `error` should be retried.
+        Return True if the run that raised `error` should be retried, and in that case record the conflict.
 
         Raises:
-            VoteMissing: A callee may have committed independently, so it would be wrong to raise a definite error.
+            VoteMissing: A called application answered without a vote, so it may have committed on its own. This
+                replaces a `DefiniteError`, which would tell the caller that nothing has happened.
             Exception: The last conflict, if the timeout has expired.
         """
         if self._initiator is None:
@@ -226,19 +240,22 @@ class _Call:
             if isinstance(error, DefiniteError):
                 raise VoteMissing.of(record.missing_vote, record.gtid) from error
             return False
+
         fault = fault_of(error) if isinstance(error, TransactionAborted) else None
         has_timed_out = fault is not None and fault.reason == "deadline"
-        # If this call still has time, the timeout is that of an inner transaction.
+        # If a retry has timed out, report the earlier conflicts too. The clock is checked because `error` could also be
+        # the timeout of an independent transaction that the function has begun.
         if has_timed_out and self._conflict is not None and self._node.clock() >= self._expires_ms:
             raise self._out_of_time(fault)
         if not self._node.component(Coordinator).is_conflict(error):
             return False
         if has_timed_out and self._node.clock() >= record.expires_ms:
-            return False
-        if not self._locks.may_run_again(record):
+            return False  # the conflict, such as a wait for a lock, lasted until the deadline, and `error` says so
+        if not self._locks.may_run_again(record):  # the retries are used up, or an ORM took part
             if self._decorator.retries is None:
                 error.add_note(_NOT_RUN_AGAIN)
             return False
+
         self._conflict = error
         if not self._expires_ms:
             self._expires_ms = record.expires_ms
@@ -249,7 +266,7 @@ class _Call:
 
     @property
     def driver(self) -> RequestDriver:
-        """The request driver for `wait_gen`, which sends to the shard that the last attempt used."""
+        """The request driver for `wait_gen`, which sends to the shard that the latest run used."""
         assert self._initiator is not None
         shard = self._initiator.scope.buffer.shard
         return sender(self._node, lambda: shard)
@@ -265,7 +282,8 @@ class _Call:
         if self._ticket is not None:
             has_queued = yield from self._ticket.take_gen(buffer.shard, subject)
         if not has_queued:
-            # The other writer does not queue, so back off to avoid loading the cluster with futile runs.
+            # Either this call cannot queue, or it has queued and still had a conflict, with a writer that does not use
+            # the queue. Back off, to avoid loading the cluster with futile runs.
             pause_ms = backoff(self._pauses, BACK_OFF_MS, BACK_OFF_MS_MAX)
             self._pauses += 1
             left_ms = self._expires_ms - self._node.clock()
@@ -289,7 +307,7 @@ class _Call:
             summary = self._node.component(Coordinator).describe_conflict(record, conflict)
             cause_with_key = ""
         if timeout is not None and 2 * self._spent_ms < record.timeout_ms:
-            # The conflicts took less time than the latest run.
+            # The earlier runs used less than half of the timeout, so blame what delayed the latest run instead.
             summary = timeout.summary
             cause_with_key = ""
         noun = "conflicts" if self._retries > 1 else "conflict"
@@ -302,7 +320,8 @@ class _Call:
         if isinstance(conflict, TransactionConflict):
             error.__cause__ = conflict.__cause__
             return error.with_traceback(conflict.__traceback__)
-        add_explanation(conflict, error.message)  # the application expects its driver's class
+        # The conflict came from a database driver. Keep its exception, because the application may catch that class.
+        add_explanation(conflict, error.message)
         return conflict
 
     def give_up(self, error: Exception) -> None:
@@ -311,7 +330,7 @@ class _Call:
             self._initiator.report_failure(error)
 
     def end(self) -> None:
-        """Clean up after the last attempt, even if it was interrupted, and unblock any calls queued behind this one."""
+        """Clean up after the last run, even if it was interrupted, and unblock any calls queued behind this one."""
         if self._lifecycle is not None:
             self._lifecycle.abandon()
         # Break the reference cycles: both of these refer back to this object.
@@ -326,7 +345,7 @@ class _Call:
         self._update_unwritten(self._ticket.subjects)
 
     def _update_unwritten(self, subjects: list[Part]) -> None:
-        """Record for later calls which of the `subjects` that this call has queued for it did not write in the end."""
+        """Record which of the `subjects` this call queued for needlessly, because it committed no write to them."""
         if len(self._unwritten) >= UNWRITTEN_MAX:
             self._unwritten.clear()
         last_run = self._initiator

@@ -2,11 +2,21 @@
 Adding a database to a transaction, which is called *enlisting* it.
 
 A *resource* is a database that is registered with the cluster object, and a *branch* is one transaction's work in it.
-The application enlists a resource with `Transaction.enlist`, and an ORM does so by itself through an `AutoEnlister`.
-Either way, the first use opens a branch, and later uses get the same one.
+The application enlists a resource with `Transaction.enlist`, and an ORM does so automatically through an
+`AutoEnlister`. Either way, the first use opens a branch, and later uses get the same one.
 
-The parameter `using` is the application's own connection, or `...` if there is none.
-None is refused, because it is what Django has in place of a connection that is not open.
+Most functions here take these two parameters:
+
+* `scope` is the state that all the code in one transaction shares in this process. `scope.work` has the transaction's
+  global id (*gtid*), deadline and branches, and `scope.buffer` has its reads and writes of maps, counters and streams.
+* `using` is the application's own connection, or `...` if the resource should provide one. None is refused, because it
+  is what Django has in place of a connection that is not open.
+
+A *callee* is a process that has joined another application's transaction. If it cannot enlist a resource, that also
+prevents the commit (`refusing_if_callee`), because its caller might never see the exception.
+
+The module begins with `install_patches`, which runs before every transaction. The entry points for applications and for
+ORMs follow, and then their shared helpers.
 """
 
 from __future__ import annotations
@@ -41,10 +51,13 @@ S = TypeVar("S", bound=OrmSessions)
 
 def install_patches() -> None:
     """
-    Patch the libraries that have been imported by now, so that no work escapes from a transaction.
+    Patch the libraries that have been imported by now, so that they cannot write outside the transaction unnoticed.
+
+    For example, a job in a thread pool does not inherit the transaction that submitted it.
 
     Raises:
-        ConfigError: A patch that safety depends on does not fit, whether it belongs to this call or an earlier one.
+        ConfigError: A patch that safety depends on does not fit the installed version of its library. This is raised by
+            every call, not only by the one that tried to install the patch.
     """
     _guard_thread_pools()
     triggers.TRANSACTION.fire()
@@ -60,7 +73,9 @@ def _guard_thread_pools() -> None:
 def _find_submitter() -> Scope | None:
     """Return the transaction of a caller that is submitting a job to a thread pool, or None."""
     block = current_context.get().block
-    if block is None or block.is_dropped:  # a dropped transaction is reported by the next operation, not by submit()
+    # `innermost_scope` raises if the application has dropped its transaction without ending it. That error should come
+    # from the application's next use of the cluster, and not from the pool's `submit()`.
+    if block is None or block.is_dropped:
         return None
     return innermost_scope()
 
@@ -96,8 +111,9 @@ def _open_branch(scope: Scope, resource: Resource[Any], using: object) -> Branch
         scope.node.run(coordinator.ensure_gtid_gen(scope))
     arguments = _begin_arguments(coordinator, scope, resource)
     if running_loop() is not None:
-        scope.has_blocked_loop = True
+        scope.has_blocked_loop = True  # this function blocks, and it was called on an event loop's thread
     if using is ... and coordinator.admission.applies_to(scope):
+        # The connection will come from the resource's pool, so wait until the pool can serve another transaction.
         scope.node.run(coordinator.admission.admit_late_gen(scope, resource))
     branch = resource.begin(*arguments) if using is ... else resource.enlist(using, *arguments)
     _check_is_branch(resource, branch)
@@ -106,7 +122,7 @@ def _open_branch(scope: Scope, resource: Resource[Any], using: object) -> Branch
         added = _add(scope, branch)
         return added
     finally:
-        if added is not branch:  # it was refused, or another thread was faster
+        if added is not branch:  # `_add` has raised, or another thread has enlisted the resource first
             branch.rollback()
 
 
@@ -134,7 +150,7 @@ async def _aopen_branch(scope: Scope, resource: Resource[Any], using: object) ->
         added = _add(scope, branch)
         return added
     finally:
-        if added is not branch:  # it was refused, or another task was faster
+        if added is not branch:  # `_add` has raised, or another task has enlisted the resource first
             if isinstance(branch, AsyncBranch):
                 await branch.arollback()
             else:
@@ -143,7 +159,11 @@ async def _aopen_branch(scope: Scope, resource: Resource[Any], using: object) ->
 
 @dataclass(frozen=True)
 class AutoEnlisterFinder:
-    """An implementation of `txn.frameworks.TransactionFinder` for the cluster object of `node`."""
+    """
+    The object through which an ORM's adapter finds the caller's transaction on the cluster object of `node`.
+
+    It implements `txn.frameworks.TransactionFinder`, which documents the methods.
+    """
 
     node: Node
 
@@ -167,13 +187,15 @@ class AutoEnlister:
     """
     An adapter through which an ORM automatically enlists in the current transaction.
 
-    It implements `txn.frameworks.CurrentTransaction`.
+    It gives the adapters in `coordlib.databases` a narrow view of a `Scope`. It implements
+    `txn.frameworks.CurrentTransaction`, which documents the properties and methods.
     """
 
     scope: Scope
 
     @classmethod
     def of(cls, scope: Scope | None) -> AutoEnlister | None:
+        """Wrap `scope`. Return None if there is no transaction, or if it belongs to the parent of a forked process."""
         return None if scope is None or scope.is_inherited else cls(scope)
 
     @property
@@ -216,7 +238,8 @@ class AutoEnlister:
         try:
             self.scope.check_active()
         except UsageError as error:
-            self.scope.work.log_refusal(str(error))  # a task that has outlived its transaction is rarely awaited
+            # Log the error too. A task that has outlived its transaction is rarely awaited, so it could go unnoticed.
+            self.scope.work.log_refusal(str(error))
             raise
 
     def refuse(self, reason: RefusalReason, why: str) -> Exception:
@@ -250,6 +273,7 @@ class AutoEnlister:
             return cast(S, self.scope.sessions)
 
     def before_lock_statement(self, statement: Statement, connection: object) -> None:
+        """Keep the database's advisory locks that `statement` is about to release, or else prevent the commit."""
         work = self.scope.work
         if not self.is_open:
             return
@@ -312,13 +336,17 @@ def _branch_of(scope: Scope, resource: Recoverable | Branch[Any]) -> Branch[Any]
 def _begin_arguments(
     coordinator: Coordinator, scope: Scope, resource: Resource[Any]
 ) -> tuple[bytes, bytes, Callable[[], float]]:
-    """Check that `resource` can join the transaction, and return the arguments for `Resource.begin`."""
+    """
+    Check that `resource` can join the transaction, and return the arguments for `Resource.begin`.
+
+    These are the gtid, the name of the new branch, and a function that returns the seconds left until the deadline.
+    """
     work = scope.work
     clock = scope.node.clock
     coordinator.agent.check_registered(resource)
     work.check_can_enlist(resource)
     if clock() >= work.expires_ms:
-        # The resource is about to fail, but is not to blame.
+        # The resource is about to fail for lack of time. Record the true cause first, so that it is not blamed.
         work.note_expiry(f"the time ran out before the application had reached resource {resource.name!r}")
 
     def remaining_seconds() -> float:
@@ -337,11 +365,14 @@ def _add(scope: Scope, branch: Branch[Any]) -> Branch[Any]:
         scope.check_active()  # the transaction may have ended while the branch was being opened
         if (earlier := _branch_of(scope, branch.resource)) is not None:
             return earlier
+        # Using both a database and maps, counters or streams takes a two-phase commit, which a resource such as SQLite
+        # cannot prepare for. Raise now if they have been used, and through `refuse_use` below if they are used later.
         if not branch.resource.can_prepare and scope.buffer.is_used:
             check_can_prepare(branch.resource)
         scope.work.enlist(branch)
-        if isinstance(branch, FrameworkBranch):
+        if isinstance(branch, FrameworkBranch):  # the branch of an ORM
             branch.is_callee = scope.role is not ScopeRole.INITIATOR
+            # A rollback does not restore an ORM's objects, so `@transactional` must not run its function again unasked.
             scope.work.has_orm = True
             scope.buffer.forbid_restart()
         if not branch.resource.can_prepare:
@@ -360,7 +391,8 @@ def _open_on_own_connection_gen(open_branch: Callable[[], Branch[Any]]) -> OpGen
         yield Do(lambda: opened.append(open_branch()))
     except asyncio.CancelledError:
         if opened:
-            yield Together([Do(opened[0].rollback)])  # so that its error does not replace the cancellation
+            # `Together` returns errors instead of raising them, so a failed rollback cannot hide the cancellation.
+            yield Together([Do(opened[0].rollback)])
         raise
     return opened[0]
 
@@ -373,7 +405,8 @@ async def _open_in_thread(scope: Scope, open_branch: Callable[[], Branch[Any]]) 
         if not opened.cancelled() and opened.exception() is None:
             agent.call_later(opened.result().rollback)
 
-    # This may wait for a connection whose current user needs the loop's thread pool, so it gets a thread of its own.
+    # Opening may wait for a connection, whose current user may need the loop's thread pool in order to return it. So
+    # start a new thread instead of occupying one of that pool.
     future = asyncio.wrap_future(Context().run(start_thread, open_branch, "coordlib-io"))
     try:
         return await asyncio.shield(future)

@@ -1,18 +1,26 @@
 """
 Exporting a transaction with a request, and joining it in the process that serves the request.
 
-::
+This lets an HTTP request commit or roll back together with the transaction of the process that sends it. The adapters
+in `coordlib.contrib` do the following for each request, with the *caller* on the left and the *callee* on the right::
 
     with cluster.export_transaction("Reserve") as call:          tx = cluster.join_transaction(header, "Reserve")
         response = send(request, call.header)                    with tx:
         call.receive(response.vote)                                  response = handle(request)
                                                                  response.vote = tx.vote
 
-The caller sends a *header* that names its transaction. The callee prepares its databases, and answers with a *vote*
-that says whether it can commit. Both are *sealed*, which means signed with a key derived from the cluster's secret.
+The caller sends a *header* that names its transaction by its global id (*gtid*). The callee prepares its databases for
+a two-phase commit, and answers with a *vote* that says whether it can commit. The header and the vote are *sealed*,
+which means signed with a key derived from the cluster's secret, but not encrypted. A vote has one of these statuses:
 
-`callee.HttpCallee` makes the vote, `coordlib.txn.exports` defines the header and the vote, and `coordlib.contrib` has
-the adapters for HTTP.
+* VOTED: Yes. The vote lists the *branches* that have been prepared, one for the work in each database.
+* READ_ONLY: The callee wrote nothing, and takes no further part.
+* NO, CONFLICT or LATE: The callee has rolled back. CONFLICT means that a retry may succeed, and LATE that the
+  transaction had timed out.
+* UNSURE: A vote is missing, so some process may have ignored the header and committed on its own.
+
+The first half of this module is the caller's side, and the second half is the callee's. `callee.HttpCallee` decides how
+to vote, and `coordlib.txn.exports` defines the format of the header and the vote.
 """
 
 from __future__ import annotations
@@ -81,11 +89,16 @@ By default, nginx accepts 4 KiB of response headers, which the vote shares with 
 """
 
 VOTE_BYTES_MIN: Final = 512  # enough to vote no and say why
-REASON_BYTES_MAX: Final = 1000
+REASON_BYTES_MAX: Final = 1000  # for the text in which a negative vote says why
 
 
 class _Keys:
-    """The component that holds the keys for signing transaction headers and votes."""
+    """
+    The keys for signing headers and votes. `node.component(_Keys)` creates one such object for each cluster object.
+
+    Attributes:
+        all: One key for each configured secret. There are several while the secret is being rotated.
+    """
 
     def __init__(self, node: Node) -> None:
         settings = node.observer_settings
@@ -93,11 +106,11 @@ class _Keys:
         keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster, is_client=True)
         self.all = [epoch.export_mac for epoch in keys.epochs if epoch.export_mac is not None]
         keys.wipe()
-        if keys.read_only_claims is not None:
+        if keys.read_only_claims is not None:  # this process only has a read-only key
             raise keys.read_only_claims.denial("exporting or joining a transaction")
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
-        pass
+        """Do nothing. The cluster object calls this method on each of its components."""
 
 
 # --- the caller -------------------------------------------------------------------------------------------
@@ -132,12 +145,17 @@ class ExportedCall:
         self._description = f"{self._callee.label} at {service.rstrip('/')}" if service else self._callee.label
         self._began_ms = scope.node.clock()
         self._finish_measurement: Finish = ignore_result
+
+        # A call cannot see the uncommitted writes of an earlier call to the same service, so it must not be sent. The
+        # check compares the calls in the history, which is why this call is added to the history first.
         scope.work.calls.note_sent(self._callee, current_context.get().independent_calls_id, service)
         if why := scope.work.calls.explain_missed_write():
             scope.work.refuse(why)
             raise TransactionRefused(
                 f"this request was not sent, and the transaction will abort: {why}", reason="missed-write"
             )
+
+        # From here on, the transaction cannot commit without the callee's vote.
         scope.work.is_exported = True
         scope.work.participants.append(self._callee)
 
@@ -151,13 +169,16 @@ class ExportedCall:
         failure = "no-answer" if is_unanswered else ""
         self._finish_measurement(Result(failure))
         if is_unanswered:
-            work.calls.note_answered(self._callee, work.participants)  # or a retry would count as a parallel call
+            # The call is over although no answer came. If the history showed it as still running, a retry of the
+            # request would count as a parallel call.
+            work.calls.note_answered(self._callee, work.participants)
         if not isinstance(error, Exception) or isinstance(error, CoordError):
-            return
+            return  # success, an interrupt and coordlib's own errors need no explanation
         if self._is_late:
             raise self._timed_out() from error
         if is_unanswered:
-            # The error's message may contain the URL's query.
+            # The commit will fail for lack of a vote. Record the cause, so that it is reported even if the application
+            # catches `error`. The error's message is left out, because it may contain the URL's query string.
             self._callee.silence = f"{self._description} has not answered: the request raised {type(error).__name__}"
             work.note_veto(self._callee.silence)
             work.note_fault(TransactionFault("vote-no", self._callee.silence))
@@ -190,15 +211,22 @@ class ExportedCall:
         callee = self._callee
         if callee.vote is not None:
             raise UsageError("this call has its vote already: export the transaction once for each request")
+
+        # Without a usable vote, the callee may have committed on its own. That is reported before any other problem,
+        # because an ordinary abort would tell the application that nothing has happened.
         callee_vote = _read_vote(self._scope.node, vote or "", self.header)
         if callee_vote is None:
             callee_vote = CalleeVote(Status.UNSURE, f"{callee.label} answered {description}")
         if callee_vote.status == Status.UNSURE:
             work.missing_vote = callee_vote.payload
             raise VoteMissing.of(callee_vote.payload, work.gtid)
+
+        # Record the vote before raising any error below, because a rollback needs the callee's address from the vote.
         self._scope.check_active()
         work.calls.note_answered(callee, work.participants)
         result = callee.take(callee_vote)
+
+        # A timeout or a conflict is raised at once, whereas an ordinary "no" is left for the commit to raise.
         if callee_vote.status == Status.LATE:
             raise self._timed_out(callee_vote.payload)
         if self._is_late:
@@ -207,10 +235,15 @@ class ExportedCall:
             raise self._timed_out()
         if isinstance(result.error, TransactionConflict):
             raise result.error
+
+        # Keep the duration of the call and the reason for a "no", if any, for the message of a later abort.
         work.note_wait(self._description, self._scope.node.clock() - self._began_ms)
         work.note_veto(self.refusal)
         if callee_vote.status == Status.READ_ONLY:
             work.participants.remove(callee)
+
+        # The vote names the databases that the callee has used, so only now can we tell whether two calls have shared
+        # one. If so, `refuse` logs that and prevents the commit, and `abort_later` returns the error to raise.
         if why := work.calls.explain_missed_write():
             work.refuse(why)
             raise work.abort_later("doomed", why, self._scope.node.clock())
@@ -220,7 +253,9 @@ class ExportedCall:
         return self._scope.node.clock() >= self._scope.work.expires_ms
 
     def _timed_out(self, callee_reason: str = "") -> TransactionAborted:
+        """Prevent the commit because this call has run out of time, and return the error to raise."""
         node = self._scope.node
+        # The deadline in the header came from our estimate of the cluster's time, which may have been wrong.
         node.component(Coordinator).gtids.invalidate_time()
         detail = f": {callee_reason}" if callee_reason else ""
         why = f"{self._description} did not finish in time{detail}"
@@ -228,7 +263,11 @@ class ExportedCall:
 
 
 def note_callee_failure(call: ExportedCall) -> None:
-    """Have the callee's refusal, if any, logged as a failure, even if the application then raises its own exception."""
+    """
+    If the callee voted no, record that as the cause of the transaction's failure. This is for server errors.
+
+    The abort is then logged even if the application raises its own exception, which normally gets no warning.
+    """
     if call.refusal:
         call._scope.work.note_fault(TransactionFault("vote-no", call.refusal))
 
@@ -246,13 +285,14 @@ def export_gen(scope: Scope | None, name: str, service: str = "", path: str = ""
     work = scope.work
     scope.buffer.check_open()
     yield from node.component(Coordinator).ensure_gtid_gen(scope)
-    check_all_can_prepare(work.participants)
+    check_all_can_prepare(work.participants)  # a transaction with a callee always commits in two phases
     if len(work.participants) >= BRANCHES_MAX:
         raise scope.refuse_if_callee(
             "too-large", UsageError(f"a transaction has at most {BRANCHES_MAX} branches and open calls")
         )
     remaining_ms = work.expires_ms - node.clock()
     header = Header(cluster_tag(node.cluster_uuid), work.gtid, work.deadline_ms, remaining_ms, new_execution())
+    # The rank gives the request precedence when the callee is short of database connections (see `context.ranks`).
     header = header.with_rank(rank_of_call(work, holds_lock=holds_lock(node)))
     label = f"{name} {path}" if path else name
     sealed_header = seal(node.component(_Keys).all, header, name)
@@ -322,6 +362,8 @@ class _JoinAttempt:
             why = "the transaction belongs to another cluster with the same name and secret"
             raise AuthenticationError(why, vote=seal(self._keys, CalleeVote(Status.NO, why), self._text))
 
+        # The header gives the deadline in two ways, and each can overstate the time that is left. `remaining_ms` omits
+        # the time in transit, and `left_ms` depends on our estimate of the cluster's time. So take the earlier one.
         expires_ms = min(self._arrived_ms + header.remaining_ms, node.clock() + left_ms)
         if refusal:
             warn_of_refusal(header.gtid, refusal)
@@ -341,7 +383,9 @@ class _JoinAttempt:
         return _Request(node, branch, label, self._text, session)
 
     def _new_branch(self, expires_ms: int) -> ServiceBranch:
+        """Return the record of this request's work, which takes the form of a call to a service without a name."""
         header = self._header
+        # A proxy may deliver the request twice. The random number from `new_execution` tells the two copies apart.
         call = ServiceCall(Verb.CALL, "", header.gtid, new_execution(), deadline_ms=header.deadline_ms)
         process = self._coordinator.agent.process_name
         branch = ServiceBranch(call, process, node_tag(process), expires_ms, timeout_ms=expires_ms - self._arrived_ms)
@@ -358,7 +402,12 @@ class _JoinAttempt:
 
 
 def set_abort_advice(transaction: _CalleeBase, advice: str) -> None:
-    """Make a failed request vote no even if it wrote nothing, with `advice` after the reason. Pass "" to undo that."""
+    """
+    Treat a failure of this request as a server error, or stop doing so if `advice` is "".
+
+    Normally, a request that fails without having written anything votes read-only, so its caller can still commit.
+    After a server error, it votes no instead, logs a warning, and appends `advice` to the reason in its vote.
+    """
     transaction._request.abort_advice = advice
 
 
@@ -367,7 +416,17 @@ def _truncate(text: str, size_bytes: int) -> str:
 
 
 class _Request:
-    """An incoming request that has been accepted. It is the `HttpCallee`'s ballot, and stores the sealed vote."""
+    """
+    An incoming request that has been accepted.
+
+    At the end of the `with` block, `HttpCallee` calls `explain_oversize` to check that its vote fits in the response,
+    and `cast` to hand the vote over. These two methods implement the protocol `callee._Ballot`.
+
+    Attributes:
+        branch: The record of this request's work in the transaction.
+        header: The sealed header that came with the request.
+        vote: The sealed vote, or "" until it has been cast.
+    """
 
     def __init__(self, node: Node, branch: ServiceBranch, name: str, header: str, session: int) -> None:
         self.node = node
@@ -377,8 +436,9 @@ class _Request:
         self.vote_bytes_max = VOTE_BYTES_MAX
         self.abort_advice = ""  # see `set_abort_advice`
         self._description = f"the handler of {name.partition('?')[0]}"
-        self._session = session
-        self._last_sealed: tuple[ServiceReply, str] | None = None  # a vote is usually measured, and then cast
+        self._session = session  # this process's session, to which the caller will send the outcome
+        # The latest argument and result of `_seal`, because `explain_oversize` and `cast` usually seal the same vote.
+        self._last_sealed: tuple[ServiceReply, str] | None = None
 
     def join(self, is_async: bool) -> HttpCallee:
         branches = self.node.component(Host).service_branches
@@ -396,12 +456,12 @@ class _Request:
         )
 
     def cast(self, vote: ServiceReply, failure: str) -> None:
-        """Seal the vote for the response. The reason in a negative vote is shortened to fit."""
+        """Seal the vote for the response. `failure` is the reason why the request failed, or "" if it succeeded."""
         if vote.status == Status.READ_ONLY and failure and self.abort_advice:
             vote = ServiceReply(Status.NO, failure)
         self._log_refusal(vote)
-        if isinstance(vote.payload, str):
-            # A veto, which is a refusal by coordlib or by a further callee, already says what to do.
+        if isinstance(vote.payload, str):  # a negative vote, whose reason may have to be shortened to fit
+            # `branch.veto` is a refusal by coordlib or by a further callee, whose text already says what to do.
             advice = self.abort_advice if vote.status == Status.NO and not self.branch.veto else ""
             # The text may use half of the vote. The rest is for the other fields, the MACs and the overhead of base64.
             room_bytes = min(REASON_BYTES_MAX, self.vote_bytes_max // 2) - len(advice)
@@ -409,7 +469,7 @@ class _Request:
         self.vote = self._seal(vote)
 
     def _log_refusal(self, vote: ServiceReply) -> None:
-        """Log a vote against the commit. It is a warning only after a timeout or a server error."""
+        """Log a negative vote, unless its cause is already logged. Only a timeout or a server error gets a warning."""
         if vote.status == Status.LATE or self.branch.has_timed_out:
             log_late_call(self.branch, self._description, self.node.clock())
         elif vote.status in (Status.NO, Status.CONFLICT) and not self.branch.logged:
@@ -482,13 +542,14 @@ class _CalleeBase(_TransactionBase):
         if _read_vote(request.node, vote, request.header) is None:
             return
         try:
+            # Treat the other vote as the answer to a call of our own, which makes its branches part of our vote.
             call = ExportedCall(self._scope, "the forwarded request", request.header)
             call.receive(vote)
         except CoordError as error:
             self.fail(error)
         else:
             if call.refusal:
-                self.fail(call.refusal)  # which is more informative than the status of the response
+                self.fail(call.refusal)  # the first failure is kept, and this one says more than an HTTP status
 
 
 class CalleeTransaction(_CalleeBase, Transaction):

@@ -1,9 +1,12 @@
 """
 Reporting why a transaction has failed, in the process that began it.
 
-A failure gets one warning with the transaction's id, and the exception that leaves the block gets the same id. The
-application's own exceptions, including those that a service has declared, are not failures of the transaction. But if a
-callee has failed or the time has run out, that is reported whichever exception the application raises in the end.
+When an exception ends a transaction, `TransactionInitiator` calls `diagnose` to find the cause, which is called a
+*fault*. If there is one, `report` logs a warning with the transaction's id, and adds the same id to the exception.
+
+The application's own exceptions are not faults. Neither is an exception that a service has *declared*, which means
+listed for its method with `raises`. But if a called application has failed or the time has run out, that is
+stored in `TransactionRecord.fault` when it happens, and is reported whichever exception the application raises later.
 """
 
 from __future__ import annotations
@@ -35,7 +38,8 @@ __all__ = ["diagnose", "report"]
 
 log = logging.getLogger("coordlib")
 
-# coordlib's other errors, such as `KeyMissing` and `VersionConflict`, are answers that the application has asked for.
+# The errors that count as a fault. Others, such as `KeyMissing` and `VersionConflict`, are ordinary results of an
+# operation, and are treated like the application's own exceptions.
 _FAILURES: Final = (
     IndeterminateError,
     LockLost,
@@ -57,11 +61,12 @@ def diagnose(coordinator: Coordinator, record: TransactionRecord, error: BaseExc
                 return fault
         return None
     if isinstance(error, ServiceError):
-        return record.fault  # there is none if the service has declared the exception
+        return record.fault  # the failed call has recorded a fault, unless the service declared the exception
     if isinstance(error, TransactionAborted):
         fault = fault_of(error)
         if record.is_declined and fault.reason == "vote-no":
-            return record.fault  # a service's declared exception explains the vote, and is not a failure in itself
+            # The service refused to commit because it had raised a declared exception, which is not a fault.
+            return record.fault
         return fault
     if isinstance(error, WaitTimeout) and coordinator.context.clock() >= record.expires_ms:
         return TransactionFault("deadline", text_of_error(error))
@@ -75,15 +80,16 @@ def diagnose(coordinator: Coordinator, record: TransactionRecord, error: BaseExc
 def report(record: TransactionRecord, error: BaseException, fault: TransactionFault, now_ms: int) -> None:
     """Log the failure of a transaction, and add the transaction's id to `error` if it lacks it."""
     name = text_of(record.identify())
-    if record.outcome is not State.ABORTED:
+    if record.outcome is not State.ABORTED:  # it has committed or may have, so it must not be described as aborted
         log.warning("%s", fault.for_log, extra={"event": "transaction.indeterminate", "gtid": name})
         return
-    ending = record.describe_abort(fault.reason, now_ms)
+    ending = record.describe_abort(fault.reason, now_ms)  # "Transaction <id> was aborted (<reason>)"
     if not _mentions(error, name):
         if _mentions(error, fault.summary):
             add_explanation(error, ending)
         else:
             add_explanation(error, f"{fault.summary}. {ending}")
+    # A refused operation is usually logged when it happens, and then needs no second warning.
     is_logged_refusal = isinstance(error, TransactionRefused) and record.logged
     if not is_logged_refusal:
         extra = {"event": "transaction.aborted", "gtid": name, "reason": fault.reason}

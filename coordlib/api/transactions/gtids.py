@@ -1,4 +1,14 @@
-"""Global transaction ids, and this process's estimate of transaction time. `coordlib.txn.gtid` defines both."""
+"""
+The source of global transaction ids (*gtids*), and this process's estimate of transaction time.
+
+*Transaction time* is the cluster-wide clock for the deadlines of transactions. A gtid consists of the transaction time
+at which it was created (*minted*), the id of its process's session in the cluster, and a counter. See
+`coordlib.txn.gtid`.
+
+Asking the cluster for the time would cost each transaction a round trip. So a process asks once, and then advances the
+answer with its own clock. Transaction time pauses while the cluster is down, which makes that estimate wrong. The
+process therefore asks again in each new session, and whenever there is a sign that the estimate is off.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +28,9 @@ SESSION_POLL_SECONDS: Final = 0.02
 
 class GtidSource:
     """
-    A thread-safe source of global transaction ids (gtids), which also estimates the cluster's transaction time.
+    A thread-safe source of gtids, which also estimates transaction time.
 
-    Transaction time is the cluster-wide clock for transaction deadlines. It pauses while the cluster is down, so the
-    estimate is refreshed in each new session and after `invalidate_time`. The generator methods raise `NoQuorum` if the
-    cluster does not respond in time.
+    The generator methods raise `NoQuorum` if the cluster does not respond in time.
     """
 
     def __init__(self, node: Node, recovery: Recovery) -> None:
@@ -30,9 +38,11 @@ class GtidSource:
         self._recovery = recovery
         self._lock = threading.RLock()
         self._minter = GtidMinter()
-        self._offset_ms = 0  # transaction time minus the local clock
-        self._horizon_ms = 0  # older transactions can no longer be decided
-        self._synchronised_session = 0  # the session in which those two were read, or 0
+        self._offset_ms = 0  # transaction time minus the local clock, or 0 until the time has been read
+        # The cluster may have dropped the outcomes from before this time, so it no longer decides an older gtid.
+        self._horizon_ms = 0
+        # The session in which the offset and the horizon were read, or 0 if they have to be read again.
+        self._synchronised_session = 0
 
     def mint_gen(self) -> OpGen[tuple[bytes, int]]:
         """Return a new gtid and the estimated transaction time."""
@@ -46,7 +56,7 @@ class GtidSource:
     def session_gen(self) -> OpGen[int]:
         """Wait until this process has a session, and return the session id, which is used to make gtids unique."""
         driver = self._node.driver
-        if (claims := driver.read_only_claims) is not None:
+        if (claims := driver.read_only_claims) is not None:  # this process only has a read-only key
             raise claims.denial("a transaction with databases or services")
         if session := driver.view.session_id:
             return session
@@ -62,7 +72,8 @@ class GtidSource:
         """
         Return the milliseconds until `deadline_ms`, which is given in transaction time.
 
-        The time estimate is refreshed first if the result would be well below `expected_ms`.
+        A callee uses this for the deadline that comes with a request. `expected_ms` is the time that was left when the
+        caller sent it. If our estimate leaves much less, the estimate may have run ahead, so it is refreshed first.
         """
         if self._synchronised_session != session or deadline_ms - self.estimate_ms() < expected_ms * 0.9:
             yield from self._synchronise_gen(session)

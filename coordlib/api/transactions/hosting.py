@@ -9,17 +9,22 @@ The hosting side of services: objects whose methods are called by other applicat
 
     cluster.host_services()
 
-A method that uses a database opens `cluster.transaction()`, which joins the caller's transaction. A service with any
-other kind of state implements the four methods of `coordlib.txn.journal.Handler`, and gets a *journal* that keeps its
-prepared work. The hosted object is the service's *handler*, and its public methods are the *operations*.
+The hosted object is the service's *handler*, and its public methods are the *operations*. A call may belong to the
+caller's transaction, whose id (*gtid*) it then carries. The service's work in that transaction is its *branch*. Later
+messages of the two-phase commit ask the branch to prepare, and then to commit or abort.
+
+An operation that uses a database opens `cluster.transaction()`, which joins the caller's transaction. A service with
+any other kind of state implements `prepare`, `commit`, `abort` and `restore` (see `coordlib.txn.journal.Handler`), and
+gets a *journal* that keeps its prepared work across a restart.
 
 Each call occupies one of coordlib's threads until it is answered. For an `async def` method, that thread waits for the
-event loop. A service runs at most `THREADS` new calls at a time and queues the rest. Messages of a transaction that has
-already done work somewhere bypass the queue, because that transaction may hold a row for which all of those threads are
-waiting.
+event loop. A service runs at most `THREADS` new calls at a time and queues the rest. The caller marks the calls that
+can be queued with `may_wait`. Messages of a transaction that has already done work somewhere bypass the queue, because
+that transaction may hold a row for which all of those threads are waiting.
 
-The protocol is in `coordlib.txn.service` and `coordlib.txn.service_branches`, and `node.network.calls` transports the
-calls.
+The first part of this module finds the operations of a handler. In the second, `Host` takes each message through
+`_dispatch`, `_serve` and `_answer`. The protocol is in `coordlib.txn.service` and `coordlib.txn.service_branches`, and
+`node.network.calls` transports the messages.
 """
 
 from __future__ import annotations
@@ -84,7 +89,7 @@ CALLS_MAX: Final = 1024
 """
 The maximum number of running and queued calls.
 
-More are refused with Overloaded. Votes and decisions are never refused.
+More are refused with Overloaded. The limit does not apply to the messages of the two-phase commit.
 """
 
 REGISTER_AGAIN_SECONDS: Final = 0.5
@@ -109,7 +114,7 @@ class _HostedService:
         self.resource = resource
         self.is_async = is_async
         self.pool = WorkerPool("coordlib-services", THREADS)
-        self.is_registered = False
+        self.is_registered = False  # whether `Host.add` has succeeded in announcing it to the cluster
 
 
 def _is_method(attribute: object, kind: type) -> bool:
@@ -118,7 +123,8 @@ def _is_method(attribute: object, kind: type) -> bool:
     if isinstance(function, partialmethod | singledispatchmethod):
         return _is_method(function.func, kind)
     if callable(function) and not inspect.isfunction(function):
-        # A decorator has returned an object. If that does not reveal its function, it must at least bind `self`.
+        # A decorator has replaced the method with an object, as `functools.cache` does. Judge the original function if
+        # `__wrapped__` has it. Otherwise, accept a third party's object that binds `self` as a method would.
         wrapped = inspect.getattr_static(function, "__wrapped__", None)
         if not inspect.isfunction(wrapped):
             binds_self = attribute is function and inspect.ismethoddescriptor(function)
@@ -191,10 +197,10 @@ def _exit_error(error: BaseException) -> RuntimeError:
 
 
 class _BranchActivity(Activity):
-    """This process's part in another application's transaction, from its first call until its hooks have begun."""
+    """A branch as work that `Cluster.close` waits for, from its first call until its outcome hooks have been called."""
 
     def __init__(self, record: Activities, branch: ServiceBranch) -> None:
-        kind = ActivityKind.HANDLER if branch.service else ActivityKind.JOINED
+        kind = ActivityKind.HANDLER if branch.service else ActivityKind.JOINED  # an HTTP request has no service name
         super().__init__(record, kind, f"transaction {text_of(branch.gtid)}", gtid=branch.gtid)
         self._branch = branch
 
@@ -211,7 +217,15 @@ class _BranchActivity(Activity):
 
 
 class Host:
-    """The component that hosts all services of one cluster object, and runs their operations in worker threads."""
+    """
+    The component that hosts all services of one cluster object, and runs their operations in worker threads.
+
+    An HTTP request that has joined its caller's transaction has a branch too, and receives its outcome in the same way
+    as a service. A process that serves such requests therefore has a `Host` even if it hosts no service.
+
+    Attributes:
+        service_branches: The branches of both kinds, and their side of the commit protocol.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -236,9 +250,9 @@ class Host:
         self._bypass_pool.submit(lambda: None)
         self._activities = node.activities
         self._branch_activities: dict[Key, Activity] = {}
-        self._journal: MemoryJournal | None = None
+        self._journal: MemoryJournal | None = None  # shared by all services; `SqliteJournal` is a subclass
         self._lock = threading.RLock()
-        self._session = 0
+        self._session = 0  # the id of the latest session that `_session_changed` has seen
         self._is_closed = False
         self._agent.service_branches = self.service_branches
         self._driver.add_listener(self._session_changed)
@@ -264,11 +278,11 @@ class Host:
             if hosted is None:
                 hosted = self._load_service(name, handler, directory, is_async)
                 self._hosted[name] = hosted
-            elif hosted.handler is not handler or hosted.is_registered:
+            elif hosted.handler is not handler or hosted.is_registered:  # otherwise this retries a failed registration
                 raise UsageError(f"service {name!r} is already hosted by this process")
         if hosted.resource is not None:
             self._agent.register(hosted.resource)
-        triggers.MAY_BE_CALLEE.fire()
+        triggers.MAY_BE_CALLEE.fire()  # install the integrations with web servers that such a process needs
         self._agent.start()
         self._node.run(self._register_gen(name))
         hosted.is_registered = True
@@ -326,6 +340,7 @@ class Host:
         name = f"a call to {call.service}.{call.operation}" if call.operation else f"transaction {text_of(call.gtid)}"
         activity = Activity(self._activities, ActivityKind.HANDLER, name, inbound.deadline_ms, call.gtid)
         if not self._activities.try_add(activity):
+            # The process is shutting down. It takes no new work, but the work in progress must be able to finish.
             if self._is_new_work(inbound, call):
                 self._driver.answer(inbound, CallStatus.UNREACHABLE, b"")  # the caller tries another host
                 return
@@ -337,7 +352,7 @@ class Host:
             self._refuse(inbound, "this process cannot start a thread for its services")
 
     def _is_new_work(self, inbound: InboundCall, call: ServiceCall) -> bool:
-        """Return False if the message belongs to a transaction or a caller that `close()` is waiting for."""
+        """Return True for a call from another process, unless it continues a transaction that is in progress here."""
         is_own = inbound.caller == self._driver.view.session_id
         return call.verb == Verb.CALL and not is_own and not self._agent.is_live(call.gtid)
 
@@ -357,16 +372,18 @@ class Host:
         waited_ms = inbound.budget_ms - remaining_ms
         try:
             if call.may_wait and 100 * waited_ms > WAIT_PERCENT * inbound.budget_ms:
-                # Otherwise, under lasting overload, every call would start just before its deadline.
+                # The call has spent most of its timeout (`budget_ms`) in the queue. If such calls were run, then under
+                # lasting overload every call would start just before its deadline, and none would finish in time.
                 self._refuse(inbound, "the call has waited too long for a thread of the service")
                 return
             activity.enter()
             if self._runs_in_loop(call.service, call.operation):
                 activity.loop = self._node.loop
-            with like_a_request():
+            with like_a_request():  # lets frameworks such as Django manage their connections as they do for a view
                 body = self._answer(inbound, call)
         except CoordError as error:
-            # This concerns our own cluster object (ClusterClosed, for example), so it would mislead the caller.
+            # The error is about our own cluster object. It is not sent, because the caller would take an error such as
+            # ClusterClosed to be about its own. UNKNOWN tells the caller that the call may or may not have run.
             log.warning("a call could not be answered: %s", error, extra={"event": "service.answer"})
             self._reply(inbound, CallStatus.UNKNOWN, b"")
         except BaseException:
@@ -394,13 +411,14 @@ class Host:
         is_outcome_for_http_callee = not call.service and call.verb in (Verb.COMMIT, Verb.ABORT)
         if hosted is None and not is_outcome_for_http_callee:
             return ServiceReply(Status.REFUSED, f"service {call.service!r} is not hosted here").encode()
-        if hosted is None or call.gtid:  # the message belongs to a transaction
+        if hosted is None or call.gtid:  # an HTTP request's outcome, or a service's message within a transaction
             session = self._driver.view.session_id
             handling = self.service_branches.handle_gen(
                 call, remaining_ms, self._joined_call_step, inbound.caller, session
             )
             answer: ServiceReply = self._node.run(handling)
             return answer.encode()
+        # This is a plain call, outside any transaction.
         try:
             result = self._call_and_log(hosted, call.operation, call.payload)
         except Exception as error:
@@ -408,6 +426,7 @@ class Host:
         return ServiceReply(Status.RETURNED, result).encode()
 
     def _report_error(self, call: ServiceCall, error: Exception) -> ErrorReport:
+        """Describe `error` for the caller, which can only raise the same class if the operation has declared it."""
         operation = self._hosted[call.service].operations.get(call.operation)
         declared_errors = {} if operation is None else operation.declared_errors
         return report_error(error, declared_errors)
@@ -432,6 +451,7 @@ class Host:
         open_callee = partial(ServiceCallee, self._node, branch, is_async=hosted.is_async, runs_in_loop=runs_in_loop)
         transaction = Transaction(Lifecycle(open_callee))
         if hosted.resource is not None and not branch.participants:
+            # On the transaction's first call, add the journal, so that the commit calls the handler's `prepare`.
             bqual = branch.name_branch(hosted.resource.tag)
             branch.enlist(JournalBranch(hosted.resource, branch.gtid, bqual, branch.deadline_ms, transaction))
         with transaction:
@@ -459,7 +479,7 @@ class Host:
     def _log_exception(
         self, hosted: _HostedService, operation: str, error: Exception, branch: ServiceBranch | None
     ) -> None:
-        """Log an operation's exception. Only an unexpected one gets a warning with a traceback."""
+        """Log an operation's exception, with a traceback unless it is a conflict or the operation has declared it."""
         message = f"{hosted.name}.{operation} raised {type(error).__name__}"
         extra = {"event": "service.raised"}
         if branch is not None:
@@ -495,7 +515,7 @@ class Host:
             raise _exit_error(error) from error  # sys.exit() must not stop a shared worker thread
         return method.encode_result(result)
 
-    # -- closing, which waits for the activity of each branch
+    # -- closing; each branch is recorded as an `Activity`, so that `Cluster.close` waits for it
 
     def _begin_branch(self, branch: ServiceBranch) -> None:
         activity = _BranchActivity(self._activities, branch)

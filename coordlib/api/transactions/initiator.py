@@ -1,9 +1,21 @@
 """
-The initiator's side of a transaction: beginning it, and then committing it or rolling it back.
+Beginning a transaction, and then committing it or rolling it back. The process that does this is its *initiator*.
 
-`join_or_begin` creates a `TransactionInitiator`, whose methods `Lifecycle` calls at the end of the block. After a
-successful block, `flush_gen` runs the before-commit hooks and `finish_gen` commits. After an exception, `fail_gen`
-rolls back. Both paths then *conclude*: they release the transaction's locks, and call its outcome hooks.
+`join_or_begin` creates a `TransactionInitiator`, whose methods `Lifecycle` calls at the end of the `with` block. After
+a successful block, `flush_gen` runs the before-commit hooks and `finish_gen` commits. After an exception, `fail_gen`
+rolls back. Both paths then *conclude*: they release the transaction's locks, and call its on-commit or on-abort hooks.
+
+These terms are used below:
+
+* The *participants* are the databases and other applications that take part. A transaction only gets a global id
+  (*gtid*) once it has a participant.
+* The *record* holds what the commit protocol needs: the id, the deadline, the participants and the state.
+* The *buffer* holds the reads and pending writes of maps, counters and streams.
+* A *fault* is the cause to report for a failure, such as a timeout (see `failures`).
+* A *veto* is the reason that coordlib or a called application gave when it first refused to let the transaction commit.
+* *Recovery* is the background work that finishes the participants if the initiator cannot (see `agent`).
+
+The module also validates the options of a transaction, and implements `Cluster.outcome`.
 """
 
 from __future__ import annotations
@@ -94,12 +106,12 @@ class TransactionOptions(TypedDict, total=False):
 
 
 class Options(NamedTuple):
-    """The validated form of `TransactionOptions`. `spent_ms` is the part of the timeout that earlier runs have used."""
+    """The validated form of `TransactionOptions`."""
 
     timeout_ms: int
     is_read_only: bool
     requires_new: bool
-    spent_ms: int = 0
+    spent_ms: int = 0  # the part of the timeout that earlier runs of a `@transactional` function have used
 
     @classmethod
     def of(
@@ -113,7 +125,7 @@ class Options(NamedTuple):
         if propagation not in ("join", "requires_new"):
             raise UsageError(f"propagation must be 'join' or 'requires_new'; got {propagation!r}")
         timeout_ms = node.transaction_timeout_ms
-        if timeout is not ...:
+        if timeout is not ...:  # `...` means that the option was not given
             timeout_ms = milliseconds(timeout, "timeout", high=TRANSACTION_TIMEOUT_MS_MAX)
         return cls(timeout_ms, bool(read_only), propagation == "requires_new")
 
@@ -129,12 +141,17 @@ def join_or_begin(
     """
     Join the caller's current transaction, or begin a new one if there is none or `options` require it.
 
-    `ticket` and `history` carry state between the attempts of a `@transactional` function.
+    Only `@transactional` passes the last two arguments, which carry state from one run of its function to the next.
+
+    Args:
+        ticket: The call's place in the queue in which conflicting calls take turns.
+        history: The locks that the earlier runs needed.
     """
     if not options.requires_new:
         outer = current_scope(node)
-        if outer is not None and not outer.is_inherited:
+        if outer is not None and not outer.is_inherited:  # a forked child cannot join its parent's transaction
             return NestedBlock(outer)
+        # Refuse to begin if the caller works for a transaction that it cannot join, such as another cluster object's.
         check_for_escape(node, "a transaction")
     return TransactionInitiator(node, options, is_async=is_async, ticket=ticket, history=history)
 
@@ -156,9 +173,10 @@ class _InitiatorFailures:
 
 def _add_veto_note(error: BaseException, record: TransactionRecord) -> None:
     """
-    Add the transaction's veto, which is the first refusal by coordlib or a callee, to an error that does not show it.
+    Add the transaction's veto to an error that does not already show it.
 
-    An error such as that of `raise_for_status()` leaves the block before the commit can report the veto.
+    Normally the commit reports the veto. But if a called application refuses with an HTTP error, for example, then
+    `raise_for_status()` ends the block before the commit.
     """
     for mentioned in (error, error.__cause__):
         if mentioned is not None and record.veto in text_of_error(mentioned):
@@ -185,7 +203,7 @@ class TransactionInitiator:
         self, node: Node, options: Options, *, is_async: bool, ticket: RetryTicket | None, history: LockHistory | None
     ) -> None:
         expires_ms = node.clock() + options.timeout_ms - options.spent_ms
-        # The record only gets a gtid when a database or a service takes part. See `Coordinator.ensure_gtid_gen`.
+        # The first four arguments are placeholders. `Coordinator.ensure_gtid_gen` sets them when a participant joins.
         self.record = TransactionRecord(
             gtid=b"",
             node="",
@@ -204,17 +222,19 @@ class TransactionInitiator:
         self._node = node
         self._driver = sender(node, lambda: buffer.shard)
         self._ticket = ticket
-        # `@transactional` reports a failure and ends its measurement, once it knows whether the failure is final.
+        # `@transactional` calls `report_failure` and `end_measurement` itself, once it knows whether it will retry.
         self._is_decorated = history is not None
         self._is_concluded = False
         self._fault: TransactionFault | None = None
-        rank_initiator(self.record)
-        enter_keeper(self.locks)
+        rank_initiator(self.record)  # set its precedence in the wait for database connections (see `admission`)
+        enter_keeper(self.locks)  # the transaction retains any lock that the block takes
         self._finish_measurement = node.instruments.begin("transaction")
 
     def enter_loop_gen(self, loop: asyncio.AbstractEventLoop) -> OpGen[None]:
         self.scope.loop = loop
-        has_queued = self._ticket is not None and self._ticket.subjects  # so it may hold a queue lock
+        # The transactions that have the database connections may be waiting for a lock that the caller holds, or for
+        # its turn in a retry queue. In that case, this transaction must not wait behind them for a connection.
+        has_queued = self._ticket is not None and self._ticket.subjects
         if context_holds() or has_queued:
             promote_lock_holder(self.record)
         self._coordinator.stalls.watch(loop, self.record, self.locks)
@@ -222,18 +242,20 @@ class TransactionInitiator:
 
     def flush_gen(self) -> OpGen[None]:
         ensure_running(self._node)  # the cluster object may have been closed during the block
+        # A web framework may have marked the request for rollback without raising an exception.
         for framework in frameworks:
             if why := framework.explain_rollback():
                 raise self.record.abort_later("vote-no", why, self._node.clock())
         yield from self.scope.before_commit_gen()
         participants = self.record.participants
         if self.record.advisory_locks.outside_holders:
-            # An advisory lock is held on a connection outside the transaction. It cannot protect the writes, because
-            # that connection may have been closed, which releases the lock unnoticed.
+            # The application has taken a database's advisory lock on a connection outside the transaction. That lock
+            # cannot protect the writes, because closing the connection would have released it unnoticed.
             has_written = yield Do(partial(may_have_written, participants))
             if has_written:
                 self.record.refuse(HELD_OUTSIDE)
         if (batch := running_batch()) is not None:
+            # This is a projection's handler, which may only write to a database through the cursor that it was given.
             yield Do(partial(batch.check_transaction, participants))
 
     def finish_gen(self) -> OpGen[None]:
@@ -250,18 +272,22 @@ class TransactionInitiator:
         buffer = self.scope.buffer
         record.change = buffer.change(has_branches=bool(record.participants))
         if record.participants and record.change.writes:
+            # Mark any new events with the gtid, so that subscribers only get them once the databases have committed.
             record.change = with_transaction(record.change, record.gtid)
         record.locks = self.locks.collect(buffer.shard)
         try:
             result = yield from once_routable(buffer.shard, commit_gen(record, self._coordinator.context))
         except TransactionOutcomeUnknown:
+            # The cluster may have been down, which pauses its clock, so our estimate of its time may now be wrong.
             self._coordinator.gtids.invalidate_time()
             raise
         except TransactionAborted as error:
             if error.reason in ("deadline", ConditionFailed.code) and self._node.clock() < record.expires_ms:
-                # There is time left by the local clock, so the estimate of transaction time may be wrong.
+                # The error says that the deadline has passed, or that the gtid's timestamp is in the future, but the
+                # local clock shows time left. Both values came from our estimate of the cluster's time, so refresh it.
                 self._coordinator.gtids.invalidate_time()
             if error.reason == "conflict" and record.failed_condition >= 0:
+                # A value has changed since the transaction read it. Raise an error that says which one.
                 outdated_read = buffer.read_at(record.failed_condition)
                 raise buffer.conflict_over(outdated_read) from error.__cause__
             if isinstance(error.__cause__, BranchFailed):
@@ -278,12 +304,13 @@ class TransactionInitiator:
             yield from self._reach_writes_gen()
 
     def _reach_writes_gen(self) -> OpGen[None]:
-        """Let this process's sequential maps catch up with the commit, so that it reads its own writes."""
-        # A write is a tuple of its number and its arguments, and the first argument of a write to a map is its name.
+        """Wait until the maps that this process reads locally have the commit, so that it sees its own writes."""
+        # A write is a tuple of its command's number and arguments. For a map, the first argument is the map's name.
         written = [write[1] for write in self.record.change.writes]
         try:
             yield from reach_writes_gen(self.scope.buffer.shard, written, self.scope.revision)
-        except CommitTimeout as error:  # the caller would take it for an unknown outcome
+        except CommitTimeout as error:
+            # Raising this error would suggest that the outcome is unknown, but the transaction has committed.
             log.warning("a transaction has committed: %s", error, extra={"event": "transaction.unfinished"})
 
     def fail_gen(self, error: BaseException) -> OpGen[None]:
@@ -292,7 +319,7 @@ class TransactionInitiator:
             rollback = self._node.instruments.measure(self._roll_back_gen(), "transactions.roll_back")
             yield from without_loop_gen(self.scope, self._driver, rollback)
         elif self.record.state is State.COMMITTED:
-            # Some participants have not received the decision yet.
+            # The error came after the decision to commit, which some participants may not have received yet.
             leave_to_recovery(self.record, self._coordinator.context)
         is_veto_reported = self._fault is not None and self.record.veto in self._fault.summary
         if self.record.veto and not is_veto_reported:
@@ -307,13 +334,14 @@ class TransactionInitiator:
         """Log why the transaction has failed, unless the application caused that. `error` is what its caller gets."""
         if self._fault is None:
             return
+        # Diagnose again, because `@transactional` may have replaced the error that `fail_gen` saw.
         self._fault = diagnose(self._coordinator, self.record, error) or self._fault
         report(self.record, error, self._fault, self._node.clock())
 
     def end_measurement(self) -> None:
         """End the transaction's span and record its metrics, unless that has been done already."""
         finish = self._finish_measurement
-        if finish is ignore_result:
+        if finish is ignore_result:  # nothing is being measured, or the measurement has ended
             return
         self._finish_measurement = ignore_result
         record = self.record
@@ -336,7 +364,7 @@ class TransactionInitiator:
         """Release the transaction's locks and then call its outcome hooks, which may need to acquire the same locks."""
         if self._is_concluded:
             return
-        self.record.reservations.release()
+        self.record.reservations.release()  # admit the next transaction that is waiting for database connections
         if self.record.gtid:
             self._coordinator.agent.ended(self.record.gtid)
         yield from self.locks.release_gen()
@@ -349,7 +377,9 @@ class TransactionInitiator:
         if self.record.outcome is not None:
             is_committed = self.record.outcome is State.COMMITTED
         if self.record.request_error is not None:
-            is_committed = False  # even if there was nothing to roll back, its on-commit hooks must not run
+            # A web framework has turned a view's exception into a response. If the view wrote nothing, the record says
+            # COMMITTED, but the on-commit hooks of a failed request must not run.
+            is_committed = False
         if is_committed is not None:
             self._node.count_transaction(is_committed=is_committed)
         self.record.conclude(has_committed=bool(is_committed))
@@ -357,7 +387,7 @@ class TransactionInitiator:
             yield from self.scope.reset_sessions_gen(is_aborted=is_committed is False)
         if self.scope.hooks.need_outcome:
             if self._ticket is not None:
-                self._ticket.end()  # a hook may be slow, or may need the queue lock itself
+                self._ticket.end()  # leave the retry queue first, because a hook may be slow or may join it too
             yield from self.scope.outcome_hooks_gen(is_committed)
 
     def abandon(self) -> None:
@@ -383,17 +413,18 @@ def outcome_gen(node: Node, gtid: bytes) -> OpGen[Outcome]:
     """
     Look up the recorded outcome of a transaction.
 
-    An undecided transaction stays undecided. See `Cluster.outcome`.
+    Unlike recovery, this does not abort a transaction that is still undecided. See `Cluster.outcome`.
     """
     if type(gtid) is not bytes or len(gtid) != 16:
         raise UsageError(
             f"a gtid is 16 bytes; got {gtid!r}. Log messages show it as 32 digits, which bytes.fromhex() converts. A "
             "transaction without a database or a service has no gtid"
         )
-    yield from count_gen(node)
+    yield from count_gen(node)  # learn the number of shards, because the query goes to all of them
     query = Transactions.state.encode(gtid)
     fields = yield from ask_gen(node, RequestKind.QUERY, query, to=ALL_OUTCOMES)
     verdict = TxVerdict.from_fields(fields)
     if is_presumed_abort(verdict.status, verdict.revision):
+        # The log has no record. Recovery takes that for an abort, but a commit in one phase leaves no record either.
         return "unknown"
     return _OUTCOMES[TxStatus(verdict.status)]

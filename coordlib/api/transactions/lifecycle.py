@@ -1,11 +1,21 @@
 """
-The life cycle of a transaction block, which is the same for an initiator, a callee and a nested block.
+The life cycle of a transaction block: the steps that `Transaction` takes on entering and leaving a `with` statement.
 
 ::
 
     NEW ──▶ IN_BLOCK (`with`) or BEGUN (`begin()`) ──▶ ENDING ──▶ ENDED
 
-`Lifecycle.end_gen` is the only way from a running block to its end. What happens there depends on the `Finisher`.
+These steps are the same for the three kinds of block, and what differs is left to a `Finisher`. The block of an
+*initiator* begins a transaction and commits it. The block of a *callee* joins another process's transaction, and votes
+on whether it can commit. A *nested* block joins an enclosing block, and does neither.
+
+The blocks of one transaction share a `Scope`, which holds its state in this process. Code finds the scope through a
+context variable, so a block has to end in the context that it began in. A scope is *inherited* in a forked child, which
+must leave the transaction to its parent.
+
+A block normally ends in `Lifecycle.end_gen`. There are two other ways, which leave the clean-up to the background. A
+block is *abandoned* if an interrupt such as Ctrl-C keeps it from ending properly. It is *dropped* if its transaction
+object is garbage-collected while it is still running.
 """
 
 from __future__ import annotations
@@ -38,9 +48,10 @@ log = logging.getLogger("coordlib")
 
 def clear_context() -> None:
     """
-    Leave all transactions, lock blocks and declarations that a new request may have inherited from an earlier one.
+    Leave all transactions, lock blocks and `independent_calls()` blocks that the current context is in.
 
-    Lock keepers and savepoints can stay, because each applies only within its own transaction.
+    The integration for uvicorn calls this for each request, whose context may be a copy of an earlier request's. The
+    variables that track retained locks and savepoints can stay, because each applies only within its own transaction.
     """
     reset_request_context()
     if hold_references.get():
@@ -59,7 +70,7 @@ class Finisher(Protocol):
     owns_scope: bool
 
     def enter_loop_gen(self, loop: asyncio.AbstractEventLoop) -> OpGen[None]:
-        """Note that a coroutine in `loop` is about to run the block, and wait for capacity if necessary."""
+        """Note that a coroutine in `loop` is about to run the block. This may wait for database connections."""
 
     def flush_gen(self) -> OpGen[None]:
         """Run the work that must happen in a successful block just before it ends, such as `before_commit` hooks."""
@@ -107,6 +118,7 @@ class NestedBlock:
         self._fail(UsageError("the block did not reach its end"))
 
     def _fail(self, error: BaseException) -> None:
+        """Tell the outer transaction that this block's work may be half done, unless either has already ended."""
         if self in self.scope.inner_blocks and self.scope.is_open:
             self.scope.fail(error)
         self.scope.inner_blocks.discard(self)
@@ -121,7 +133,7 @@ class _Phase(Enum):
 
 
 class _BlockActivity(Activity):
-    """A transaction's outermost block, together with its commit or rollback and the hooks that follow."""
+    """The work that `Cluster.close` waits for: an outermost block, its commit or rollback, and the hooks afterwards."""
 
     def __init__(self, scope: Scope) -> None:
         expires_ms = scope.work.expires_ms + GRACE_MS
@@ -130,7 +142,7 @@ class _BlockActivity(Activity):
 
     def begin(self) -> None:
         if self._scope.role is ScopeRole.INITIATOR:
-            super().begin()
+            super().begin()  # raises if the cluster object is closing
         else:  # a callee's transaction was accepted when its call arrived
             self.begin_accepted()
 
@@ -139,7 +151,8 @@ class _BlockActivity(Activity):
         return self._scope.work.gtid
 
     def is_overdue(self, now_ms: int) -> bool:
-        # A block that has timed out can no longer commit, but the timeout does not apply to what follows the block.
+        # A block that has timed out can no longer commit, so it is not worth waiting for. Once the scope has closed,
+        # the commit or the hooks are running, and the timeout does not apply to those.
         return self._scope.is_open and super().is_overdue(now_ms)
 
 
@@ -153,16 +166,16 @@ class Lifecycle:
 
     # `begin` sets these attributes.
     _finisher: Finisher
-    _block: TransactionBlock
+    _block: TransactionBlock  # this block's entry in the context variable
     _coordinator: Coordinator
-    _finalizer: weakref.finalize[[], object]
+    _finalizer: weakref.finalize[[], object]  # calls `_dropped` if the transaction object is garbage-collected
     driver: RequestDriver  # runs `end_gen`, even if the cluster object has been closed in the meantime
 
     def __init__(self, open_finisher: Callable[[], Finisher]) -> None:
         self._open_finisher = open_finisher
         self._phase = _Phase.NEW
         self._scope: Scope | None = None
-        self._activity: Activity | None = None
+        self._activity: Activity | None = None  # a nested block has none
         self._loop: asyncio.AbstractEventLoop | None = None
 
     @classmethod
@@ -204,7 +217,7 @@ class Lifecycle:
         """
         if self._phase is not _Phase.NEW:
             raise UsageError("a transaction can begin only once: make a new one")
-        check_may_wait()
+        check_may_wait()  # refuses a call that the garbage collector makes on one of coordlib's own threads
         install_patches()
         finisher = self._open_finisher()
         scope = finisher.scope
@@ -228,7 +241,7 @@ class Lifecycle:
                 self._activity.begin()
             self._block.enter()
         except BaseException:
-            finisher.abandon()
+            finisher.abandon()  # `self.abandon` would skip this while the phase is still NEW
             self.abandon()
             raise
 
@@ -252,7 +265,7 @@ class Lifecycle:
     def check_may_end(self, method: str) -> None:
         """Raise `UsageError` unless the caller may end the transaction by calling `commit()` or `rollback()`."""
         if self.scope.is_inherited or not self.is_running:
-            self.scope.check_active()
+            self.scope.check_active()  # raises a more specific error if the transaction is the parent's or has ended
         if self._phase is _Phase.IN_BLOCK:
             raise UsageError(
                 f"{method}() is for a transaction that was started with begin(). A `with` block commits at its end; to "
@@ -273,6 +286,7 @@ class Lifecycle:
         if scope.is_inherited:
             self._block.leave()  # the parent process finishes it
         if scope.is_inherited or not self.is_running:
+            # There is nothing to finish here. Raise if the block succeeded but its work can no longer be committed.
             if error is None:
                 scope.buffer.check_open()
             return
@@ -283,6 +297,8 @@ class Lifecycle:
                     "the garbage collector ended this block, so its transaction was rolled back", reason="wrong-context"
                 )
             return
+        # A block that ends in another context is rolled back: see `_CONTEXT_WAS_LOST`. An interrupt, such as a
+        # cancellation, rolls it back anyway, and must not be replaced by that error.
         is_interrupted = error is not None and not isinstance(error, Exception)
         if not self._block.encloses_caller and not is_interrupted:
             lost = TransactionRefused(_CONTEXT_WAS_LOST, reason="wrong-context")
@@ -298,7 +314,9 @@ class Lifecycle:
             if error is None:
                 try:
                     yield from finisher.flush_gen()
-                    patches.check()  # a patch that does not fit its library may only be noticed when it is used
+                    # coordlib patches libraries such as ORMs. The block may have revealed that a patch does not fit the
+                    # installed version, in which case committing would be unsafe.
+                    patches.check()
                     self._leave()
                     yield from finisher.finish_gen()
                 except GeneratorExit:  # the task was destroyed, so nothing can be awaited any more
