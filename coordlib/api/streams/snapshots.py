@@ -53,7 +53,7 @@ class Snapshots:
         self._codec = TypedCodec(kind)
 
     @fork.cached_property
-    def _class(self) -> bytes:
+    def _class_hash(self) -> bytes:
         """A hash of everything that affects the result of replaying old events, apart from the code of the methods."""
         # An event type whose schema is above 1 has upcasters, which convert its older events before they are applied.
         upcast = sorted((name, method.type.schema) for name, method in self._methods.items() if method.type.schema > 1)
@@ -84,12 +84,12 @@ class Snapshots:
                 _reorder(restored, order)  # so that both walks visit the items in the same order
         if not any(orders):
             orders = []
-        return encode_value({"class": self._class, "state": state, "orders": orders})
+        return encode_value({"class": self._class_hash, "state": state, "orders": orders})
 
     def read(self, event: RecordedEvent) -> Any:
         """Return the aggregate stored in a snapshot event, or None if another version of the class wrote it."""
         stored = decode_value(event.data)
-        if event.schema != self._schema or stored.get("class") != self._class:
+        if event.schema != self._schema or stored.get("class") != self._class_hash:
             return None
         state = stored["state"]
         try:
@@ -100,7 +100,7 @@ class Snapshots:
         if not is_exact:
             return None  # the class now rejects or alters the stored values, for example through a new validator
         dicts = (part for _, part in _walk(aggregate) if isinstance(part, dict))
-        for order, part in zip(stored["orders"], dicts, strict=False):
+        for order, part in zip(stored["orders"], dicts, strict=False):  # "orders" may be empty
             _reorder(part, order)
         return aggregate
 
@@ -166,5 +166,6 @@ def _key_order(original: dict[Any, Any], restored: dict[Any, Any]) -> list[int]:
 def _reorder(items: dict[Any, Any], order: list[int]) -> None:
     """Restore the order that `_key_order` has recorded, by moving each key to the end in turn."""
     keys = list(items)
-    for number in order:
-        items[keys[number]] = items.pop(keys[number])
+    for index in order:
+        key = keys[index]
+        items[key] = items.pop(key)

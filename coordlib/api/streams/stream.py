@@ -66,6 +66,7 @@ ANY: Final = machine.ANY
 EXISTS: Final = machine.EXISTS
 
 AGE_MS_MAX: Final = 100 * 366 * 86_400_000  # a century: the longest retention that `keep_events` accepts
+_SCAN_GROWTH: Final = 8  # the factor by which each query of `ReadingAll` examines more events than the previous one
 _PLAIN: Final = dict | tuple | list | str | bytes | int | float | None  # types that are not event classes
 
 
@@ -293,7 +294,7 @@ class _ReadingOne(_Reading):
         self._backend = backend
         self._stream = stream
         # The version up to which the stream was deleted, as of the first page.
-        self._deleted: int | None = None
+        self._deleted_at_start: int | None = None
 
     def _page_gen(self) -> OpGen[list[RecordedEvent]]:
         # With a filter, it is not known how many events must be read to find enough.
@@ -330,9 +331,9 @@ class _ReadingOne(_Reading):
 
     def _check_not_deleted(self, deleted: int) -> None:
         """Raise RevisionCompacted if versions after `after` have been deleted since the first page."""
-        if self._deleted is None:
-            self._deleted = deleted
-        elif deleted > max(self._deleted, self._after):
+        if self._deleted_at_start is None:
+            self._deleted_at_start = deleted
+        elif deleted > max(self._deleted_at_start, self._after):
             raise RevisionCompacted(
                 f"stream {self._stream!r} was deleted while it was read", revision=self._after, oldest=deleted + 1
             )
@@ -355,7 +356,7 @@ class ReadingAll(_Reading):
         super().__init__(node, after, is_backward, limit, types, is_confined=category is not None)
         self._node = node
         self._category = encode_category(category)
-        self._count = self._left  # the number of events that the next query examines
+        self._scan_size = self._left  # the number of events that the next query examines
         # The position with the parts of all shards. When reading forwards, it advances whenever a shard is finished.
         self._position = self._after
         self.shards: list[int] = []
@@ -370,7 +371,7 @@ class ReadingAll(_Reading):
             self._before = UINT_MAX
 
         body = machine.Streams.scan.encode(
-            self._after, self._before, self._is_backward, self._category, self._readers.names, self._count
+            self._after, self._before, self._is_backward, self._category, self._readers.names, self._scan_size
         )
         kind = RequestKind.LOCAL_QUERY if self._revision else RequestKind.QUERY
         try:
@@ -390,7 +391,8 @@ class ReadingAll(_Reading):
             self._revision = 0
             self._is_more = bool(self.shards)
             self._position = with_part(self._position, index, self._after)
-        self._count = min(8 * self._count, UINT_MAX)  # if this page was not enough, matching events are rare
+        # If another page is needed, few events may be matching the filter, so examine more of them next time.
+        self._scan_size = min(_SCAN_GROWTH * self._scan_size, UINT_MAX)
         return [unpack(event, index, others) for event in scan.events]
 
 
@@ -455,7 +457,7 @@ class _StreamBase:
         check_for_escape(self._node)  # also refuse in a transaction's pool job, or another cluster object's transaction
         _check_expected(expected)
         body = machine.Streams.delete.encode(encode_name(self.name, "stream"), expected)
-        version, _ = yield from ask_gen(self._node, RequestKind.COMMAND, body)
+        version, _revision = yield from ask_gen(self._node, RequestKind.COMMAND, body)
         return int(version)
 
     def _reading(self, after: int, backward: bool, limit: int | None, types: Sequence[Any]) -> _Reading:

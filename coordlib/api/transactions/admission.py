@@ -75,9 +75,9 @@ class Admission:
         self._callee_slots = ConnectionLimit(0, NO_SLOT)
         self._initiator_slots = ConnectionLimit(0, NO_SLOT)
         # The connections that can still be reserved in each pool, by the name of the resource and the pool's size.
-        self._spare_connections: dict[tuple[str, int], threading.Semaphore] = {}
-        self._unadmitted = threading.Semaphore(UNADMITTED_MAX)
-        self._blocking = LoopBlocking.NEVER  # which kinds of transaction have blocked an event loop so far
+        self._reservable: dict[tuple[str, int], threading.Semaphore] = {}
+        self._unadmitted_permits = threading.Semaphore(UNADMITTED_MAX)
+        self._loop_blocking = LoopBlocking.NEVER  # which kinds of transaction have blocked an event loop so far
         self._lock = threading.RLock()
 
     def wait_gen(self, work: Work) -> OpGen[None]:
@@ -126,11 +126,11 @@ class Admission:
 
     def _end_idleness(self, reservations: Reservations) -> None:
         with self._lock:
-            reservations.end_idleness(self._blocking)
+            reservations.end_idleness(self._loop_blocking)
 
     def admit_initiator_gen(self, work: Work) -> OpGen[None]:
         """Wait for capacity for a transaction that a coroutine has just begun, if it might be unable to wait later."""
-        if self._blocking is LoopBlocking.INITIATORS:
+        if self._loop_blocking is LoopBlocking.INITIATORS:
             yield from self.wait_gen(work)
             if work.reservations.state is SlotState.HELD:
                 self._reserve_connections(work.reservations)
@@ -155,7 +155,8 @@ class Admission:
         while True:
             with self._lock:
                 if scope.has_blocked_loop:
-                    self._blocking = self._blocking.after_blocking(is_initiator=scope.role is ScopeRole.INITIATOR)
+                    is_initiator = scope.role is ScopeRole.INITIATOR
+                    self._loop_blocking = self._loop_blocking.after_blocking(is_initiator=is_initiator)
                 step = reservations.reach_database(resource.name, can_pause=not scope.has_blocked_loop)
             if step is not AdmissionStep.ASK_AGAIN:
                 break
@@ -182,12 +183,12 @@ class Admission:
             if reservations.state in (SlotState.HELD, SlotState.UNADMITTED):
                 return
             # `wait_gen` returned without a slot, because waiting would have blocked the event loop.
-            if not self._unadmitted.acquire(blocking=False):
+            if not self._unadmitted_permits.acquire(blocking=False):
                 raise Overloaded(
                     f"too many transactions are using {resource.name!r} at once, and waiting for them would block the "
                     "event loop that they need. Back off and retry, or use the database from a thread"
                 )
-            reservations.add_slot(self._unadmitted.release, SlotState.UNADMITTED)
+            reservations.add_slot(self._unadmitted_permits.release, SlotState.UNADMITTED)
 
     def _reserve_connections(self, reservations: Reservations) -> None:
         for resource in self._node.declared_resources():
@@ -199,9 +200,9 @@ class Admission:
         if not capacity:
             return
         pool = (resource.name, capacity)
-        if pool not in self._spare_connections:
+        if pool not in self._reservable:
             # The last connection is never reserved. `setdefault` keeps the first semaphore if two threads get here.
-            self._spare_connections.setdefault(pool, threading.Semaphore(capacity - 1))
-        spare = self._spare_connections[pool]
-        release = spare.release if spare.acquire(blocking=False) else resource.extend_pool()
+            self._reservable.setdefault(pool, threading.Semaphore(capacity - 1))
+        reservable = self._reservable[pool]
+        release = reservable.release if reservable.acquire(blocking=False) else resource.extend_pool()
         reservations.add_connection(resource.name, release)

@@ -191,7 +191,7 @@ class RecoveryAgent:
         self._searches: dict[str, _SearchState] = {}
         self._is_checking_callers = False
         self._sweep_due_ms = 0
-        self._swept: frozenset[tuple[bytes, bytes]] = frozenset()
+        self._pending_at_last_sweep: frozenset[tuple[bytes, bytes]] = frozenset()
 
         # The threads and tasks that run the jobs.
         self._helpers = WorkerPool("coordlib-transactions-help", HELPERS, on_error=_log_failure)
@@ -444,7 +444,8 @@ class RecoveryAgent:
 
         Only branches that were already pending during the previous sweep are checked.
         """
-        self._swept = self._node.run(sweep_gen(dict(self.resources), self.process_name, self._swept, self))
+        sweep = sweep_gen(dict(self.resources), self.process_name, self._pending_at_last_sweep, self)
+        self._pending_at_last_sweep = self._node.run(sweep)
 
     def search(self, resource: Recoverable, stalled: Mapping[bytes, int] = {}) -> bool:
         """

@@ -116,8 +116,7 @@ class Transactional:
                                 call.queue_only_between_runs()
                             for node, name, step in call.lock_steps():
                                 await node.arun(step, "locks.acquire", name)
-                            result = await cast(Awaitable[Any], function(*args, **kwargs))
-                            return check_result(function, result)
+                            return check_result(function, await cast(Awaitable[Any], function(*args, **kwargs)))
                     except Exception as error:
                         if not call.should_run_again(error):
                             raise
@@ -302,7 +301,9 @@ class _Call:
         record = self._initiator.record
         conflict = self._conflict
         if isinstance(conflict, TransactionConflict):
-            _, summary, cause_with_key = fault_of(conflict)
+            conflict_fault = fault_of(conflict)
+            summary = conflict_fault.summary  # safe to log
+            cause_with_key = conflict_fault.cause_with_key  # names the map's key, so it is only for the exception
         else:
             summary = self._node.component(Coordinator).describe_conflict(record, conflict)
             cause_with_key = ""

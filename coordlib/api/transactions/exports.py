@@ -91,6 +91,9 @@ By default, nginx accepts 4 KiB of response headers, which the vote shares with 
 VOTE_BYTES_MIN: Final = 512  # enough to vote no and say why
 REASON_BYTES_MAX: Final = 1000  # for the text in which a negative vote says why
 
+_RESPONSE_GRACE_MS: Final = GRACE_MS / 2
+"""How long after the deadline the caller still waits for a response, whose vote may say why the callee was late."""
+
 
 class _Keys:
     """
@@ -139,15 +142,15 @@ class ExportedCall:
 
     def __init__(self, scope: Scope, name: str, header: str, service: str = "") -> None:
         self.header = header
-        self.timeout: float = (scope.work.expires_ms - scope.node.clock() + GRACE_MS / 2) / 1000
+        self.timeout: float = (scope.work.expires_ms - scope.node.clock() + _RESPONSE_GRACE_MS) / 1000
         self._scope = scope
         self._callee = Callee(name, scope.work.gtid)
         self._description = f"{self._callee.label} at {service.rstrip('/')}" if service else self._callee.label
         self._began_ms = scope.node.clock()
         self._finish_measurement: Finish = ignore_result
 
-        # A call cannot see the uncommitted writes of an earlier call to the same service, so it must not be sent. The
-        # check compares the calls in the history, which is why this call is added to the history first.
+        # If an earlier call has written in the same service, this one would not see those uncommitted writes, so it is
+        # refused. The check compares the calls in the history, which is why this call is added to the history first.
         scope.work.calls.note_sent(self._callee, current_context.get().independent_calls_id, service)
         if why := scope.work.calls.explain_missed_write():
             scope.work.refuse(why)
@@ -221,8 +224,8 @@ class ExportedCall:
             work.missing_vote = callee_vote.payload
             raise VoteMissing.of(callee_vote.payload, work.gtid)
 
-        # Record the vote before raising any error below, because a rollback needs the callee's address from the vote.
         self._scope.check_active()
+        # Record the vote before raising any error below, because a rollback needs the callee's address from the vote.
         work.calls.note_answered(callee, work.participants)
         result = callee.take(callee_vote)
 
@@ -291,7 +294,7 @@ def export_gen(scope: Scope | None, name: str, service: str = "", path: str = ""
             "too-large", UsageError(f"a transaction has at most {BRANCHES_MAX} branches and open calls")
         )
     remaining_ms = work.expires_ms - node.clock()
-    header = Header(cluster_tag(node.cluster_uuid), work.gtid, work.deadline_ms, remaining_ms, new_execution())
+    header = Header(cluster_tag(node.cluster_uuid), work.gtid, work.deadline_ms, remaining_ms, nonce=new_execution())
     # The rank gives the request precedence when the callee is short of database connections (see `context.ranks`).
     header = header.with_rank(rank_of_call(work, holds_lock=holds_lock(node)))
     label = f"{name} {path}" if path else name
@@ -440,6 +443,11 @@ class _Request:
         # The latest argument and result of `_seal`, because `explain_oversize` and `cast` usually seal the same vote.
         self._last_sealed: tuple[ServiceReply, str] | None = None
 
+    @property
+    def _is_failure_a_server_error(self) -> bool:
+        """True if a failure must abort the caller's transaction even without a write. See `set_abort_advice`."""
+        return bool(self.abort_advice)
+
     def join(self, is_async: bool) -> HttpCallee:
         branches = self.node.component(Host).service_branches
         loop = asyncio.get_running_loop() if is_async else None
@@ -457,7 +465,7 @@ class _Request:
 
     def cast(self, vote: ServiceReply, failure: str) -> None:
         """Seal the vote for the response. `failure` is the reason why the request failed, or "" if it succeeded."""
-        if vote.status == Status.READ_ONLY and failure and self.abort_advice:
+        if vote.status == Status.READ_ONLY and failure and self._is_failure_a_server_error:
             vote = ServiceReply(Status.NO, failure)
         self._log_refusal(vote)
         if isinstance(vote.payload, str):  # a negative vote, whose reason may have to be shortened to fit
@@ -474,7 +482,7 @@ class _Request:
             log_late_call(self.branch, self._description, self.node.clock())
         elif vote.status in (Status.NO, Status.CONFLICT) and not self.branch.logged:
             name = text_of(self.branch.gtid)
-            level = logging.WARNING if vote.status == Status.NO and self.abort_advice else logging.INFO
+            level = logging.WARNING if vote.status == Status.NO and self._is_failure_a_server_error else logging.INFO
             extra = {"event": "transaction.voted-no", "gtid": name}
             why = loggable(vote.payload)
             log.log(level, "%s voted to abort transaction %s: %s", self._description, name, why, extra=extra)

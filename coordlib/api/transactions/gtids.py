@@ -25,6 +25,9 @@ __all__ = ["GtidSource"]
 
 SESSION_POLL_SECONDS: Final = 0.02
 
+_PLAUSIBLE_SHARE: Final = 0.9
+"""`time_until_gen` trusts the estimate if it leaves at least this share of the expected time."""
+
 
 class GtidSource:
     """
@@ -75,7 +78,7 @@ class GtidSource:
         A callee uses this for the deadline that comes with a request. `expected_ms` is the time that was left when the
         caller sent it. If our estimate leaves much less, the estimate may have run ahead, so it is refreshed first.
         """
-        if self._synchronised_session != session or deadline_ms - self.estimate_ms() < expected_ms * 0.9:
+        if self._synchronised_session != session or deadline_ms - self.estimate_ms() < expected_ms * _PLAUSIBLE_SHARE:
             yield from self._synchronise_gen(session)
         return deadline_ms - self.estimate_ms()
 

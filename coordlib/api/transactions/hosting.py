@@ -488,6 +488,7 @@ class Host:
             if branch.fault is not None:
                 message += f": {branch.fault.for_log}"
         method = hosted.operations.get(operation)
+        # A report only lists class names for an exception that the operation has declared.
         is_declared = method is not None and report_error(error, method.declared_errors).class_names
         has_timed_out = branch is not None and branch.has_timed_out
         if is_declared or (self._coordinator.is_conflict(error) and not has_timed_out):

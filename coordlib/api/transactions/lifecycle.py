@@ -302,11 +302,11 @@ class Lifecycle:
         is_interrupted = error is not None and not isinstance(error, Exception)
         if not self._block.encloses_caller and not is_interrupted:
             lost = TransactionRefused(_CONTEXT_WAS_LOST, reason="wrong-context")
-            yield from self._end_gen(lost)
+            yield from self._run_finisher_gen(lost)
             raise lost
-        yield from self._end_gen(error)
+        yield from self._run_finisher_gen(error)
 
-    def _end_gen(self, error: BaseException | None) -> OpGen[None]:
+    def _run_finisher_gen(self, error: BaseException | None) -> OpGen[None]:
         """Take the finisher through its steps. If the clean-up itself fails or is interrupted, abandon the block."""
         finisher = self._finisher
         try:
@@ -377,7 +377,7 @@ class Lifecycle:
             self._leave()
             # The application may use its own connections again right away.
             abandon_branches(scope.work.participants)
-        rollback = self._end_gen(UsageError("the transaction was dropped"))
+        rollback = self._run_finisher_gen(UsageError("the transaction was dropped"))
         scope.node.component(Coordinator).agent.run_later(rollback, self._loop)
 
 
