@@ -101,7 +101,7 @@ class Deployment(ExitStack):
             self.books[service] = self._open_book(service, database)
             self.books[service].create(OPENING[service])
         endpoints = free_endpoints(HOSTS, shards)
-        secret = subprocess.check_output([sys.executable, "-m", "coordlib", "keys", "new"], text=True).strip()
+        secret = subprocess.check_output([sys.executable, "-m", "coordlib", "keys", "new"], cwd=ROOT, text=True).strip()
         self._variables = {
             "COORDLIB_CLUSTER": "demo",
             "COORDLIB_MEMBERS": ",".join(map("=".join, endpoints.items())),

@@ -121,7 +121,8 @@ def running(
 ) -> Iterator[dict[str, Program]]:
     """Run the three programs as if on three hosts. Each starts a member that keeps its files under `directory`."""
     ports = {"orders": free_port(), "inventory": free_port(), "shipping": 0}
-    secret = subprocess.check_output([sys.executable, "-m", "coordlib", "keys", "new"], text=True).strip()
+    new_key = [sys.executable, "-m", "coordlib", "keys", "new"]
+    secret = subprocess.check_output(new_key, cwd=ROOT.parent, text=True).strip()
     common = {
         **database_variables(server),
         "INVENTORY_URL": f"http://127.0.0.1:{ports['inventory']}",
