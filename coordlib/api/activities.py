@@ -325,9 +325,9 @@ class Activities:
         joined = {activity for activity in self._all.copy() if activity.kind is ActivityKind.JOINED}
         self._wait(lambda activity: activity in joined or activity.kind is ActivityKind.HOOK, timeout_seconds)
 
-    def wait_until_drained_gen(self) -> OpGen[None]:
-        """Wait for as long as `close()` is waiting for work, unless the caller is itself part of that work."""
-        while self._phase is _Phase.CLOSING and not self.enclosing():
+    def wait_until_drained_gen(self, should_return: Callable[[], bool]) -> OpGen[None]:
+        """Wait while `close()` is waiting for work that the caller is not part of, or until `should_return()`."""
+        while self._phase is _Phase.CLOSING and not self.enclosing() and not should_return():
             yield Pause(POLL_SECONDS)
 
     def _advance(self, phase: _Phase) -> None:

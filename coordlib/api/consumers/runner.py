@@ -147,6 +147,7 @@ class Runner:
     def __init__(self, node: Node, name: str) -> None:
         self.name = plain_name(name)
         self._node = node
+        self._is_closed = False  # True from `close` until the next start
         self._failure: Exception | None = None
         self._failures = 0  # the number of errors since the worker last ran cleanly
         self._hung_call: _HungCall | None = None  # the latest one, which may have returned by now
@@ -287,6 +288,15 @@ class Runner:
             if not activities.accepts(activity.kind):
                 self._failure = ClusterClosed(f"{activity.name} has stopped together with its cluster object")
 
+    def _outlast_closing_gen(self) -> OpGen[None]:
+        """
+        If the cluster object is closing, wait until its work in progress has finished, or this runner is closed.
+
+        A program usually ends when `run` returns, which would cut that work short. But code that closes this runner
+        may be part of that work, and may be waiting for `run` to return.
+        """
+        return self._node.activities.wait_until_drained_gen(lambda: self._is_closed)
+
     def _work(self, worker: Worker) -> None:
         """Run the worker on this thread, until it is stopped or the cluster is closed."""
         has_ended = self._monitor(worker)
@@ -304,7 +314,6 @@ class ThreadRunner(Runner):
 
     _worker: Worker | None = None
     _thread: threading.Thread | None = None
-    _is_closed = False
 
     def run(self) -> None:
         """
@@ -316,7 +325,7 @@ class ThreadRunner(Runner):
         self._worker = worker
         if not self._is_closed:
             self._work(worker)
-            run(self._node, self._node.activities.wait_until_drained_gen())
+            run(self._node, self._outlast_closing_gen())
 
     def start(self) -> None:
         """
@@ -372,6 +381,7 @@ class TaskRunner(Runner, AsyncBlock):
             if not task.done() and not worker.is_stopped:
                 return task
         worker = self._new_worker()
+        self._is_closed = False
         # Use an empty context, because the worker must not join the caller's transaction.
         task = asyncio.create_task(self._awork(worker), context=contextvars.Context())
         self._running = (worker, task)
@@ -400,14 +410,14 @@ class TaskRunner(Runner, AsyncBlock):
         is closed, once its work in progress has finished.
         """
         await self._task()
-        # The caller's event loop probably stops next, and would cancel that work.
-        await arun(self._node, self._node.activities.wait_until_drained_gen())
+        await arun(self._node, self._outlast_closing_gen())
 
     async def close(self) -> None:
         """Stop the worker, and wait for it to finish the events in progress. Cancel its task if a handler hangs."""
         if self._running is None:
             return
         worker, task = self._running
+        self._is_closed = True
         worker.stop()
         if _working.get(None) is worker:  # called by one of its handlers, which must not wait for itself
             return

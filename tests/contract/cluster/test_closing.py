@@ -135,6 +135,34 @@ def test_run_returns_only_after_the_work_of_other_tasks() -> None:
     asyncio.run(main())
 
 
+def test_a_block_can_close_and_join_its_own_consumer_while_the_cluster_is_closing() -> None:
+    with coordlib.local() as cluster:
+        group = cluster.consumer_group("receipts", {"Paid": print})
+        running = Background(group.run)
+        with cluster.lock("leader") as grant:
+            assert group.wait(cluster.stream("order-1").append(("Paid", {})).position, timeout=60)
+            cluster.close(timeout=None, wait=False)
+            until(lambda: isinstance(group.error, ClusterClosed))
+            group.close()
+            running.result()
+            assert grant.state == "held"
+
+
+def test_a_block_can_close_and_await_its_own_consumer_while_the_cluster_is_closing() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            group = cluster.consumer_group("receipts", {"Paid": print})
+            running = asyncio.create_task(group.run())
+            async with cluster.lock("leader") as grant:
+                await cluster.close(timeout=None, wait=False)
+                await asyncio.to_thread(until, lambda: isinstance(group.error, ClusterClosed))
+                await group.close()
+                await running
+                assert grant.state == "held"
+
+    asyncio.run(main())
+
+
 def test_closing_leaves_the_loops_threads_to_the_work_in_progress() -> None:
     async def work(cluster: coordlib.AsyncCluster, is_held: asyncio.Event) -> str:
         async with cluster.lock("a") as grant:
