@@ -118,7 +118,12 @@ class Selection(Generic[T]):
         """Return the value for an event of type `name` in `stream`, or None if that event is not selected."""
         if name in self._inherited:
             by_category = self._inherited[name]
-            for stream_class in classes_of_stream(stream):
+            stream_classes = classes_of_stream(stream)
+            if self._is_confined and not stream_classes and len(by_category) == 1:
+                # The reader has chosen this stream or category itself, and no known aggregate claims it.
+                ((_, value),) = by_category.values()
+                return self._in_any_stream.get(name, value)
+            for stream_class in stream_classes:
                 for base in stream_class.__mro__:  # nearest first
                     selected = by_category.get(category_of(base))
                     if selected is None:

@@ -206,6 +206,15 @@ def test_an_inherited_event_of_an_unknown_aggregate_is_reported(caplog: pytest.L
     assert re.findall(r"is ignored in '(.+?)'", caplog.text) == ["Unimported-1", "Newer-1"]
 
 
+def test_a_reader_that_names_a_stream_without_an_aggregate_gets_its_inherited_events(cluster: coordlib.Cluster) -> None:
+    position = cluster.stream("audit-1").append(Bill.voided()).position
+    assert [event.position for event in cluster.stream("audit-1").read(types=[Bill.voided])] == [position]
+    seen: list[coordlib.Event] = []
+    with cluster.consumer_group("audits", {Bill.voided: seen.append}, category="audit") as group:
+        assert group.wait(position, timeout=60)
+    assert [event.position for event in seen] == [position]
+
+
 def test_workers_that_know_different_subclasses_warn(caplog: pytest.LogCaptureFixture) -> None:
     old = aggregate_class("shop", "Receipt", Paper)
     new = aggregate_class("shop", "Receipt", Paper)
