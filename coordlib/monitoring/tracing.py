@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from functools import partial
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from opentelemetry import context, trace
 
@@ -22,6 +23,8 @@ _PARENTS: Final = frozenset(("transaction", "transactions.call", "transactions.c
 # These spans cover the application's own code, and not a request.
 _INTERNAL: Final = frozenset(("transaction", "locks.hold"))
 
+_parent_of: Final = WeakKeyDictionary[trace.Span, trace.Span]()  # for each span that has been made current
+
 
 class Spans:
     """
@@ -34,15 +37,29 @@ class Spans:
         self._tracer = trace.get_tracer("coordlib", tracer_provider=tracer_provider)
 
     def begin(self, name: OperationName, target: str) -> Finish:
-        parent = trace.get_current_span()
+        parent = _current_span()
         if not parent.is_recording():
             return ignore_result  # otherwise each step of coordlib's own threads would begin a trace
         span_name = target if name == "services.call" else name
         kind = trace.SpanKind.INTERNAL if name in _INTERNAL else trace.SpanKind.CLIENT
-        span = self._tracer.start_span(span_name, kind=kind, attributes=_attributes(name, target))
+        span = self._tracer.start_span(span_name, trace.set_span_in_context(parent), kind, _attributes(name, target))
         if name in _PARENTS:
+            _parent_of[span] = parent
             _make_current(span)
         return partial(_end, span, parent)
+
+
+def _current_span() -> trace.Span:
+    """
+    Return the current span, or its parent if it is one of ours that has ended.
+
+    An application may commit a transaction inside a span of its own. Leaving that span then makes the transaction's
+    span current again, although it has ended.
+    """
+    span = trace.get_current_span()
+    while not span.is_recording() and span in _parent_of:
+        span = _parent_of[span]
+    return span
 
 
 def _attributes(name: OperationName, target: str) -> dict[str, str]:

@@ -313,7 +313,7 @@ class Group(_GroupBase):
             NoQuorum, CommitTimeout, LeadershipLost: The cluster did not respond. The request is retried in the
                 background.
         """
-        clean_up(partial(self._node.run, self._leave_gen()))
+        clean_up(partial(self._node.run, self._leave_gen(), "groups.leave", self.name))
 
     def remove(self, member: str) -> bool:
         """

@@ -6,10 +6,11 @@ import asyncio
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from contextvars import Context, copy_context
 from pathlib import Path
 from typing import get_args
+from unittest.mock import Mock
 
 import pytest
 from opentelemetry import trace
@@ -188,6 +189,38 @@ def test_a_transaction_that_ends_in_a_copy_of_its_context_is_traced_without_erro
         context.run(copy_context).run(tx.commit)
     assert paths_of(spans) == ["transaction", "transaction > transactions.commit"]
     assert not [record for record in caplog.records if record.name.startswith("opentelemetry")]
+
+
+def test_tracing_continues_after_a_commit_inside_a_span_of_the_application(cluster: coordlib.Cluster) -> None:
+    exporter = InMemorySpanExporter()
+    provider = TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    cluster.trace(tracer_provider=provider)
+    tracer = provider.get_tracer("shop")
+    with tracer.start_as_current_span("request") as request:
+        transaction = cluster.transaction(timeout=60).begin()
+        with tracer.start_as_current_span("save"):
+            transaction.commit()
+        cluster.map("stock")["apples"] = 1
+    (put,) = [span for span in exporter.get_finished_spans() if span.name == "maps.put"]
+    assert put.parent == request.get_span_context()
+
+
+def test_leaving_a_group_is_traced(cluster: coordlib.Cluster) -> None:
+    group = cluster.group("workers")
+    with tracing(cluster) as spans:
+        group.join()
+        group.leave()
+    assert paths_of(spans) == ["groups.join", "groups.leave"]
+
+
+def test_a_scrape_asks_nothing_while_no_member_is_connected(silent_port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    ask = Mock(return_value={})
+    monkeypatch.setattr("coordlib.api.consumers.progress.consumer_stats", ask)
+    client = coordlib.connect(f"tcp://127.0.0.1:{silent_port}", cluster="shop", secret=SECRET)
+    with closing(client):
+        assert list(client.metrics().collect())
+    ask.assert_not_called()
 
 
 def test_concurrent_tasks_get_separate_transaction_spans() -> None:
