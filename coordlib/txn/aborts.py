@@ -48,6 +48,14 @@ _QUOTED_VALUES: Final = re.compile(r"(?<!\w)'.*|(?<=near )\".*|(?<=: )\".*")
 _RAISED_IN_SQL: Final = ("RaiseException", "RaiseError")
 _MYSQL_SIGNAL: Final = 1644
 
+# These errors of MySQL and MariaDB quote only the names of users, hosts, databases, tables and columns: access is
+# denied, a column needs a value, a name is unknown, or the server is unreachable.
+_MYSQL_ERRORS_WITHOUT_VALUES: Final = frozenset((1044, 1045, 1142, 1143, 1048, 1364, 1049, 1054, 1146, 2002, 2003))
+
+# The end of MySQL's "Duplicate entry 'value' for key 'name'".
+_VIOLATED_KEY: Final = re.compile(r" for key '[\w.$]+'$")
+_MYSQL_DUPLICATE_ENTRY: Final = 1062
+
 # Matches the "raised KeyError: " with which a cause introduces the message of an exception.
 _QUOTED_EXCEPTION: Final = re.compile(r"\braised (?P<class_name>\w+): ")
 
@@ -158,7 +166,12 @@ def _driver_message_without_data(error: BaseException) -> str:
         return "a trigger or a function in the database reported an error"
     message = f"error {code}, {error.args[1]}" if is_numbered else str(error)
     first_line = message.strip().partition("\n")[0]  # the other lines quote rows and statements
-    return _QUOTED_VALUES.sub("...", first_line) or type(error).__name__
+    if code in _MYSQL_ERRORS_WITHOUT_VALUES:
+        return first_line
+    masked = _QUOTED_VALUES.sub("...", first_line) or type(error).__name__
+    if code == _MYSQL_DUPLICATE_ENTRY and (key := _VIOLATED_KEY.search(message)):
+        return masked + key[0]
+    return masked
 
 
 def _is_from_database(error: BaseException) -> bool:

@@ -34,7 +34,12 @@ DUPLICATE = 'duplicate key value violates unique constraint "users_pkey"'
         (psycopg.errors.SyntaxError('syntax error in tsquery: "secret"'), "syntax error in tsquery: ..."),
         (psycopg.errors.RaiseException("secret is broke"), "a trigger or a function in the database reported an error"),
         (asyncpg.DataError("invalid input for query argument $1: 4242"), "the database rejected a value (DataError)"),
-        (pymysql.IntegrityError(1062, "Duplicate entry 'secret' for key 'PRIMARY'"), "error 1062, Duplicate entry ..."),
+        (
+            pymysql.IntegrityError(1062, "Duplicate entry 'a' for key 'secret' for key 'users.email'"),
+            "error 1062, Duplicate entry ... for key 'users.email'",
+        ),
+        (pymysql.OperationalError(1054, "Unknown column 'total'"), "error 1054, Unknown column 'total'"),
+        (pymysql.ProgrammingError(1064, "Check the syntax near 'secret'"), "error 1064, Check the syntax near ..."),
         (pymysql.OperationalError(1146, "It doesn't exist"), "error 1146, It doesn't exist"),
         (KeyMissing("map 'users' has no key 'secret'"), "(the message is omitted, because it quotes a key or a value)"),
         (ValueError("the card 'visa' was declined"), "the card 'visa' was declined"),
