@@ -76,7 +76,8 @@ def slow_down(members: Iterable[MemberProcess], sync_ms: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("members", "sync_ms", "pause_seconds"), [(3, 300, 0.3), (3, 1000, 0.3), (3, 1000, 25), (5, 1000, 0.3)]
+    ("members", "sync_ms", "pause_seconds"),
+    [(1, 1000, 0.3), (3, 300, 0.3), (3, 1000, 0.3), (3, 1000, 25), (5, 1000, 0.3)],
 )
 def test_there_is_no_election_if_all_disks_are_slow(members: int, sync_ms: int, pause_seconds: float) -> None:
     with application(members=members, pause_seconds=pause_seconds) as app:
