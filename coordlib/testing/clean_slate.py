@@ -8,7 +8,7 @@ returns, this process's copies reflect the removals, and its consumers and watch
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import Final
 
@@ -74,7 +74,7 @@ class CleanSlate:
         self._wait_for_handlers()
         for _ in range(ROUNDS_MAX):
             removed = self._delete_streams()
-            removed += self._clear_maps()
+            removed += self._clear_maps(_DATA_MAPS)
             removed += self._reset_counters()
             removed += self._clear_eventual_maps()
             if not removed:
@@ -82,6 +82,15 @@ class CleanSlate:
             self._wait_for_handlers()
         self._reset_positions()
         self._keep_all_events()
+
+    def empty_maps(self) -> None:
+        """Clear only the application's own maps, and this process's copies of them."""
+        if not self._client.is_in_use():
+            return
+        self._clear_maps(internal_maps=())
+        self._clear_eventual_maps()
+        for node in self._running_nodes():
+            _update_sequential_maps(node)
 
     # -- the cluster's data; each method returns the number of things that it has removed
 
@@ -92,11 +101,11 @@ class CleanSlate:
             self._client.ask(RequestKind.COMMAND, Streams.delete.encode(stream.name), shard)
         return len(streams)
 
-    def _clear_maps(self) -> int:
+    def _clear_maps(self, internal_maps: Collection[bytes]) -> int:
         maps = []
         for shard, fields in self._client.rows(Maps.listing.encode):
             row = MapRow.from_fields(fields)
-            is_application_data = row.name in _DATA_MAPS or not row.name.startswith(b"coordlib.")
+            is_application_data = row.name in internal_maps or not row.name.startswith(b"coordlib.")
             if row.key_count and is_application_data:
                 maps.append((shard, row.name))
         for shard, name in maps:
@@ -200,12 +209,16 @@ def _workers_of(node: ClusterNode) -> list[WorkerActivity]:
     return [activity for activity in node.activities if isinstance(activity, WorkerActivity)]
 
 
-def _unfinished_work(node: ClusterNode) -> Iterator[str]:
-    """Bring the node's sequential maps up to date, and describe the handlers that have work and can do it now."""
+def _update_sequential_maps(node: ClusterNode) -> None:
     for shard in node.shards:
         if copied := list(shard.maps.wanted):
             revision = shard.run(revision_gen(shard))
             shard.run(reach_writes_gen(shard, copied, revision))
+
+
+def _unfinished_work(node: ClusterNode) -> Iterator[str]:
+    """Bring the node's sequential maps up to date, and describe the handlers that have work and can do it now."""
+    _update_sequential_maps(node)
     yield from (repr(watch) for watch in list(node.background) if watch._has_backlog())
     for worker in _workers_of(node):
         if worker.runs_in_parallel and worker.runner.error is None and worker.runner._has_backlog():

@@ -21,6 +21,7 @@ from coordlib.system import fork, is_member_supported
 if TYPE_CHECKING:
     import coordlib
     from coordlib.testing import Simulation
+    from coordlib.testing.clean_slate import CleanSlate
 
 MARKER: Final = (
     "coordlib(seeds=1, members=3, faults='none', ...): options for the `coordlib_sim` fixture: "
@@ -166,15 +167,20 @@ def coordlib_clean_slate(request: pytest.FixtureRequest) -> None:
 
     .. versionadded:: 0.5
     """
-    slate = request.config.pluginmanager.get_plugin(_CLEAN_SLATE_PLUGIN)
-    if slate is None:
-        pytest.fail("the fixture coordlib_clean_slate needs the option --coordlib-local", pytrace=False)
-    slate.clean()
+    _clean_slate_of(request).clean()
 
 
 @pytest.fixture
-def coordlib_empty_maps(coordlib_clean_slate: None) -> None:
-    """The former name of `coordlib_clean_slate`."""
+def coordlib_empty_maps(request: pytest.FixtureRequest) -> None:
+    """Clear every map in the cluster of `--coordlib-local` before the test, and leave all other data alone."""
+    _clean_slate_of(request).empty_maps()
+
+
+def _clean_slate_of(request: pytest.FixtureRequest) -> CleanSlate:
+    slate: CleanSlate | None = request.config.pluginmanager.get_plugin(_CLEAN_SLATE_PLUGIN)
+    if slate is None:
+        pytest.fail(f"the fixture {request.fixturename} needs the option --coordlib-local", pytrace=False)
+    return slate
 
 
 @pytest.hookimpl(wrapper=True)

@@ -41,6 +41,8 @@ DATA = """
         flags["sale"] = online["ada"] = True
         views.add("home")
         assert (online["ada"], views["home"]) == (True, 1)
+        visits = cluster.counter("visits").add()
+        assert turn == 0 or visits > 1
 
     @pytest.mark.parametrize("turn", range(2))
     def test_data(turn, coordlib_clean_slate):
