@@ -1,10 +1,15 @@
 """
 The supervisor that runs projections and consumer groups, on a thread or in a task.
 
-A runner executes the rounds of a `Worker` in a loop, and backs off after an error. While the worker is stuck, the
-runner reports the reason in `error`, in the log, and in the cluster object's `Stalls`, which feed the metrics.
+Projections and consumer groups both call the application's *handlers* for the cluster's events. Each provides a
+`Worker`, which does that in *rounds*: one round processes some events, or waits briefly for them. Their public classes
+inherit `run`, `start` and `close` from `ThreadRunner` or `TaskRunner`.
 
-Positions, views and partitions do not belong in this module.
+A runner executes the worker's rounds in a loop, and backs off after an error. A separate monitor thread notices when a
+handler is *hung*, which means that it has not returned for too long. While the worker is stuck for either reason, the
+runner reports that in `error`, in the log, and in the cluster object's `Stalls`, which feed the metrics.
+
+This module knows nothing about which events a worker processes, or where it stores its progress.
 """
 
 from __future__ import annotations
@@ -45,7 +50,7 @@ CHECK_SECONDS: Final = 0.1
 """The interval at which a waiting runner checks whether it should stop."""
 
 CHECKS_UNTIL_BLOCKED: Final = 5
-"""The number of consecutive checks that must find the same handler running before it counts as blocked."""
+"""The number of consecutive checks that must find the same handler running before it counts as hung."""
 
 
 class Worker(Protocol):
@@ -53,7 +58,8 @@ class Worker(Protocol):
     The interface of the worker that a runner supervises.
 
     Attributes:
-        current: The event or call that the application's code is currently processing, or None.
+        current: The event that the application's code is processing, a description of another call of that code, or
+            None between calls. The monitor compares it by identity, and shows it in the error for a hung handler.
         failure: The error raised for an event that the worker is going to retry, or None.
         is_busy: True from before a handler is called until its event has been acknowledged. The worker sets it before
             its last check of `is_stopped`, so that `Cluster.close` cannot miss a handler.
@@ -98,7 +104,7 @@ async def in_thread(function: Callable[[], T]) -> T:
     If the task is cancelled, it does not wait for the thread to finish.
     """
     result: Future[T] = Future()
-    result.set_running_or_notify_cancel()
+    result.set_running_or_notify_cancel()  # a running future cannot be cancelled, so the thread can always complete it
 
     def call() -> None:
         try:
@@ -111,7 +117,7 @@ async def in_thread(function: Callable[[], T]) -> T:
 
 
 class _HungCall(NamedTuple):
-    """A call of the application's code that has been reported as blocked."""
+    """A call of the application's code that has been reported as hung."""
 
     worker: Worker
     current: object  # `worker.current` during the call
@@ -119,7 +125,11 @@ class _HungCall(NamedTuple):
 
 
 class WorkerActivity(Activity):
-    """A worker, which `Cluster.close` stops, and waits for while it has events in progress and no hung handler."""
+    """
+    A worker's entry in the cluster object's record of the work in progress.
+
+    `Cluster.close` asks the worker to stop. It then waits for the events in progress, unless a handler is hung.
+    """
 
     def __init__(self, record: Activities, name: str, worker: Worker, runner: Runner) -> None:
         super().__init__(record, ActivityKind.HANDLER, name)
@@ -140,18 +150,20 @@ class WorkerActivity(Activity):
 class Runner:
     """The base class of `ThreadRunner` and `TaskRunner`, which supervises a worker and reports its errors."""
 
-    _kind: str
-    _blocked_seconds = HUNG_MS / 1000  # a function that takes longer counts as blocked
+    # Subclasses set or override these.
+    _kind: str  # what the runner is called in logs and metrics, such as "projection"
+    _blocked_seconds = HUNG_MS / 1000  # a handler that takes longer counts as hung
     _pause_ms_max = PAUSE_MS_MAX
 
     def __init__(self, node: Node, name: str) -> None:
         self.name = plain_name(name)
         self._node = node
         self._is_closed = False  # True from `close` until the next start
-        self._failure: Exception | None = None
+        self._failure: Exception | None = None  # the error of the latest round, or the reason why the worker stopped
         self._failures = 0  # the number of errors since the worker last ran cleanly
         self._hung_call: _HungCall | None = None  # the latest one, which may have returned by now
-        self._monitored: tuple[Worker, threading.Event] | None = None  # the event is set when the worker has ended
+        # The latest worker, and a flag that is set when that worker has ended.
+        self._monitored: tuple[Worker, threading.Event] | None = None
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
@@ -195,13 +207,15 @@ class Runner:
         return None
 
     def _new_worker(self) -> Worker:
+        """Create the worker for one `run` or `start`."""
         raise NotImplementedError
 
     def _wait_gen(self, position: int, timeout: float | None) -> OpGen[bool]:
+        """Wait until the events up to `position` have been processed. Return False if `timeout` passes first."""
         raise NotImplementedError
 
     def _has_backlog(self) -> bool:
-        """Return True if the stored position is behind the newest event."""
+        """Return True if some of the cluster's events have not been processed yet. `coordlib.testing` asks this."""
         newest = self._node.run(ReplicatedStreams(self._node).newest_gen())
         return not self._node.run(self._wait_gen(newest, timeout=0))
 
@@ -211,7 +225,8 @@ class Runner:
             try:
                 yield from worker.round_gen()
             except Exception:
-                ensure_running(self._node)  # ClusterClosed explains all other errors
+                # If the cluster object has been closed, that is the real cause, so raise ClusterClosed instead.
+                ensure_running(self._node)
                 raise
         except (ClusterClosed, ForkedError) as error:
             self._failure = error
@@ -222,10 +237,12 @@ class Runner:
             self._failures += 1
             self._warn(f"tries again in {pause_ms} ms", error)
         else:
+            # The round has not raised, but the worker may have caught a handler's error in order to retry that event.
             self._failure = worker.failure
             pause_ms = 0
             if worker.failure is None:
                 self._failures = 0
+        # Pause in short steps, so that stopping the worker or closing the cluster object ends the pause early.
         end_ms = self._node.clock() + pause_ms
         while self._node.clock() < end_ms and not worker.is_stopped:
             yield Pause(CHECK_SECONDS)
@@ -277,7 +294,7 @@ class Runner:
         """Record `worker` as an activity for the duration of the block, and stop it when the cluster object closes."""
         activities = self._node.activities
         activity = WorkerActivity(activities, f"{self._kind} {self.name!r}", worker, self)
-        if not activities.try_add(activity):
+        if not activities.try_add(activity):  # the cluster object is already shutting down
             worker.stop()
         try:
             activity.enter()
@@ -285,7 +302,7 @@ class Runner:
                 yield
         finally:
             activity.end()
-            if not activities.accepts(activity.kind):
+            if not activities.accepts(activity.kind):  # the shutdown has stopped the worker, so let `error` say so
                 self._failure = ClusterClosed(f"{activity.name} has stopped together with its cluster object")
 
     def _outlast_closing_gen(self) -> OpGen[None]:
@@ -353,6 +370,8 @@ class ThreadRunner(Runner):
         thread = self._thread
         if self._worker is not None:
             self._worker.stop()
+        # A handler that calls `close` must not wait for its own thread. Nor may one of coordlib's own threads wait,
+        # on which the garbage collector can run this method.
         if thread is not None and thread is not threading.current_thread() and may_wait():
             while thread.is_alive() and self._blockage() is None:
                 thread.join(CHECK_SECONDS)

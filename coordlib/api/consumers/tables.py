@@ -1,11 +1,21 @@
 """
-Projection views that are stored in a SQL database. Their checkpoints are in the table `coordlib_projections`.
+Projection views that are stored in a SQL database.
 
-With a database server, each transaction is a branch of a resource (see `databases`) that commits in one phase. As a
-result, the server aborts the transaction at its timeout even if this process freezes, and the transaction cannot commit
-after a statement has failed.
+A *projection* passes the cluster's events to the application's handlers, which update a *view*: here, the application's
+own tables. Its *checkpoint*, or `Mark`, is the position up to which it has read, and is kept in the table
+`coordlib_projections`. `projections` calls `DatabaseView.advance` for each batch of events. That updates the view and
+the checkpoint in one database transaction, so each event is applied exactly once.
 
-Invariant: only `DatabaseView._transaction` commits. If a handler commits or rolls back, its batch fails.
+Each shard of a cluster numbers its own events, so a position has one *part* per shard (see `feeds.positions`), and the
+checkpoint has one row per part. A cluster without shards only has shard 0.
+
+For PostgreSQL, MySQL and MariaDB, this module borrows the adapter (a `Resource`) with which the database would take
+part in a coordlib transaction. Each batch is a *branch*, which is a database transaction that the adapter manages, but
+it commits directly, without two-phase commit. Thanks to the adapter, the server aborts the transaction at its timeout
+even if this process freezes, and the transaction cannot commit after a statement has failed. SQLite has no such
+adapter here, and uses the connection's own `commit` and `rollback`.
+
+Invariant: only `DatabaseView._transaction` commits a batch. If a handler commits or rolls back, its batch fails.
 """
 
 from __future__ import annotations
@@ -37,19 +47,30 @@ ROWS_MAX: Final = 1000
 _ENDED: Final = (
     "a function of a projection must not commit or roll back. To ignore an error, run the statement in a savepoint"
 )
-_POSTGRESQL_NO_TABLE: Final = "42P01"
 _MARIADB_DRIVERS: Final = frozenset({"pymysql", "MySQLdb"})
+
+# The error codes for a table that does not exist.
+_POSTGRESQL_NO_TABLE: Final = "42P01"
 _MARIADB_NO_TABLE: Final = 1146
 
 
 class Mark(NamedTuple):
-    """A projection's checkpoint: the stored record of how far it has read."""
+    """
+    A projection's checkpoint: the stored record of how far it has read.
 
-    position: int = 0  # negated if the view has the events of another cluster
-    is_live: bool = False  # whether `on_live` was called
+    Attributes:
+        position: The position up to which the events have been applied. If it is ever found to be beyond the cluster's
+            newest event, the view must have come from another cluster. The position is then stored negated, so that
+            the projection keeps refusing to run even after new events have reached that position.
+        is_live: Whether the view has caught up with the events once, and the application's `on_live` has been called.
+    """
+
+    position: int = 0
+    is_live: bool = False
 
 
 def overtaken(name: str) -> ConditionFailed:
+    """Return the error for a checkpoint that another process has moved."""
     return ConditionFailed(f"another process has taken over the projection {name!r}; nothing was changed")
 
 
@@ -57,7 +78,7 @@ def _is_table_missing(error: Exception) -> bool:
     return (
         getattr(error, "sqlstate", "") == _POSTGRESQL_NO_TABLE
         or error.args[:1] == (_MARIADB_NO_TABLE,)
-        or str(error).startswith("no such table")
+        or str(error).startswith("no such table")  # SQLite
     )
 
 
@@ -65,7 +86,10 @@ class DatabaseView:
     """
     A projection's view that is stored in database tables, together with its checkpoint.
 
-    The SQL statements use no parameters, because each driver has its own placeholder syntax.
+    It implements `projections.View`. `connect` is the application's function that opens a connection.
+
+    The SQL statements use no parameters, because each driver has its own placeholder syntax. That is safe, because a
+    projection's name may only contain letters, digits, "_", "." and "-".
 
     Raises:
         UsageError: The driver is not supported, or the connection is in autocommit mode.
@@ -77,7 +101,8 @@ class DatabaseView:
         self._name = name
         self._timeout_seconds = timeout_seconds
         self._connection = detach(connect())
-        # Unlike type(), __class__ sees through the proxy of a tracing library.
+        # The packages that define the connection's class and its bases, such as "psycopg". Unlike type(), __class__
+        # sees through the proxy of a tracing library.
         self._drivers = {kind.__module__.partition(".")[0] for kind in self._connection.__class__.__mro__}
         try:
             self._resource = self._open(lambda: detach(connect()))
@@ -93,14 +118,16 @@ class DatabaseView:
         """
         connection = self._connection
         if "psycopg" in self._drivers:
-            with fork.importing:
+            with fork.importing:  # the adapter is imported on first use, and a fork must not interrupt that
                 return databases.PostgreSQL(self._name, connect=connect)
         if self._drivers & _MARIADB_DRIVERS:
             with fork.importing:
                 from coordlib.databases.mariadb.resource import OnePhaseMariaDB
 
             mariadb = OnePhaseMariaDB(self._name, connect=connect, idle_max=0, has_markers=False)
-            mariadb.open(bytes(TAG_SIZE))  # nothing is prepared, so no cluster recovers its branches
+            # A cluster's tag lets it recover its prepared branches after a crash. These branches are never prepared,
+            # so a tag of zeros will do.
+            mariadb.open(bytes(TAG_SIZE))
             return mariadb
         if "sqlite3" not in self._drivers:
             raise UsageError(
@@ -122,7 +149,8 @@ class DatabaseView:
         began = time.monotonic()
         end = began + self._timeout_seconds
         if self._resource is not None:
-            # The branch is never prepared, so its identifiers only have to be unique.
+            # A branch is named by a transaction id (gtid) and a qualifier (bqual). This one is never prepared, so no
+            # recovery will read its name. A random id makes it unique, and the qualifier can be a dummy.
             bqual = BranchName(self._resource.tag, b"\0\0", 0).pack()
             gtid = os.urandom(16)
             branch = self._resource.enlist(self._connection, gtid, bqual, lambda: max(0.0, end - time.monotonic()))
@@ -139,6 +167,7 @@ class DatabaseView:
             raise
 
     def _describe_timeout(self, began: float, error: BaseException) -> str:
+        """Return the note to add to `error` if the transaction's timeout has caused it, and "" otherwise."""
         if self._resource is None or not self._resource.is_timeout(error):
             return ""
         return f"{TIMED_OUT} {describe_times(1000 * (time.monotonic() - began), 1000 * self._timeout_seconds)}"
@@ -154,7 +183,9 @@ class DatabaseView:
             with self._forbid_commit_sqlite():
                 yield
         elif "psycopg" in self._drivers:
-            # A commit evaluates the query of a cursor declared WITH HOLD, and this query is written to fail.
+            # A commit evaluates the query of a cursor declared WITH HOLD. This query fails, because it casts our
+            # message to an integer, so a handler's commit raises an error that quotes the message. `random()` keeps the
+            # server from evaluating the cast at once. Closing the cursor makes a commit possible again.
             self._execute(f"DECLARE coordlib_guard CURSOR WITH HOLD FOR SELECT ('{_ENDED} ' || random())::int")
             yield
             try:
@@ -168,6 +199,7 @@ class DatabaseView:
 
     @contextmanager
     def _forbid_commit_sqlite(self) -> Iterator[None]:
+        """Make SQLite deny BEGIN, COMMIT and ROLLBACK in the block. Raise `UsageError` if the block attempts one."""
         refused = []
 
         def authorize(action: int, *_: object) -> int:
@@ -185,6 +217,7 @@ class DatabaseView:
             raise UsageError(_ENDED) from error
         finally:
             self._connection.set_authorizer(None)
+        # The handler may have caught the denial, or an error after which SQLite has rolled back automatically.
         if refused or not self._connection.in_transaction:
             raise UsageError(_ENDED)
 
@@ -194,6 +227,7 @@ class DatabaseView:
         return cursor
 
     def _insert(self, name: str) -> None:
+        """Add the checkpoint row `name`, at position 0 and not live."""
         self._execute(f"INSERT INTO coordlib_projections VALUES ('{name}', 0, 0)")
 
     def _rows(self) -> dict[int, Mark]:
@@ -204,6 +238,7 @@ class DatabaseView:
         """
         marks = {}
         for row in self._execute("SELECT name, position, is_live FROM coordlib_projections").fetchall():
+            # The application may have configured its connection to return rows as dicts.
             key, position, is_live = row.values() if isinstance(row, Mapping) else row
             name, _, index = key.partition("@")
             if name == self._name:
@@ -221,6 +256,7 @@ class DatabaseView:
             raise
 
     def read(self) -> Mark:
+        """Return the stored checkpoint. Without a row for shard 0, the projection starts from the beginning."""
         rows = self._read_rows()
         if not rows or 0 not in rows:
             return Mark()
@@ -228,6 +264,7 @@ class DatabaseView:
         return Mark(position, rows[0].is_live)
 
     def prepare(self) -> None:
+        """Create the checkpoint table and the projection's row for shard 0, if they are missing."""
         rows = self._read_rows()
         if rows is None:
             # The default collations of MySQL and MariaDB ignore case.
@@ -240,10 +277,19 @@ class DatabaseView:
         if not rows or 0 not in rows:
             with self._transaction():
                 self._insert(self._name)
-                for index in rows or ():  # the view is being rebuilt
+                # An operator rebuilds a view by deleting its row for shard 0. The other shards must start again too.
+                for index in rows or ():
                     self._execute(f"DELETE FROM coordlib_projections WHERE name = '{self._name}@{index}'")
 
     def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: object) -> None:
+        """
+        Call `change` with a cursor, and move the checkpoint from `before` to `after`, in one transaction.
+
+        `grant`, the projection's lock, is not used, because the checkpoint row already keeps other processes out.
+
+        Raises:
+            ConditionFailed: The stored checkpoint was not `before`. Nothing was changed.
+        """
         with self._transaction():
             # Update the mark first, because that locks its row and stops other processes from changing the view before
             # the commit.
@@ -264,12 +310,13 @@ class DatabaseView:
             if old == new:
                 continue
             row = f"{self._name}@{index}"
-            if not old and index not in self._rows():
+            if not old and index not in self._rows():  # a shard gets its row with its first event
                 self._insert(row)
             self._move(row, Mark(old), Mark(new))
 
     def around_handlers(self) -> AbstractContextManager[None]:
-        VIEW_BATCH.fire()
+        """Return a context manager in which handlers are refused writes on other connections, which a retry repeats."""
+        VIEW_BATCH.fire()  # lets `coordlib.integrations` install that check in Django, if it is in use
         return only_writing_through(self._connection, self._name)
 
     def _move(self, row: str, before: Mark, after: Mark) -> None:

@@ -1,4 +1,10 @@
-"""`independent_calls`, with which the application lifts the check for missed writes in `coordlib.txn.calls`."""
+"""
+`independent_calls`, with which the application declares that some calls in a transaction do not depend on each other.
+
+Each call to another service works in its own database transaction, so it cannot see the uncommitted writes of another
+call. `coordlib.txn.calls` prevents the commit if a call may have missed such writes. That check skips two calls that
+were made in the same `independent_calls()` block, which it recognises by the id that the block puts in the context.
+"""
 
 from __future__ import annotations
 

@@ -1,12 +1,20 @@
 """
 Holding back messages, such as tasks and mail, until the caller's transaction has committed.
 
-The adapters for task queues and mail ask `is_deferring`, and pass the sending of a message to `defer`. That registers
-it as an on-commit hook, so the message is sent if the transaction commits, and dropped otherwise.
+A task that was queued at once could run before the transaction's rows are visible, or even though the transaction
+aborts. So the adapters for task queues and mail ask `is_deferring`, and pass the sending of a message to `defer`. That
+registers it as an on-commit *hook*, a function that is called if the transaction commits, and dropped otherwise. The
+application's own hooks, from `cluster.on_commit()`, arrive through `defer_hook`.
 
-This also applies to code that works for the transaction without being inside its block: a job in a thread pool, a task
-that has outlived the block, and the part of an ASGI request that runs after the callee has voted. Under WSGI and
-Django, however, a streamed body runs outside the transaction, so neither its rows nor its messages wait for the commit.
+A `Scope` is the state of one transaction in this process. The caller's messages depend on a scope in these cases:
+
+* The caller is inside the transaction's `with` block, or is a task that was started there and has outlived the block.
+* The caller is a job that the transaction has submitted to a thread pool.
+* The caller is serving an HTTP request that has joined another process's transaction. Such a request *votes* on the
+  commit when it responds, but its code may continue after that, for example to stream the body under ASGI.
+
+Under WSGI and Django, a streamed body runs outside the transaction, so neither its rows nor its messages wait for the
+commit.
 """
 
 from __future__ import annotations
@@ -33,7 +41,12 @@ __all__ = ["check_not_deferred", "defer", "defer_hook", "deferring_scope", "is_d
 
 
 def deferring_scope() -> Scope | None:
-    """Return the transaction that the caller's messages depend on, unless there is none or it has committed."""
+    """
+    Return the scope of the transaction that the caller's messages depend on, or None if they can be sent at once.
+
+    They can be sent at once if there is no transaction, if it has committed, or if this process is a forked child that
+    has merely inherited the transaction from its parent.
+    """
     scope = _originating_scope()
     if scope is None or scope.is_inherited or scope.work.has_committed:
         return None
@@ -47,7 +60,7 @@ def _originating_scope() -> Scope | None:
     if (job := running_job()) is not None:
         assert isinstance(job.submitter, Scope)
         return job.submitter
-    return current_context.get().request  # what remains of a request after its vote, such as a streamed body
+    return current_context.get().request  # set while a joined HTTP request is served, even after its vote
 
 
 def is_deferring() -> bool:
@@ -61,7 +74,8 @@ def defer(name: str, publish: Callable[[], object], ids: Iterable[str] = (), *, 
 
     Args:
         ids: The tasks whose results depend on the message. See `check_not_deferred`.
-        is_self_contained: Pass False if `publish` may run code that looks for the application's tenant.
+        is_self_contained: Pass False if `publish` may run the application's own code, such as a custom mail backend.
+            That code may need values of the current request, which `Scope.capture_origin` then checks for.
 
     Raises:
         UsageError: The transaction has already ended without a commit.
@@ -70,11 +84,13 @@ def defer(name: str, publish: Callable[[], object], ids: Iterable[str] = (), *, 
     if scope is not None and scope.defer(partial(_publish, publish), message=name, is_self_contained=is_self_contained):
         scope.hooks.task_ids.update(ids)
     else:
-        _publish(publish)  # the transaction has committed in the meantime
+        _publish(publish)  # the transaction has committed since the caller asked `is_deferring`
 
 
 def _publish(publish: Callable[[], object]) -> None:
-    with IndependentBlock():  # the hooks of an inner transaction run in the outer one
+    # If the transaction was nested in another one, its hooks run while that outer transaction is still open. Hide the
+    # outer transaction, or the message would be deferred a second time.
+    with IndependentBlock():
         publish()
 
 
@@ -82,8 +98,10 @@ def check_not_deferred(task_id: str, timeout_error: type[UsageError] | None = No
     """
     Raise `TransactionRefused` if the caller's transaction is holding back the task `task_id`.
 
-    A refusal prevents the commit. If `timeout_error` is given, raise that instead, which leaves the transaction able to
-    commit, so that a caller that expects a timeout can continue.
+    This is called before a wait for the task's result, which cannot arrive until the transaction has committed.
+
+    `TransactionRefused` also prevents the commit. If `timeout_error` is given, raise that class instead and leave the
+    transaction able to commit, so that a caller that expects a timeout can continue.
     """
     scope = deferring_scope()
     if scope is None or task_id not in scope.hooks.task_ids:
@@ -98,12 +116,21 @@ def check_not_deferred(task_id: str, timeout_error: type[UsageError] | None = No
 
 
 def defer_hook(node: Node, hook: Hook, *, is_async: bool) -> bool:
-    """Add an on-commit hook to the caller's transaction. Return False if there is no transaction."""
+    """
+    Add an on-commit hook to the caller's transaction, on behalf of `on_commit()` of the cluster object of `node`.
+
+    Return False if there is no transaction to wait for, in which case `on_commit()` runs the hook at once.
+
+    Args:
+        is_async: Whether that cluster object is an `AsyncCluster`, whose hooks may be coroutines.
+    """
     check_hook("on_commit", hook, is_async=is_async)
     other_scope = scope_of_other_object(node)
     if other_scope is not None:
-        # The caller's transaction belongs to another cluster object, which may be of the other flavour.
-        if is_async and not other_scope.is_async:  # there is no event loop for the hook
+        # The caller's transaction belongs to another cluster object. One of the two objects may be a blocking `Cluster`
+        # and the other an `AsyncCluster`.
+        if is_async and not other_scope.is_async:
+            # A blocking transaction cannot await the hook. In this situation, the following call always raises.
             check_for_escape(node, "on_commit()")
         may_block_loop = other_scope.is_async and not is_async
         in_thread = asyncio.to_thread if may_block_loop else None
@@ -111,8 +138,11 @@ def defer_hook(node: Node, hook: Hook, *, is_async: bool) -> bool:
         return True
     scope = current_scope(node)
     if scope is None or scope.is_inherited:
+        # The caller has no transaction on this cluster object, except perhaps one inherited through a fork. If it is a
+        # job in a thread pool, the following call raises unless the transaction that submitted the job commits.
         check_for_escape(node, "on_commit()")
-        voted_scope = deferring_scope()  # the rest of a request runs after its vote, but possibly before the decision
+        # The caller may also be an HTTP request that has voted. If the outcome is still open, the hook has to wait.
+        voted_scope = deferring_scope()
         if voted_scope is None or voted_scope.node is not node:
             return False
         return voted_scope.defer(hook)

@@ -1,4 +1,12 @@
-"""Guarded writes, which the cluster refuses unless a lock is still held with the fencing token of their grant."""
+"""
+Guarded writes, as in `map.put(key, value, guard=grant)`, which the cluster refuses unless a lock is still held.
+
+A *grant* is the object that the application receives when it acquires a lock. It has a *fencing token*, a number that
+identifies this acquisition of the lock. A guarded write carries the lock's name and that token, and the cluster
+compares them with the lock's current holder. So a process that has lost the lock without noticing cannot write.
+
+This module checks the `guard` argument of such a write, and extracts the name and the token before anything is sent.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +18,7 @@ from coordlib.errors import ClusterClosed, StaleGrant, UsageError
 
 __all__ = ["EncodedGuard", "Guard", "fence_of", "guard_of"]
 
-EncodedGuard = tuple[bytes, int] | None
+EncodedGuard = tuple[bytes, int] | None  # the lock's name and the fencing token, or None for an unguarded write
 
 
 class Guard(Protocol):
@@ -39,6 +47,7 @@ def fence_of(guard: Guard | None, node: Node) -> Fence:
         raise UsageError(f"guard must be the grant of a lock; got {type(guard).__name__}")
     fence = guard.fence()
     if root_of(fence.node) is not root_of(node):
+        # The grant comes from another cluster object. That is allowed if both objects use the same cluster.
         try:
             theirs = fence.node.cluster_uuid
         except ClusterClosed as error:
@@ -52,7 +61,11 @@ def fence_of(guard: Guard | None, node: Node) -> Fence:
 
 
 def guard_of(guard: Guard, node: Node) -> EncodedGuard:
-    """Encode the optional guard of a write as (lock, token). See `fence_of` for possible errors."""
+    """
+    Encode the guard of a write as (lock, token), or return None if the application has left the argument out.
+
+    An explicit `guard=None` is an error, because it may be the result of a failed acquisition. See `fence_of`.
+    """
     if guard is NOT_GIVEN:
         return None
     fence = fence_of(guard, node)

@@ -1,8 +1,12 @@
 """
-Calling a transaction's hooks, before the commit or after the outcome.
+Calling a transaction's *hooks*, the functions that are registered to run before its commit or after its outcome.
 
-A hook does not always run on the thread that began the transaction. On any other thread, `HookRunner` treats it like a
-web request, so that the database connections which an ORM opens for it are cleaned up afterwards.
+A hook either comes from the application, or publishes a message, such as a task or mail, that was held back until the
+commit. The transaction's `Scope` decides when the hooks run, and `HookRunner` decides how.
+
+A hook does not always run on the thread that began the transaction. Django opens a database connection for each thread,
+and only closes it at the end of a web request. So on any other thread, `HookRunner` treats the hook like a request, and
+has the `frameworks` clean up its connections afterwards.
 """
 
 from __future__ import annotations
@@ -58,7 +62,7 @@ class HookRunner:
         try:
             yield Do(partial(self._call_blocking, hook))
         except Exception as error:
-            # The metrics only count coordlib's own errors.
+            # Wrap the error, because `measure` only counts coordlib's own errors as failures in the metrics.
             raise CoordError(f"{hook.message} could not be published after the commit, and may be lost") from error
 
     def call_gen(self, hook: PendingHook) -> OpGen[None]:
@@ -66,18 +70,21 @@ class HookRunner:
         in_thread = None if hook.in_thread is None else partial(hook.in_thread, hook)
         if self._is_async:
             with like_a_request():
-                # A hook that is passed to a thread restores its origin there.
+                # The origin holds the context variables of the code that registered the hook. Restore them around the
+                # `await` too, because a coroutine only runs then. On a thread, `PendingHook.__call__` restores them.
                 origin = nullcontext() if in_thread else hook.origin.restored()
                 call = in_thread or hook.function
                 with origin:
                     result = call()
                     if inspect.isawaitable(result):
-                        yield Do(run=lambda: None, arun=lambda: result)  # awaits the result
+                        # A generator cannot await, so this step asks the task that runs it to await `result`.
+                        yield Do(run=lambda: None, arun=lambda: result)
             return
-        # Under `async with` this runs on a thread, because the hook may block.
+        # The transaction belongs to a blocking `Cluster`, so the hook may block. If a coroutine has entered the
+        # transaction with `async with`, this step runs on a thread, through `in_thread` if the hook has one.
         result = yield Do(partial(self._call_blocking, hook), in_thread)
         if inspect.iscoroutine(result):
-            result.close()
+            result.close()  # avoids Python's warning that the coroutine was never awaited
             error = FlavourError("a hook returned a coroutine, which was not run: use an AsyncCluster")
             if self._is_in_transaction:
                 raise as_refusal("unsupported", error)
@@ -90,6 +97,7 @@ class HookRunner:
                 if threading.current_thread() is not self._thread:
                     stack.enter_context(like_a_request())
                 if not self._is_in_transaction:
+                    # After the outcome, the hook must not write in the web request's own database transaction.
                     for framework in frameworks:
                         stack.enter_context(framework.outside_request())
                 return hook()

@@ -1,9 +1,12 @@
 """
-What waits for the end of a transaction: the application's hooks, deferred messages, and background tasks.
+The list of everything that waits for the end of a transaction. Each transaction has one `Hooks` object in its `Scope`.
 
-A *hook* is a function to call at one `Moment`: before the commit, after the commit, or after an abort. A deferred
-message is an on-commit hook that publishes it. A *waiter* is a future with which a background task waits for the
-outcome.
+* A *hook* is a function to call at one `Moment`: before the commit, after the commit, or after an abort.
+* A *deferred message*, such as a task or mail, is stored as an on-commit hook that publishes it.
+* A *waiter* is a future with which a web framework's background task waits for the outcome.
+
+This module stores them, and `hook_runner` calls the hooks. The outcome comes from `Work`, the commit protocol's record
+of the transaction. `Work.has_committed` is None until this process has finished its part, and then True or False.
 
 Invariant: whatever `Hooks` has accepted runs at most once, and only for its outcome. Other threads may add to it until
 that outcome is known.
@@ -62,7 +65,8 @@ class Hooks:
     The hooks of one transaction scope.
 
     Attributes:
-        on_added: A function that is called just before anything is added.
+        on_added: A function that is called just before a hook or a waiter is added. It may raise to reject the
+            addition. Savepoints use it to notice changes, and a joined request to subscribe to the outcome.
         task_ids: The ids of the tasks whose messages have been deferred.
     """
 
@@ -84,10 +88,10 @@ class Hooks:
         Return a future whose result is True after the on-commit hooks have run, or False if they never will.
 
         Args:
-            name: What is waiting, for the log.
+            name: A description of what is waiting, which is logged if it is dropped. With "", nothing is logged.
         """
         waiter: Future[bool] = Future()
-        waiter.set_running_or_notify_cancel()
+        waiter.set_running_or_notify_cancel()  # a running future cannot be cancelled, so `set_result` always works
         self._work.observers.append(self._note_outcome)
         if self._append(self._waiters, waiter):
             self._waiter_names.append(name)
@@ -107,6 +111,7 @@ class Hooks:
             return is_in_time
 
     def _note_outcome(self) -> None:
+        """Wake the waiters unless the transaction has committed. After a commit, `Scope` runs the hooks first."""
         if not self._work.has_committed:
             self.wake_waiters(is_committed=False)
 
@@ -124,7 +129,7 @@ class Hooks:
             return bool(self._pending["on_commit"] or self._pending["on_abort"] or self._waiters)
 
     def log_dropped(self, why: str) -> None:
-        """Name the messages and waiters that are dropped although the transaction may commit."""
+        """Log a warning for each message and named waiter that is given up, although the transaction may commit."""
         message_names = [hook.message for hook in self._pending["on_commit"]]
         for name in message_names + self._waiter_names:
             if name:
@@ -137,6 +142,7 @@ class Hooks:
                 return []
             hooks = self._pending[moment].copy()
             self._pending[moment][:] = []
+        # The list may be out of order, because a framework can collect its hooks and only add them at the end.
         return sorted(hooks, key=lambda hook: hook.origin.number)
 
     def savepoint(self) -> Callable[[], None]:
@@ -164,13 +170,15 @@ def check_hook(moment: Moment, hook: Hook, *, is_async: bool) -> None:
         raise FlavourError(f"{moment}() accepts an `async def` only in a transaction of an AsyncCluster")
 
 
-_hook_tasks: Final[set[object]] = set()  # event loops keep only weak references
+# The running tasks of `start_hook`. An event loop keeps only weak references, so they could otherwise be collected.
+_hook_tasks: Final[set[object]] = set()
 
 
 def start_hook(result: Awaitable[object]) -> None:
     """
     Await the result of an on-commit hook in a new task, and log its exception.
 
+    `AsyncCluster.on_commit` uses this outside a transaction, where it calls the hook at once but cannot await it.
     Raise `FlavourError` if no event loop is running.
     """
 

@@ -1,9 +1,13 @@
 """
-Ranks, which keep transactions that wait for capacity from deadlocking. Only this module sets `Work.rank`.
+Ranks, which keep transactions that wait for database connections from deadlocking.
 
-A transaction keeps its slot (see `api.transactions.admission`) while it waits for other work, such as a call. If that
-work needed one of the same slots, a burst of callers could take them all, and none would ever finish. Two rules
-prevent this:
+A process limits the transactions that run at once to what its connection pools can serve, so each transaction needs a
+*slot* (see `api.transactions.admission`). `Work` is one process's part of a transaction, and its *rank* is its priority
+in the queue for a slot. Higher ranks go first. Only this module sets `Work.rank`.
+
+A transaction keeps its slot while it waits for other work, such as a nested transaction or an HTTP call. If that work
+needed one of the same slots, a burst of callers could take them all, and none would ever finish. Two rules prevent
+this:
 
 1. Work ranks higher than any transaction that is waiting for it. This module ensures that.
 2. Work only waits for a slot while one is held by work of the same or a higher rank. `ConnectionLimit` ensures that.
@@ -12,8 +16,9 @@ Consider the highest-ranking work that is waiting for a slot, in any process. By
 least as high. By rule 1, whatever that holder is waiting for ranks higher still, and is therefore not waiting for a
 slot. So the holder finishes and frees its slot, and the queue moves.
 
-Rule 1 is exact for nested transactions and for HTTP calls. But we cannot know who is waiting for a lock or a row, so
-its owner only rises above the transactions at its own depth. Any deadlock that remains ends at the deadline.
+Rule 1 always holds for nested transactions and for HTTP calls, because the waiting transaction is known. But we cannot
+know which transactions are waiting for a lock or a row. Its owner is raised by one rank, which only puts it above the
+transactions that are nested as deeply as itself. Any deadlock that remains ends at the transactions' deadline.
 """
 
 from __future__ import annotations
@@ -26,7 +31,7 @@ from coordlib.txn.transaction import Work
 
 __all__ = ["promote_lock_holder", "rank_callee", "rank_in_context", "rank_initiator", "rank_of_call", "rank_service"]
 
-_SERVICE_RANK: Final = 256
+_SERVICE_RANK: Final = 256  # far above any rank that nesting and HTTP calls reach in practice
 
 
 def rank_in_context() -> int:
@@ -34,14 +39,14 @@ def rank_in_context() -> int:
     outer = innermost_scope()
     if outer is not None and outer.is_open:
         return outer.work.rank + 1
-    return current_context.get().rank_min
+    return current_context.get().rank_min  # 0, unless `coordlib.independent()` hides an enclosing transaction
 
 
 def rank_of_call(caller: Work, *, holds_lock: bool) -> int:
     """Return the rank to send with an HTTP request that `caller` is about to make."""
     rank = caller.rank + 1
     # The requests that occupy the callee's slots may be waiting for something that the caller only releases after this
-    # call: a lock, or the rows of an earlier call that has prepared.
+    # call: a lock, or the rows that an earlier call has written and keeps locked until the commit. Each adds a rank.
     if holds_lock:
         rank += 1
     prepared_calls = [participant for participant in caller.participants if participant.prepared]
@@ -54,12 +59,13 @@ def rank_initiator(work: Work) -> None:
 
 
 def rank_callee(branch: ServiceBranch, sent_rank: int) -> None:
-    """Set the rank of a joined request, given its caller's `rank_of_call`."""
-    branch.rank = max(sent_rank, rank_in_context())  # an outer middleware may have joined already
+    """Set the rank of an HTTP request that joins its caller's transaction, and has brought its `rank_of_call`."""
+    # An outer middleware may have joined a transaction already, which then waits for this one too.
+    branch.rank = max(sent_rank, rank_in_context())
 
 
 def rank_service(branch: ServiceBranch) -> None:
-    """Give a hosted service's work a fixed, high rank, because a call to a service does not carry the caller's rank."""
+    """Give a call of `cluster.service` a fixed, high rank, because such a call does not carry the caller's rank."""
     branch.rank = _SERVICE_RANK
 
 

@@ -1,9 +1,18 @@
 """
 What a transaction has read, and the conditions under which those reads are still valid.
 
-There are three kinds of reads: a single key of a map, a *scan* of a range of keys, and a *question*, which is a query
-about a counter or a stream. Each has a *condition*, with which a member checks that the result has not changed. Queries
-and conditions are `Part` tuples, which hold a method's number and its arguments. `write_buffer` does the reading.
+Transactions take no locks when they read. Instead, `write_buffer` records each read here, and the cluster checks at the
+commit that none of the results has changed. The check for one read is its *condition*. There are three kinds of reads:
+
+* A single key of a map.
+* A *scan* of a range of keys.
+* A *question*, which is a query about a counter or a stream.
+
+Queries and conditions are `Part` tuples: the number of a method of the replicated state, followed by its arguments. For
+example, `Maps.get_versioned.part(name, key)` is `(Maps.get_versioned.number, name, key)`. The query that reads a key, a
+counter or a stream also serves to identify it, and is then called its *subject*.
+
+A *revision* is a position in the cluster's log. Names and keys are already encoded as bytes.
 """
 
 from __future__ import annotations
@@ -25,7 +34,12 @@ KEY_LENGTH_SHOWN: Final = 40
 
 
 def describe_read(subject: Part) -> tuple[str, str]:
-    """Return the name of what a scan, a query or a condition reads, first without and then with the key, if any."""
+    """
+    Describe what a scan, a query or a condition reads, for the message of a conflict.
+
+    Return one description that omits the key and one that includes it, such as "a key of map 'stock'" and
+    "key 'apple' of map 'stock'". They are the same unless a single key was read.
+    """
     if isinstance(subject[0], bytes):  # a `Scan` starts with the map's name, and the others with a number
         source = f"map {_text(subject[0])!r}"
         return source, source
@@ -50,7 +64,7 @@ def _text(name: bytes) -> str:
 
 
 class _Spans:
-    """A set of key ranges, which may overlap."""
+    """A set of key ranges, which may overlap. Only their sorted starts and stops are kept, without pairing them."""
 
     def __init__(self) -> None:
         self._starts: list[bytes] = []
@@ -59,10 +73,10 @@ class _Spans:
     def add(self, start: bytes, stop: bytes | None) -> None:
         insort(self._starts, start)
         if stop is not None:
-            insort(self._stops, max(start, stop))
+            insort(self._stops, max(start, stop))  # a reversed range is empty, and must not cancel out another range
 
     def __contains__(self, key: bytes) -> bool:
-        """Return True if more ranges have started than stopped at `key`."""
+        """Return True if `key` is in any range, which is so if more ranges have started than stopped by that key."""
         return bisect_right(self._starts, key) > bisect_right(self._stops, key)
 
 
@@ -92,10 +106,11 @@ class ReadSet:
         self._questions[question] = condition
 
     def has_whole_map(self, name: bytes) -> bool:
+        """Return True if a scan without bounds or a limit has covered the map `name`."""
         return (name, EVERYTHING, None) in self._scans
 
     def depends_on(self, subject: Part) -> bool:
-        """Return True if a change to `subject` (see `machine.recent_changes`) may invalidate a read."""
+        """Return True if a change to the key, counter or stream that `subject` identifies may invalidate a read."""
         if subject[0] != Maps.get_versioned.number:
             return subject in self._questions
         _, name, key = subject

@@ -1,10 +1,14 @@
 """
 Retry queues, in which the callers of `@transactional` functions wait when they conflict.
 
-A *subject* is the thing that the callers conflict over, such as a key. Its *queue lock* is a cluster lock, so it
-is granted in arrival order across all processes. A caller takes the queue lock after a conflict. Another caller that
-reads the subject in the meantime finds the queue lock taken, and joins the queue. Without conflicts, no queue lock is
-taken and a read needs no extra request.
+A `@transactional` function is run again if another transaction has changed something that it read. Each run is an
+*attempt*. If many callers update the same key, most attempts would conflict again, so the callers take turns instead.
+
+A *subject* is the key, counter or stream that the callers conflict over, identified by the query (a `Part`) that reads
+it. Its *queue lock* is a cluster lock, so it is granted in arrival order across all processes. A caller takes the queue
+lock after a conflict (see `api.transactions.decorators`). Another caller that reads the subject in the meantime finds
+the queue lock taken, and joins the queue (see `write_buffer`). Without conflicts, no queue lock is taken and a read
+needs no extra request.
 
 Safety never depends on a queue lock, because the commit always validates the reads. All failures here are therefore
 ignored, and a waiter takes the queue lock away from a holder that is slow or dead.
@@ -36,8 +40,9 @@ SUBJECTS_MAX: Final = 16
 
 
 def _lock_of(subject: Part) -> bytes:
-    # Processes of all versions must agree on this name.
-    return b"coordlib.turn.%08x" % zlib.crc32(repr(subject).encode())  # a collision only costs time
+    """Return the name of the subject's queue lock. Processes of all versions must agree on it."""
+    # If two subjects have the same checksum, they share a queue, which only costs time.
+    return b"coordlib.turn.%08x" % zlib.crc32(repr(subject).encode())
 
 
 class RetryTicket:
@@ -47,7 +52,9 @@ class RetryTicket:
     A call acquires the queue locks for all its subjects at once, so calls cannot deadlock.
 
     Args:
-        ignored: The subjects for which a read never joins the queue.
+        timeout_ms: The time that the call has for all its attempts.
+        ignored: The subjects for which a read never joins the queue. Earlier calls of the function have queued for
+            them, and then not written them.
 
     Attributes:
         subjects: The subjects that this call has queued for.
@@ -62,8 +69,9 @@ class RetryTicket:
         self.may_restart = True
         self._node = node
         self._ignored = ignored
-        self._hold_ms = min(timeout_ms // 4, HOLD_MS_MAX)  # how long a holder may keep the lock
-        # Leaves time for an attempt without the queue lock.
+        # How long this call lets a holder keep a queue lock, so that a dead holder costs only a fraction of its time.
+        self._hold_ms = min(timeout_ms // 4, HOLD_MS_MAX)
+        # The call stops queueing that long before its timeout, which leaves time for an attempt without the queue lock.
         self._deadline_ms = node.clock() + timeout_ms - self._hold_ms
         self._withdrawal: Withdrawal | None = None  # undoes the request for the queue locks, while there is one
 
@@ -71,7 +79,7 @@ class RetryTicket:
         """
         Map each of a read's `subjects` to the condition that no other transaction holds its queue lock.
 
-        Omit the subjects that do not need this check.
+        Return no conditions if this call has queued already, or can neither wait nor restart in order to queue.
         """
         can_queue = self.may_wait or self.may_restart
         if self.subjects or not can_queue:
@@ -83,6 +91,10 @@ class RetryTicket:
         Queue behind other transactions that conflict over `subject`, or over any earlier subject of this call.
 
         Return False without waiting if this call has already queued for these subjects, or has run out of time.
+        Otherwise return True when the wait is over, even if it has failed to get the queue locks.
+
+        Args:
+            shard: The node of the shard that holds the subject, where the queue locks are requested too.
         """
         if subject not in self.subjects and len(self.subjects) < SUBJECTS_MAX:
             self.subjects.append(subject)
@@ -91,6 +103,7 @@ class RetryTicket:
             return False
         locks = sorted(set(map(_lock_of, self.subjects)))
         ask = Request(RequestKind.COMMAND, Locks.claim.encode(locks), self._deadline_ms)
+        # The locks form one acquisition, which the name of any of them identifies. So this releases them all.
         withdrawal = Withdrawal(ask, partial(Locks.release.encode, locks[0]))
         self._node = shard
         self._withdrawal = withdrawal
@@ -107,11 +120,12 @@ class RetryTicket:
 
         If they were not, break any of those locks whose holder has kept it for too long.
         """
-        view = ask.view
+        view = ask.view  # the client's session in which the request was sent
+        # Check on the holders twice within the time that they are allowed. The extra 1 ms keeps the wait above zero.
         until_ms = min(self._node.clock() + self._hold_ms // 2 + 1, self._deadline_ms)
         assert view is not None
         query = Locks.acquisition.encode(locks[0], view.session_id, ask.sequence)
-        with suppress(NoQuorum):
+        with suppress(NoQuorum):  # raised if the locks have not been granted by `until_ms`
             yield GrantWait(RequestKind.WAIT, query, until_ms, sequence=ask.sequence, view=view)
             return True
         for lock in locks:

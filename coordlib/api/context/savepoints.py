@@ -1,9 +1,13 @@
 """
 Detecting when the rollback of a `Transaction.savepoint` would undo the work of another task.
 
-Tasks share their transaction's writes, so a rollback discards everything since the savepoint began, whichever task
-wrote it. Each context therefore remembers the savepoints that it is inside. When it changes the transaction, all other
-open savepoints are marked, and `Scope.savepoint` prevents the commit if one of those is rolled back.
+All tasks in a transaction share its pending writes, so a rollback discards everything since the savepoint began,
+whichever task wrote it. Suppose that task A is inside a savepoint while task B, which is not, writes a key. If A's
+savepoint is rolled back, B's write is lost, and B has seen no error.
+
+A context variable therefore records the savepoints that each task is inside. When a task changes the transaction, every
+open savepoint that the task is not inside is marked as having *foreign work*. `Scope.savepoint` prevents the commit if
+a marked savepoint is rolled back.
 """
 
 from __future__ import annotations
@@ -30,6 +34,7 @@ class Savepoints:
 
     def begin(self) -> _Savepoint:
         savepoint = _Savepoint()
+        # `end` does not reset the variable. The set is weak, so a savepoint drops out once nothing else refers to it.
         _entered_savepoints.set(weakref.WeakSet([savepoint, *_entered_savepoints.get()]))
         self._open.add(savepoint)
         return savepoint

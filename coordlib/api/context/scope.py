@@ -1,7 +1,8 @@
 """
 The scope of a transaction: which code is inside it, and what that code shares.
 
-Three classes work together:
+Maps, locks and ORM adapters use this module to find their caller's transaction, which the application never has to pass
+to them. `coordlib.api.transactions` begins and finishes transactions. Three classes work together:
 
 * A `Scope` is the state that all the code in one transaction shares in this process.
 * A `TransactionBlock` stands for one `with cluster.transaction()`. It points to its scope and to the enclosing block,
@@ -9,12 +10,25 @@ Three classes work together:
 * The `RequestContext`, which is kept in a context variable, holds the caller's innermost block. Tasks and
   `asyncio.to_thread` copy the context, so they are inside the same transaction. New threads are not.
 
-The functions at the end of the module, such as `current_scope`, search that stack for the caller's transaction.
+The functions at the end of the module search that stack. A *cluster object* is a `Cluster` or an `AsyncCluster`, which
+these functions identify by its `node`. A process may have several, each with its own transactions.
+
+* `current_scope` finds the transaction on one cluster object, and `current_buffer` its pending writes.
+* `innermost_scope` finds the transaction on any cluster object.
+* `request_scope` finds it only if it is open and was joined by an HTTP request.
+* `live_scope` is for locks. It is the only one that never raises.
+
+Other terms:
+
+* The *initiator* is the process that began a transaction. A *callee* is a process that joins it to serve a call. The
+  callee ends its part with a *vote* on whether the transaction can commit, and learns the outcome later.
+* A *branch* is the transaction's work in one database.
+* A *hook* is a function to call before the commit, after the commit or after an abort.
+* To *doom* a transaction is to prevent its commit. To *refuse* an operation is to doom the transaction, log the reason,
+  and raise an error as well.
 
 Invariant: code never writes to a transaction that can no longer commit without getting an error. That is why a task
 that outlives its block stays in the closed scope, instead of falling back to writing directly.
-
-`coordlib.api.transactions` begins and finishes transactions.
 """
 
 from __future__ import annotations
@@ -103,17 +117,17 @@ class Scope:
     Attributes:
         work: The transaction's id, deadline and participants.
         buffer: The transaction's reads and pending writes of the replicated state.
+        revision: The revision of the replicated changes once they are committed, and 0 until then.
         is_async: True if the transaction belongs to an `AsyncCluster`, whose hooks may be coroutines.
         blocks_event_loop: True if the transaction was started by a plain `with` inside a coroutine.
-        loop: The event loop that has to run before the block can end, if there is one.
         has_blocked_loop: True if the application has used a blocking database on the thread of an event loop.
+        loop: The event loop that has to run before the block can end, if there is one.
         inner_blocks: The nested blocks that have joined the transaction and are still running.
-        revision: The revision of the replicated changes, once they are committed.
-        enlisting: A lock held while a branch is added, because several threads may enlist the same resource.
-        hooks: What waits for the end of the transaction.
-        request_state: What hooks need from the web framework's request, such as Flask's `g`.
         is_serving: True during `serving_request`.
+        enlisting: A lock held while a branch is added, because several threads may add the same database at once.
         sessions: The ORM sessions that have been used, or None if there are none.
+        hooks: The hooks, deferred messages and background tasks that wait for the end of the transaction.
+        request_state: What hooks need from the web framework's request, such as Flask's `g`.
     """
 
     def __init__(
@@ -173,6 +187,8 @@ class Scope:
                 "cluster.on_commit()"
             )
 
+    # -- failures: `fail` records an error that has already happened, and `refuse` creates the error to raise
+
     def fail(self, why: BaseException | str) -> None:
         """Record why the work so far may be incomplete, such as an exception that has left a nested block."""
         self._failures.fail(why)
@@ -195,7 +211,12 @@ class Scope:
         return UsageError(why)
 
     def refuse_if_callee(self, reason: RefusalReason, error: UsageError) -> UsageError:
-        """Return `error`, as a refusal if this is a callee, whose caller might otherwise never see it."""
+        """
+        Return the error to raise for the application's mistake `error`. In a callee, also prevent the commit.
+
+        An initiator sees the error itself. In a callee, the error may never reach the caller, for example because a web
+        framework turns it into a response, so it is recorded for the vote.
+        """
         if self.role is not ScopeRole.INITIATOR and self.is_open:
             self.work.refuse(str(error))
             return as_refusal(reason, error)
@@ -256,15 +277,18 @@ class Scope:
         for step in sessions.reset_steps():
             _ = yield step
 
-    # -- thread pools; see `coordlib.patches.thread_pools`
+    # -- jobs that the transaction has submitted to thread pools
+    #
+    # Such a job is outside the transaction, so `coordlib.patches.thread_pools` only lets it write after the commit.
 
     @property
     def written_databases(self) -> dict[object, object]:
+        """The engines and aliases through which an ORM may have written, each with its address if that is known."""
         return self.work.written_databases
 
     @property
     def has_running_jobs(self) -> bool:
-        return not all(job.done() for job in self._jobs.copy())
+        return not all(job.done() for job in self._jobs.copy())  # the pool's threads remove jobs as they finish
 
     def add_job(self, future: Future[Any]) -> None:
         self._jobs.add(future)
@@ -288,10 +312,14 @@ class Scope:
 
     def capture_origin(self, *, is_self_contained: bool = False) -> Origin:
         """
-        Record the caller's context variables, tenant and other settings, for a hook that runs after the outcome.
+        Record the caller's context variables and settings, for a hook that runs after the outcome.
+
+        Frameworks also keep per-request values in other places, such as Flask's `g`, each of which is a `HookState`. A
+        typical value is the *tenant*, the customer whose data the request works on. Only the values that the
+        application has declared are copied from there, so a hook on another thread would not find the others.
 
         Args:
-            is_self_contained: Whether the hook runs none of the application's code, and so cannot miss a tenant.
+            is_self_contained: Whether the hook runs none of the application's code, and so needs no such values.
 
         Raises:
             TransactionRefused: The hook could miss a value that the application has not declared.
@@ -325,16 +353,20 @@ class Scope:
             )
         check_hook(moment, hook, is_async=self.is_async)
         if origin is None:
+            # A before-commit hook still runs inside the transaction's block, so it only needs the context variables.
             origin = Origin(capture_variables()) if moment == "before_commit" else self.capture_origin()
         if not self.hooks.add(moment, PendingHook(hook, origin, in_thread)):
-            self.check_active()  # another thread has just ended the transaction
+            self.check_active()  # raises, because another thread has just ended the transaction
 
     def defer(self, hook: Hook, *, message: str = "", is_self_contained: bool = False) -> bool:
         """
         Register an on-commit hook, even if the scope has closed. Return False if the transaction has already committed.
 
+        Args:
+            message: The name of the message that the hook publishes, or "" for a hook of the application.
+
         Raises:
-            UsageError: It has ended without a commit, or `capture_origin` has refused the hook.
+            UsageError: The transaction has ended without a commit, or `capture_origin` has refused the hook.
         """
         origin = self.capture_origin(is_self_contained=is_self_contained)
         if self.hooks.add("on_commit", PendingHook(hook, origin, message=message)):
@@ -360,11 +392,12 @@ class Scope:
             if hooks:
                 yield from self._hook_runner().call_gen(hooks.pop(0))
             elif step := next_flush(self.work.participants):
-                self.buffer.check_open()  # at the timeout, the database has closed the connection
+                # After the timeout, the database has closed the connection. Report the timeout, not the flush's error.
+                self.buffer.check_open()
                 yield step
             else:
                 break
-            self.buffer.check_open()  # so that the timeout breaks an endless cycle
+            self.buffer.check_open()  # if hooks keep adding hooks, the timeout ends the loop
         if self.inner_blocks:
             self.work.doom("an inner block has not ended, so its work may be half done")
         self.check_sessions()
@@ -439,7 +472,9 @@ class _RefusingIfCallee:
 
 
 def _note_change(savepoints: Savepoints) -> None:
-    # A new thread that uses `tx.map` has no block, and counts as inside every savepoint.
+    """Report a change of the transaction to `savepoints`, which detects changes by tasks outside a savepoint."""
+    # A new thread can write through `tx.map` without inheriting the context, so it has no block and no record of
+    # savepoints. Its changes count as made inside every savepoint.
     if current_context.get().block is not None:
         savepoints.note_change()
 
@@ -449,7 +484,7 @@ def _note_change(savepoints: Savepoints) -> None:
 
 class _BlockState(Enum):
     RUNNING = auto()
-    LEFT = auto()  # copies of its context may still refer to it
+    LEFT = auto()  # the `with` block has ended, but a task that copied its context may still refer to it
     DROPPED = auto()  # the application dropped the transaction unfinished, and no error has been raised yet
 
 
@@ -477,10 +512,11 @@ class TransactionBlock:
     def leave(self) -> None:
         """Leave the block. Blocks may be left in any order and from any context, and more than once."""
         if self._state is _BlockState.DROPPED:
-            return
+            return  # the block stays on the stack, so that `remove_if_stale` reports it
         self._state = _BlockState.LEFT
         block = current_context.get().block
         if block is self:
+            # Pop this block, and any enclosing blocks that were left out of order while this one was on top.
             while block is not None and block._state is _BlockState.LEFT:
                 block = block.outer
             _update_context(block=block)
@@ -542,11 +578,11 @@ class RequestContext(NamedTuple):
     Attributes:
         block: The innermost block on any cluster object. It may be stale, so use `innermost_scope` or `current_scope`
             except to test for None.
-        request: The joined request that is being served, if its middleware follows it beyond the vote. The block has
-            ended by then, but messages must still wait for the commit.
+        request: The scope of the HTTP request that is being served, during `Scope.serving_request`. It stays set after
+            the vote, when the block has ended but the request's messages must still wait for the commit.
         independent_calls_id: The identity of the outermost `independent_calls()` block, or None.
-        rank_min: The lowest rank for new work in an `independent()` block, which hides the transaction that is waiting
-            for that work. See `ranks`.
+        rank_min: The lowest priority for database connections that a new transaction gets. An `independent()` block
+            sets it above the priority of the transaction that it hides, which is waiting for the block. See `ranks`.
     """
 
     block: TransactionBlock | None = None
@@ -560,7 +596,7 @@ _EMPTY_CONTEXT: Final = RequestContext()
 current_context: Final = ContextVar("coordlib_context", default=_EMPTY_CONTEXT)
 """The caller's context. Any module may read it, but only this one sets it."""
 
-_probe: ContextVar[object] = ContextVar("coordlib_probe")
+_probe: ContextVar[object] = ContextVar("coordlib_probe")  # only for `_is_inherited_by_thread`
 
 
 def _update_context(**fields: Any) -> Token[RequestContext]:
@@ -574,7 +610,7 @@ def _undo_update(token: Token[RequestContext], **fields: Any) -> None:
     Raise `ValueError` in any context but the one that was updated, and `RuntimeError` if the token has been used.
     """
     restored = current_context.get()._replace(**fields)
-    current_context.reset(token)  # only for its checks
+    current_context.reset(token)  # called only because it raises those errors; the next line replaces the value
     current_context.set(restored)
 
 
@@ -597,9 +633,10 @@ def reset_request_context() -> None:
 
 def leave_finished_transactions() -> None:
     """
-    Leave the transactions that have finished, as our middlewares do for every request.
+    Remove finished transactions from the caller's context. coordlib's middlewares call this for every request.
 
-    A running one stays, because an outer middleware may have begun it.
+    A request may have inherited its context from an earlier request. A transaction that is still open stays in the
+    context, because an outer middleware may have begun it.
     """
     block = current_context.get().block
     while block is not None and not block.scope.is_open:
@@ -608,6 +645,9 @@ def leave_finished_transactions() -> None:
     request = current_context.get().request
     if request is not None and not request.is_serving:
         _update_context(request=None)
+
+
+# --- finding the caller's transaction ---------------------------------------------------------------------
 
 
 def _innermost_block() -> TransactionBlock | None:
@@ -650,7 +690,7 @@ def current_scope(node: Node) -> Scope | None:
 
 def live_scope(node: Node) -> Scope | None:
     """
-    Return the scope that retains the locks which the caller acquires through `node`, or None.
+    Return the scope of the transaction that keeps the caller's locks on `node` until its end, or None.
 
     That is the caller's transaction on the same cluster object if there is one, and otherwise its innermost one. Unlike
     `current_scope`, this never raises: it skips a dropped transaction, and leaves the next operation to report it.

@@ -1,4 +1,10 @@
-"""Carrying the application's context variables over to a hook."""
+"""
+Carrying the application's context variables over to a *hook*, a function that runs at the end of a transaction.
+
+A hook runs later than the code that registered it, and possibly in another thread or task. It should still see that
+code's context variables, such as a request id for logging. So `Scope` calls `capture_variables` when a hook is
+registered, and the captured values are restored while the hook runs.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +38,10 @@ _NOT_CARRIED: Final = (
 
 def capture_variables() -> Callable[[], AbstractContextManager[None]]:
     """
-    Return a function for a `with` block in which the application's context variables have their present values.
+    Record the application's context variables, and return a function that restores them for a `with` block.
 
-    `Context.run` would not do, because an asynchronous hook has to run in the task that owns the transaction's locks.
+    Running the hook in a copy of the context would be simpler. But a coroutine could only do that in a new task, and an
+    asynchronous hook has to run in the task that owns the transaction's locks.
     """
     values = {key: value for key, value in copy_context().items() if not key.name.startswith(_NOT_CARRIED)}
     return partial(_restored, values)
@@ -42,15 +49,17 @@ def capture_variables() -> Callable[[], AbstractContextManager[None]]:
 
 @contextmanager
 def _restored(values: dict[ContextVar[Any], object]) -> Iterator[None]:
-    # The default `...` stands for a variable that has no value here.
+    # Set only the variables that differ. The default `...` makes a variable that has no value here count as different.
     tokens = [variable.set(value) for variable, value in values.items() if variable.get(...) is not value]
     try:
+        # asgiref's `Local`, which Django uses, ignores values that were set in another thread until they are adopted.
         if asgiref := sys.modules.get(ADOPT_VARIABLES.module):
             adopt = ADOPT_VARIABLES.read(asgiref)
-            if adopt:
+            if adopt:  # the function is private, so a version of asgiref may lack it
                 adopt(copy_context())
         yield
     finally:
-        with suppress(ValueError):  # a destroyed task unwinds in another context
+        # If an unfinished task is garbage-collected, this runs in another context, where `reset` raises ValueError.
+        with suppress(ValueError):
             for token in tokens:
                 token.var.reset(token)

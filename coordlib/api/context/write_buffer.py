@@ -1,24 +1,38 @@
 """
 One transaction's reads and writes of the replicated state. The writes are buffered and sent with the commit.
 
+Inside a transaction, maps, counters and streams call its `WriteBuffer` instead of the cluster. The buffer records what
+has been read, so that the commit (in `api.transactions`) can check that none of it has changed. All keys and values in
+this module are already encoded (see `codec`). It uses these terms:
+
+* A *revision* is a position in the cluster's log. A key's *mod revision* is the revision of its last change.
+* A `Part` is a tuple of the number of a method of the replicated state, and that method's arguments.
+* A *question* is a `Part` that reads something, and a *condition* is a `Part` that checks that a read is still valid.
+  One request can carry several conditions and one question.
+* A *subject* identifies a key, a counter or a stream. It is the `Part` that would read just that one thing.
+* A *guard* is a lock's name and fencing token. The commit fails unless the lock is still held with that token.
+
 All reads see the state at one revision, the *snapshot*, which the first read determines. Reading a key that has changed
 since then is a conflict, so the application never sees values from different revisions. Reading a key a second time
 needs no request, and a transaction sees its own writes.
 
 **Invariant: every read in the read set has the result that it would have had at `_snapshot`.**
 
-Members answer from their current state. For a key that exists, the reply says when it last changed, which shows whether
-the snapshot had the same value. For a counter, a stream or a missing key, the reply may not show that. The snapshot
-then *advances* to the revision of the reply, which is only allowed if all earlier reads are still valid there. There
-are two ways to find that out:
+Members answer from their current state. For a key that exists, the mod revision shows whether the snapshot had the same
+value. For a counter, a stream or a missing key, the reply may not show that. The snapshot then *advances* to the
+revision of the reply, which is only allowed if all earlier reads are still valid there. There are two ways to find that
+out:
 
-* A small transaction sends a *condition* for each of its reads (see `read_set`), and the member checks them.
+* A small transaction sends a condition for each of its reads (see `read_set`), and the member checks them.
 * A large one asks what has changed since the snapshot, so that its total cost stays linear in its number of reads.
 
-A *question* is a query in the form of a `Part`, which is sent along with such a check. Its *subjects* identify the
-keys, counters or streams that it reads.
+Three cases complicate this:
 
-All keys and values in this module are already encoded (see `codec`). The commit itself is in `api.transactions`.
+* A transaction may acquire a lock after it has read. The lock's previous holder may have changed those values, so the
+  first read that is repeated under the lock advances the snapshot, instead of trusting the remembered result.
+* Tasks may share a transaction, so another task can add reads or advance the snapshot during any request.
+* During a rolling upgrade, a member may still run coordlib 0.4. Such an *old member* can neither read several keys with
+  their revisions at once, nor list what has changed.
 """
 
 from __future__ import annotations
@@ -61,7 +75,8 @@ CONDITIONS_MAX: Final = Limits().tx_conditions_max
 RECHECKS_MAX: Final = 8  # with more reads than this, a transaction asks what has changed
 CHANGES_PER_READ_MAX: Final = 4  # a longer list of changes would cost more than sending the conditions
 
-SavedWrites = tuple[WriteSet, dict[tuple[bytes, int], None], dict[Part, Part]]  # with the guards and the other parts
+SavedWrites = tuple[WriteSet, dict[tuple[bytes, int], None], dict[Part, Part]]
+"""A savepoint's copy of the writes to maps, the guards, and the writes to counters and streams."""
 
 
 def scan_gen(
@@ -108,7 +123,7 @@ def scan_gen(
 
 
 def _keys_query(name: bytes, keys: Sequence[bytes]) -> Part:
-    """Build the query for `keys` and their revisions. Members of 0.4 know only the one for a single key."""
+    """Build the query for `keys` and their revisions. A single key uses the query that old members know too."""
     return Maps.get_versioned.part(name, keys[0]) if len(keys) == 1 else Maps.get_many_versioned.part(name, keys)
 
 
@@ -130,12 +145,14 @@ class WriteBuffer:
 
     Args:
         work: The transaction. By default, the buffer belongs to none, and never times out.
-        ticket: The `RetryTicket` of the call, if the transaction runs a `@transactional` function.
+        ticket: The call's place in the queues of conflicting transactions (see `retry_queue`), if the transaction is
+            an attempt to run a `@transactional` function.
         refuse_write: Returns the error for a write to a read-only transaction.
 
     Attributes:
         shard: The node of the shard that the transaction is bound to by its first read or write.
-        refuse_use: A function that raises an error. It is set while the transaction has a resource that cannot prepare.
+        refuse_use: If set, a function that rejects every read and write by raising an error. It is set once the
+            transaction uses a database without two-phase commit, which cannot commit atomically with this buffer.
         on_write: A function that is called before each change, once the transaction has a savepoint.
     """
 
@@ -159,7 +176,7 @@ class WriteBuffer:
         self.on_write: Callable[[], None] | None = None
         self._ticket = None if is_read_only else ticket
         if self._ticket is not None:
-            self._ticket.may_wait = True
+            self._ticket.may_wait = True  # the previous attempt may have called `forbid_queueing`
         self._subject_of_conflict: Part | None = None
         self._node = node
         self._refuse_write = refuse_write
@@ -167,17 +184,18 @@ class WriteBuffer:
 
         # The snapshot.
         self._snapshot: int | None = None  # its revision, or None before the first read
-        self._has_older_reads = False  # some reads predate the last lock that was acquired
-        self._has_old_member = False  # a member of 0.4 has refused a query
+        self._has_older_reads = False  # a lock was acquired after the snapshot was last set
+        self._has_old_member = False  # a member has rejected a query that coordlib 0.4 does not have
         self._retry_locks: dict[asyncio.AbstractEventLoop, asyncio.Lock] = {}  # see `_one_task_at_a_time_gen`
 
         # The reads, and their results in the snapshot.
         self._reads = ReadSet()
-        self._values: dict[Place, bytes | None] = {}  # of the keys that were read by name
-        self._sizes: dict[bytes, int] = {}  # of the maps that were counted without fetching their items
-        self._answers: dict[Part, list[Any]] = {}  # to the questions of `ask_gen`
+        self._values: dict[Place, bytes | None] = {}  # the value of each (map, key) that was read, or None if missing
+        self._sizes: dict[bytes, int] = {}  # the size of each map that was counted without fetching its items
+        self._answers: dict[Part, list[Any]] = {}  # the results of each question of `ask_gen`
         self._scans: dict[Scan, dict[bytes, bytes]] = {}  # the items that each scan has found
-        self._last_scans: dict[tuple[bytes, Span], dict[bytes, bytes]] = {}  # of each range, whatever the limit
+        # The items of the latest scan of each (map, range), after which a scan with a higher limit can continue.
+        self._last_scans: dict[tuple[bytes, Span], dict[bytes, bytes]] = {}
         # The items of each map that scans have found since the last lock was acquired.
         self._scanned_since_lock: defaultdict[bytes, dict[bytes, bytes]] = defaultdict(dict)
 
@@ -232,7 +250,7 @@ class WriteBuffer:
         self._check_usable()
         if (name, key) in self._writes:
             return self._writes[name, key].value
-        if key in self._scanned_since_lock[name]:
+        if key in self._scanned_since_lock[name]:  # no lock was acquired after that scan, so it needs no recheck
             return self._scanned_since_lock[name][key]
         stored = yield from self._stored_gen(name, [key])
         return stored[key]
@@ -257,7 +275,8 @@ class WriteBuffer:
         unknown = [key for key in keys if key not in scanned and (name, key) not in self._values]
         if unknown and self._is_worth_loading(name):
             yield from self._load_counted_gen(name)
-        # Fetch the unknown keys in batches, unless the whole map has been loaded, which any batch may cause.
+        # Fetch the unknown keys in batches. Once the whole map has been loaded, its items answer for all keys instead.
+        # That is checked before each batch, because `_fetch_gen` may load the whole map.
         whole_map = (name, EVERYTHING, None)
         fetched_count = 0
         while whole_map not in self._scans:
@@ -276,13 +295,21 @@ class WriteBuffer:
         return {key: items.get(key) for key in keys}
 
     def _is_worth_loading(self, name: bytes) -> bool:
-        """Return True if a map has only been counted, and fetching it would cost about as much as the reads so far."""
+        """
+        Return True if a map has only been counted, and fetching it would cost about as much as the reads so far.
+
+        The estimate is that one request fetches `KEYS_IN_QUERY_MAX` items, and that each key read has cost a request.
+        """
         if name not in self._sizes or (name, EVERYTHING, None) in self._scans:
             return False
         return self._sizes[name] <= KEYS_IN_QUERY_MAX * (1 + len(self._values))
 
     def _fetch_gen(self, name: bytes, keys: list[bytes]) -> OpGen[int]:
-        """Read as many of the first `keys` as fit in one reply, and return their number."""
+        """
+        Read as many of the first `keys` as fit in one reply into `_values`, and return their number.
+
+        If the whole map has to be loaded instead, return the number of all `keys`.
+        """
         question = _keys_query(name, keys)
         subjects = [Maps.get_versioned.part(name, key) for key in keys]
         _, reply_revision, *results = yield from self._read_gen([], question, subjects)
@@ -290,11 +317,12 @@ class WriteBuffer:
             self._snapshot = reply_revision
         rows = _rows_of(question, results)
         map_revision = results[-1]  # the replies to both kinds of `_keys_query` end with it
-        # An empty map has revision 0, which does not show when it became empty.
+        # The map's revision is that of its last change. But an empty map reports 0, even if it has just become empty.
         is_map_unchanged = 0 < map_revision <= self._snapshot
         may_have_changed = reply_revision > self._snapshot and not is_map_unchanged
         if may_have_changed and name in self._sizes:
-            # Counting the map has read all of its keys, so get the values that they had then.
+            # Counting the map was a read of all its keys, so this is a repeated read, which must not be a conflict.
+            # Fetch the values that the keys had in the snapshot.
             yield from self._load_counted_gen(name)
             return len(keys)
         for subject, (value, mod_revision) in zip(subjects, rows, strict=False):
@@ -303,6 +331,7 @@ class WriteBuffer:
             may_have_been_deleted = value is None and may_have_changed
             is_reply_outdated = reply_revision < self._snapshot  # another task has advanced the snapshot
             if may_have_been_deleted or is_reply_outdated:
+                # The reply does not show what the snapshot held, so read all the keys again in a newer snapshot.
                 results = yield from self._advance_gen(question, subjects)
                 rows = _rows_of(question, results)
                 break
@@ -316,7 +345,8 @@ class WriteBuffer:
         Run a query against replicated state that is not a map. Repeating the same query returns the same results.
 
         Args:
-            question: A query that members record as the subject of a change (see `machine.recent_changes`).
+            question: The query. It must be the subject under which members record a change to what it reads (see
+                `machine.recent_changes`), or advancing the snapshot would overlook such a change.
             condition: A function that takes the results and returns the condition that they still hold.
 
         Raises:
@@ -339,8 +369,14 @@ class WriteBuffer:
         """
         Advance the transaction's snapshot to the current revision, and return the results of the query `question`.
 
-        Raise `TransactionConflict` if an earlier read is out of date, or if one of the `extra_conditions` fails. See
-        `_read_gen` for `subjects`.
+        Raise `TransactionConflict` if an earlier read is out of date, or if one of the `extra_conditions` fails.
+
+        Each way of advancing returns None if it could not settle the matter, and then the other way is tried.
+
+        Args:
+            question: The query to run at the new revision, or None to only advance.
+            subjects: The keys, counters or streams that `question` reads.
+            extra_conditions: The conditions of a read that is in progress, and so is not in the read set yet.
         """
         results = None
         if len(self._reads) <= RECHECKS_MAX:
@@ -359,7 +395,9 @@ class WriteBuffer:
         if loop is None:
             return (yield from retry)
         lock = self._retry_locks.setdefault(loop, asyncio.Lock())
-        is_locked = yield Do(run=lambda: False, arun=lock.acquire)  # a blocking call cannot wait for a task
+        # A blocking call on the event loop's thread continues without the lock, because the task that holds the lock
+        # could not run while this call waits.
+        is_locked = yield Do(run=lambda: False, arun=lock.acquire)
         try:
             return (yield from retry)
         finally:
@@ -384,6 +422,7 @@ class WriteBuffer:
         """Advance the snapshot by checking every read. Return None if another task has read in the meantime."""
         read_count = len(self._reads)
         reads = self._reads.conditions()
+        # With an old member, conditions are the only way to advance, so they are sent however many there are.
         if len(reads) + len(extra_conditions) > CONDITIONS_MAX and not self._has_old_member:
             raise self.conflict(
                 f"something that the transaction has read may have changed, and more than {CONDITIONS_MAX} reads "
@@ -395,6 +434,7 @@ class WriteBuffer:
             checked = [*reads, *extra_conditions]
             raise self.conflict_over(checked[failed_index])
         if len(self._reads) != read_count and reply_revision != self._snapshot:
+            # Another task has added a read that this request did not check. It is only known to hold at `_snapshot`.
             return None
         self._snapshot = reply_revision
         return results
@@ -422,7 +462,7 @@ class WriteBuffer:
         if not since <= self._snapshot <= reply_revision:  # another task has moved the snapshot out of that interval
             return None
         if any(self._reads.depends_on(tuple(subject)) for subject in changed):
-            return None
+            return None  # this may be a conflict, which the conditions will confirm or rule out
         self._snapshot = reply_revision
         return results
 
@@ -441,7 +481,8 @@ class WriteBuffer:
         ticket = self._ticket
         queue_checks = {} if ticket is None else ticket.checks_for(subjects)
         if ticket is not None and queue_checks:
-            # The read is nested in another one, so that the checks do not count towards the limit on conditions.
+            # The conditions of an outer read check that nothing is queueing, and its question is the real read. With
+            # this nesting, the queue checks do not count towards the limit on the real read's conditions.
             inner_read = Transactions.read.part(conditions, question)
             body = Transactions.read.encode(list(queue_checks.values()), inner_read)
             queued_index, _, *reply = yield from ask_gen(self._node, RequestKind.QUERY, body)
@@ -454,7 +495,7 @@ class WriteBuffer:
             subject = list(queue_checks)[queued_index]
             if not ticket.may_wait:
                 raise self.conflict_over(subject, "is being updated by a queue of other transactions")
-            yield from ticket.take_gen(self.shard, subject)
+            yield from ticket.take_gen(self.shard, subject)  # the reply is outdated after this wait, so read again
         return (yield from ask_gen(self._node, RequestKind.QUERY, Transactions.read.encode(conditions, question)))
 
     # -- counting and scanning
@@ -467,7 +508,9 @@ class WriteBuffer:
         elif self._has_older_reads:
             yield from self._advance_gen()
         size = self._sizes[name] if name in self._sizes else len(self._scans[name, EVERYTHING, None])
-        while keys := self._writes.assumed_new(name):  # other tasks may write in the meantime
+        # A written key only adds to the size if it did not exist before, so look up the written keys. This is a loop
+        # because other tasks may write more keys in the meantime.
+        while keys := self._writes.assumed_new(name):
             stored = yield from self._stored_gen(name, keys)
             self._writes.compare(name, stored)
         return size + self._writes.growth(name)
@@ -550,7 +593,7 @@ class WriteBuffer:
     def conflict_over(
         self, subject: Part, problem: str = "was changed while the transaction was running"
     ) -> TransactionAborted:
-        """Return the `TransactionConflict` for one of the transaction's reads."""
+        """Return the `TransactionConflict` for one of the transaction's reads, and remember which read it was."""
         self._subject_of_conflict = subject
         source, source_with_key = describe_read(subject)
         fault = TransactionFault("conflict", f"{source} {problem}", f"{source_with_key} {problem}")
@@ -572,7 +615,13 @@ class WriteBuffer:
         *,
         keeps_expiry: bool = False,
     ) -> None:
-        """Buffer a write of `key`, or its removal if `value` is None. See `Maps.put_key` for the expiry arguments."""
+        """
+        Buffer a write of `key`, or its removal if `value` is None.
+
+        Args:
+            ttl_ms: The time after the commit at which the key expires, or None for no expiry.
+            keeps_expiry: If True and the key already has an expiry, keep that one.
+        """
         self._check_write(guard)
         if keeps_expiry and (name, key) in self._writes:  # keep the expiry that this transaction has set
             earlier = self._writes[name, key]
@@ -586,8 +635,7 @@ class WriteBuffer:
         """
         Buffer the write `part` to a counter, a stream or other state that is not a map.
 
-        `question` is the query that reads the same state. It serves as the key, so a later write replaces an earlier
-        one.
+        `question` is the query that reads the same state. A later write with the same `question` replaces this one.
         """
         self._check_write(guard)
         self._other_writes[question] = part
@@ -650,7 +698,7 @@ class WriteBuffer:
         """Undo the writes made since `copy_writes` returned `copy`. The commit still validates all reads."""
         self._writes, self._guards, self._other_writes = copy
         if self.on_write is not None:
-            self.on_write()
+            self.on_write()  # for the open savepoints of other tasks, this rollback is a change too
 
     def close(self) -> None:
         """Refuse further reads and writes."""
@@ -683,6 +731,10 @@ class WriteBuffer:
         Return the guards, conditions and writes to send with the commit.
 
         A transaction that only reads needs no conditions, because all of its reads used one revision.
+
+        Args:
+            has_branches: Whether databases or other services take part. Their writes may depend on this buffer's reads,
+                so the conditions are needed even if the buffer has no writes of its own.
         """
         if not self.is_used:
             return StateChange()

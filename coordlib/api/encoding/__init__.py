@@ -1,7 +1,9 @@
 """
-The encoding of the application's keys and values.
+The encoding of the application's keys and values as bytes.
 
-`codec` encodes built-in types, and `value_types` declared classes. The latter uses `converters`, which are built from
-the application's type `hints`. `values` chooses between the two encodings for a map, and `versions` merges values
-that were written by different versions of a class.
+* `codec` encodes keys, and values of built-in types.
+* `value_types` encodes values whose type the application has declared, such as a dataclass. It first turns them into
+  built-in types with `converters`, which are built from the type annotations that `hints` inspects.
+* `values` is the base class of maps, which chooses between those two encodings and the application's own codec.
+* `versions` keeps a write from erasing fields that another version of the application's class has stored.
 """

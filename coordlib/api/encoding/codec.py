@@ -1,7 +1,9 @@
 """
 The canonical encoding of map keys and values, which is the same on every machine and in every version.
 
-`compare_and_set` compares the encoded bytes. The arguments and results of services use the same encoding.
+Values are encoded as CBOR (RFC 8949), with the cbor2 library. The encoding has to be *canonical*, which means that a
+value has only one encoding, because `compare_and_set` compares the encoded bytes. The arguments and results of services
+use the same encoding.
 
 A value is decoded exactly as it was written. It must have one of these types, and subclasses are not accepted:
 
@@ -100,9 +102,11 @@ class Unfit(Exception):
         self.path: list[str] = []
 
     def place(self, root: str = "value") -> str:
+        """Return the location of the part as an expression, such as "value.lines[3]"."""
         return root + "".join(reversed(self.path))
 
     def refusal(self, root: str = "value") -> UsageError:
+        """Return the error that the application receives when it tries to store the value."""
         return UsageError(f"{self.place(root)} cannot be stored: {self.why}. Nothing was sent")
 
 
@@ -115,7 +119,8 @@ class _Walk:
 
     Attributes:
         is_canonical: True if cbor2 will encode the result canonically without its much slower canonical mode.
-        has_arrays: True if the value contains a list or tuple, and so needs `cbor.encode_interruptibly`.
+        has_arrays: True if the value contains a list or tuple. cbor2 can swallow Ctrl-C while it encodes those, so they
+            need the slower `cbor.encode_interruptibly`.
     """
 
     is_canonical = True
@@ -143,7 +148,7 @@ class _Walk:
         elif kind is float:
             if not math.isfinite(value):
                 raise Unfit(f"{value} is not a finite number; use None or a str")
-            self.is_canonical = False
+            self.is_canonical = False  # only the canonical mode picks the shortest form of a float
         elif kind is list:
             return self._convert_all(value, depth)
         elif kind is dict:
@@ -168,7 +173,7 @@ class _Walk:
             try:
                 if not key.isascii():
                     _check_text(key)
-                    self.is_canonical = False  # keys are sorted by their number of bytes
+                    self.is_canonical = False  # the order above counted characters, but CBOR's counts bytes
                 converted[key] = self.convert(value[key], depth + 1)
             except Unfit as unfit:
                 unfit.path.append(f"[{key!r:.50}]")
@@ -204,7 +209,9 @@ def _tag(value: Any) -> cbor2.CBORTag:
             return cbor2.CBORTag(OBJECT_TAG, ["python/datetime", value.isoformat()])
         if type(value.tzinfo) is ZoneInfo and value.tzinfo.key:
             return cbor2.CBORTag(OBJECT_TAG, ["python/datetime", value.isoformat(), value.tzinfo.key, value.fold])
-        if datetime.fromisoformat(value.isoformat()) != value:  # PEP 495
+        # Only the UTC offset will be stored. A time that is repeated or skipped when the clocks change never equals a
+        # time in another zone (PEP 495), so it would not be decoded as an equal value.
+        if datetime.fromisoformat(value.isoformat()) != value:
             raise Unfit(
                 "the clocks of its time zone change then, so it equals no time with an offset; use ZoneInfo or UTC"
             )
@@ -215,7 +222,7 @@ def _tag(value: Any) -> cbor2.CBORTag:
         return cbor2.CBORTag(_UUID_TAG, value.bytes)
     if kind is Decimal:
         sign, digits, exponent = value.as_tuple()
-        if not isinstance(exponent, int):
+        if not isinstance(exponent, int):  # NaN and infinity have a letter as their exponent
             raise Unfit(f"{value} is not a finite number; use None or a str")
         if len(digits) > DECIMAL_DIGITS_MAX or abs(exponent) > DECIMAL_EXPONENT_MAX:
             raise Unfit(
@@ -228,6 +235,9 @@ def _tag(value: Any) -> cbor2.CBORTag:
         f"its type is {kind.__name__}; use None, bool, int, float, str, bytes, list, tuple, dict, datetime, date, "
         "Decimal or UUID, or give the map a value_type or a codec"
     )
+
+
+# The decoders of tags. cbor2 passes them the tag's content, and a flag that they do not need.
 
 
 def _restore(content: Any, _: bool) -> Any:
@@ -259,12 +269,14 @@ def _restore_decimal(content: Any, _: bool) -> Decimal:
 
 def _restore_datetime(text: str, zone: str | None = None, fold: int = 0) -> Any:
     value = datetime.fromisoformat(text)
+    # `available_timezones` does not list the variants of each zone under "posix/" and "right/".
     if zone is None or zone.removeprefix("posix/").removeprefix("right/") not in _known_zones():
         return value  # if this host lacks the zone, the offset still gives the instant
     return value.replace(tzinfo=ZoneInfo(zone), fold=fold)
 
 
-# `ZoneInfo` searches the disk and tries imports for each unknown name, and one value can hold thousands of them.
+# Names are looked up here before they are passed to `ZoneInfo`, which searches the disk and tries imports for each
+# unknown name. That would be slow for a value that holds thousands of unknown names.
 _known_zones: Final = cache(available_timezones)
 
 
@@ -313,6 +325,7 @@ def decode_value(data: bytes) -> Any:
     Raises:
         CBORError: `data` was not produced by `encode_value`.
     """
+    # The CBOR can be nested more deeply than the value. For example, a tuple takes two levels: a tag and an array.
     return cbor.decode_untrusted(data, tags=_TAGS, depth_max=3 * DEPTH_MAX)
 
 
@@ -331,7 +344,7 @@ EVERYTHING: Final[Span] = (b"", None)
 _INT: Final = b"\x01"
 _BYTES: Final = b"\x02"
 _STR: Final = b"\x03"
-_INT_OFFSET: Final = 1 << 63
+_INT_OFFSET: Final = 1 << 63  # added to an integer key, so that its bytes are unsigned and negative keys sort first
 
 
 def encode_key(key: Any) -> bytes:
@@ -346,7 +359,7 @@ def encode_key(key: Any) -> bytes:
     """
     kind = type(key)
     try:
-        if kind is str or isinstance(key, str):
+        if kind is str or isinstance(key, str):  # a subclass, such as a StrEnum, is accepted too
             data = _STR + key.encode()
         elif kind is int:
             data = _INT + (key + _INT_OFFSET).to_bytes(8)
@@ -385,7 +398,7 @@ def key_range(prefix: Any = None, start: Any = None, stop: Any = None) -> Span:
     given = [bound for bound in (prefix, start, stop) if bound is not None]
     if not given:
         return EVERYTHING
-    if len({type(plain_name(bound)) for bound in given}) > 1:
+    if len({type(plain_name(bound)) for bound in given}) > 1:  # `plain_name` makes a subclass of str count as str
         raise UsageError("prefix, start and stop must be of one type: that of the keys that are wanted")
     if type(prefix) is int:
         raise UsageError(f"a prefix must be str or bytes; got {prefix!r}")

@@ -1,8 +1,15 @@
 """
 Conversion between values of a declared type and their *stored form*, which consists of the types that `codec` supports.
 
-A *converter* is a function that works in one direction: it either *stores* a value or *restores* it. Throughout this
-module, `kind` is a type annotation, and `is_stored` is true if the converter's input is the stored form.
+For example, the stored form of a dataclass is a dict of its fields, and that of a set is a sorted list. `value_types`
+uses this module for a map with a `value_type`, before it encodes a value and after it decodes one.
+
+A *converter* is a function that works in one direction: it either *stores* a value or *restores* it. It raises `Unfit`
+if the value does not match the type, and each enclosing converter adds its field or index to the error's `path`. These
+names recur throughout the module:
+
+* `kind` is a type annotation, such as `list[int]`. Its `origin` is `list`, and its `arguments` are `(int,)`.
+* `is_stored` is true for a converter that restores, and false for one that stores.
 
 `converter_for` inspects an annotation once, and composes a converter from the converters of its parts. The result then
 looks only at values.
@@ -51,7 +58,7 @@ Converter: TypeAlias = Callable[[Any], Any]
 
 
 def _unpatched(kind: type) -> type:
-    """Return the real class of `datetime`. This module may be loaded while freezegun has swapped it for a subclass."""
+    """Return the real `datetime` or `date` class, even while freezegun has replaced `kind` with a subclass."""
     return next(base for base in kind.__mro__ if base.__module__ == "datetime")
 
 
@@ -95,13 +102,13 @@ def converter_for(kind: Any, *, is_stored: bool) -> Converter:
     if kind is Any:
         return lambda value: value
     if is_alias(kind):
-        return partial(_follow_alias, kind, is_stored)
+        return partial(_follow_alias, kind, is_stored)  # resolved on first use, because it may refer to itself
     if origin in (Union, UnionType):
         return _union_converter(kind, is_stored)
     if origin is Literal:
         return _literal_converter(arguments, is_stored)
     if not isinstance(origin, type):
-        return partial(_refuse, kind)
+        return partial(_refuse, kind)  # not a class, so there is no way to store it
     if origin in _PLAIN:
         return _plain_converter(origin)
     if origin in _DICTS:
@@ -149,6 +156,7 @@ def _plain_converter(kind: type) -> Converter:
 
 
 def _literal_converter(options: tuple[Any, ...], is_stored: bool) -> Converter:
+    """Return a converter that accepts only the `options` of a `Literal`. An Enum member is stored as its value."""
     stored = [option.value if isinstance(option, Enum) else option for option in options]
     inputs = stored if is_stored else options
     outputs = options if is_stored else stored
@@ -187,10 +195,11 @@ def _union_converter(union: Any, is_stored: bool) -> Converter:
     for argument in get_args(union):
         kind = resolve(argument)
         options.append(_Option(kind, get_origin(kind) or kind, converter_for(argument, is_stored=is_stored)))
-    # For each class in the union, all the options with that class first. A dict can only be one of `for_dicts`.
+    # The order in which to try the options, by the class of the value: the option for that very class comes first.
     classes = [option.kind for option in options if isinstance(option.kind, type)]
     by_class = {kind: sorted(options, key=lambda option: option.kind is not kind) for kind in classes}
-    for_dicts = [option for option in options if option.kind not in list(_PLAIN)]  # a kind may be unhashable
+    # A dict never matches a plain type such as int. `_PLAIN` is searched as a list, because a kind may be unhashable.
+    for_dicts = [option for option in options if option.kind not in list(_PLAIN)]
 
     def convert(value: Any) -> Any:
         if type(value) is dict:
@@ -238,6 +247,7 @@ def _key_converter(kind: Any, is_stored: bool) -> Converter:
         try:
             key = convert_value(key)
         except Unfit as unfit:
+            # A stored key such as "7" does not fit an integer type as it is, so try it again as a number.
             is_number = type(key) is str and len(key) <= DECIMAL_DIGITS_MAX and key.removeprefix("-").isdecimal()
             if not (is_stored and is_number):
                 raise Unfit(f"its key {key!r:.50} has a wrong type: {unfit.why}") from None
@@ -278,7 +288,7 @@ def _sequence_converter(origin: type, arguments: tuple[Any, ...], is_stored: boo
             raise Unfit(f"it must have {len(arguments)} items, and has {len(value)}")
         for_items = iter(converters) if has_fixed_length else repeat(converters[0])
         items = _convert_items(enumerate(value), for_items).values()
-        if isinstance(value, (str, bytes)):  # these are sequences, too
+        if isinstance(value, (str, bytes)):  # these match `Sequence` too, but must not be split into a list
             return value
         return tuple(items) if isinstance(value, tuple) else list(items)
 
@@ -305,7 +315,7 @@ def _check_hashes(items: Collection[Any]) -> None:
     An attacker could choose such items, because the hashes of numbers and UUIDs are predictable.
     """
     if len(items) > EQUAL_HASHES_MAX:
-        hashes = _call_or_refuse("set", sorted, map(hash, items))
+        hashes = _call_or_refuse("set", sorted, map(hash, items))  # an item may be unhashable
         if any(len(list(equal)) > EQUAL_HASHES_MAX for _, equal in groupby(hashes)):
             raise Unfit(f"more than {EQUAL_HASHES_MAX} of its items have the same hash; use a list")
 
@@ -323,7 +333,7 @@ def _class_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
         return lambda model: _call_or_refuse(kind.__name__, _dump_model, _expect_exactly(kind, model))
     if hasattr(kind, "__struct_fields__"):  # msgspec
         return _struct_storer(kind, arguments)
-    return _record_storer(kind, arguments)
+    return _record_storer(kind, arguments)  # a *record* is a dataclass or a named tuple
 
 
 def _class_restorer(kind: Any, arguments: tuple[Any, ...]) -> Converter:

@@ -1,4 +1,9 @@
-"""Inspection of the application's type annotations, and of the fields of its classes."""
+"""
+Inspection of the application's type annotations, and of the fields of its classes.
+
+`converters` and `value_types` use this to find out how to store a map's `value_type`. Throughout, `kind` is a type
+annotation. A *class with fields* is a dataclass, a TypedDict, a pydantic model, a msgspec struct or a named tuple.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,11 @@ __all__ = ["field_names", "field_types", "is_alias", "resolve", "unsupported", "
 
 
 def unwrap(kind: Any) -> Any:
-    """Return the underlying type of a NewType, or of an `Annotated` or `Final` annotation."""
+    """
+    Return the underlying type of a NewType, or of an `Annotated` or `Final` annotation.
+
+    An annotation that says nothing about the value, such as `object`, becomes `Any`, and `None` becomes `NoneType`.
+    """
     if isinstance(kind, NewType):
         return unwrap(kind.__supertype__)
     if get_origin(kind) in (Annotated, Final):
@@ -51,7 +60,7 @@ def _find_field_names(kind: Any) -> Iterable[str] | None:
         return [field.name for field in fields(kind)]
     if is_typeddict(kind):
         return list(kind.__annotations__)
-    for attribute in ("__pydantic_fields__", "__struct_fields__", "_fields"):
+    for attribute in ("__pydantic_fields__", "__struct_fields__", "_fields"):  # pydantic, msgspec, named tuple
         if hasattr(kind, attribute):
             return list(getattr(kind, attribute))
     return None
@@ -81,6 +90,7 @@ def _find_field_types(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
         """Replace the type variables in `hint` with the class's type arguments, or with Any if it has none."""
         if isinstance(hint, TypeVar):
             return type_arguments.get(hint, Any)
+        # A hint such as `list[T]` has variables of its own. A bare generic class has no origin, and is left as it is.
         variables = getattr(hint, "__parameters__", ()) if get_origin(hint) else ()
         if not variables:
             return hint
@@ -93,6 +103,7 @@ field_types: Callable[[Any, tuple[Any, ...]], dict[str, Any]] = cache(_find_fiel
 
 
 def unsupported(kind: Any) -> UsageError:
+    """Return the error for a type whose values cannot be stored."""
     return UsageError(
         f"there is no way to store values of type {kind}: use a dataclass, a pydantic model or a msgspec struct, or "
         "give the map a codec"

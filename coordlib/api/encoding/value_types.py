@@ -8,6 +8,10 @@ two consequences:
 * A field that is missing from an old value gets its default. For stored fields that the class lacks, see `versions`.
 * If the same map is opened without a `value_type`, its values are dicts.
 
+`TypedCodec` turns a value into built-in types with `converters`, and encodes the result with `codec`. A part of a value
+that does not match its type raises the internal `Unfit`, which records where in the value that part is. The module also
+has `describe`, with which `streams.snapshots` notices that a class has changed since a snapshot of it was stored.
+
 Invariant: decoding a value gives an equal value. Each value is decoded again before it is stored, and rejected if it
 differs.
 """
@@ -48,7 +52,7 @@ class TypedCodec:
     Attributes:
         has_classes: True if values may contain instances of the application's classes, which can exist in several
             versions.
-        restore: Like `decode`, but for a result of `decode_value`.
+        restore: A function that builds the typed value from built-in types, which is the second step of `decode`.
     """
 
     def __init__(self, value_type: Any, root: str = "value") -> None:
@@ -112,7 +116,7 @@ def _check_equal(value: Any, decoded: Any) -> None:
 
 def _find_compared_attributes(kind: type) -> list[str] | None:
     """Return the attributes by which instances of `kind` are compared, or None if they are compared in another way."""
-    names = None if issubclass(kind, tuple) else field_names(kind)
+    names = None if issubclass(kind, tuple) else field_names(kind)  # a named tuple is compared item by item
     if names is None:
         return None
     # pydantic keeps private attributes and extra fields apart from the declared fields.
@@ -163,7 +167,7 @@ def describe(kind: Any, outer: tuple[Any, ...] = ()) -> str:
         return repr(arguments)
     if isinstance(origin, type) and issubclass(origin, Enum):
         return repr({member.name: member.value for member in origin})
-    if field_names(origin) is None:
+    if field_names(origin) is None:  # a plain type, a collection or a union, such as "list[int[]]"
         name = "Union" if origin is UnionType else getattr(origin, "__name__", "")
         return f"{name}[{','.join(describe(argument, outer) for argument in arguments)}]"
     parts = [
@@ -200,7 +204,9 @@ def _declared_fields(kind: Any, arguments: tuple[Any, ...]) -> list[_Field]:
 
 def _describe_default(field: _Field) -> str:
     """Return a field's encoded default value in hex, or "" if there is no constant default (as with a random id)."""
-    with suppress(Exception):  # the application's factory may raise too
+    # Without a default, `field.default` is a library's marker, which normally fails to encode. The application's
+    # factory may raise too.
+    with suppress(Exception):
         first = second = field.default
         if callable(field.default_factory):  # call it twice to find out whether its result is constant
             first = field.default_factory()

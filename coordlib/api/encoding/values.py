@@ -1,4 +1,15 @@
-"""The value encoding that is shared by all kinds of map."""
+"""
+The encoding of values that all kinds of map share, through their base class `HasValues`.
+
+A map encodes its values in one of three ways:
+
+* By default, with the `CANONICAL` codec, which accepts built-in types.
+* With a `TypedCodec`, if the application has declared a `value_type` such as a dataclass. That codec raises the
+  internal `Unfit` if stored data does not match the type.
+* With the application's own `Codec`, which may raise anything.
+
+`HasValues` turns the failures of all three into coordlib's public errors.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +26,9 @@ from coordlib.errors import CoordError, KeyMissing, UsageError, ValueUnreadable
 __all__ = ["HasValues"]
 
 if TYPE_CHECKING:
-    # Thanks to these defaults, `get` and `pop` need no overloads. However, mypy does not accept None as the value of a
-    # parameter of type `DefaultOrNone`.
+    # The types of the `default` argument of a map's `get` and `pop`. If the argument is left out, the type variable
+    # takes its own default, so `get` returns `V | None` and `pop` returns `V` without any overloads. However, mypy does
+    # not accept None as the value of a parameter of type `DefaultOrNone`.
     from typing import Never
 
     from typing_extensions import TypeVar
@@ -72,7 +84,8 @@ class HasValues(Generic[K, V]):
         """
         Return the new encoded value `data`, plus any fields of `stored` that the value class does not declare.
 
-        This keeps a write from erasing fields that another version of the application has stored.
+        This keeps a write from erasing fields that another version of the application has stored. `stored` is the
+        key's current encoded value, or None if the key does not exist.
 
         Raises:
             ValueUnreadable: Those fields cannot be preserved.
@@ -85,7 +98,7 @@ class HasValues(Generic[K, V]):
             raise self._unreadable_error(key, stored, unfit) from None
 
     def _merge_all(self, key: K, stored: list[bytes], values: list[bytes]) -> list[bytes]:
-        """Preserve undeclared fields like `_merge`, but for a key that holds several values."""
+        """Preserve undeclared fields like `_merge`, but for a key of an eventual map that holds several values."""
         if not stored or not isinstance(self._codec, TypedCodec):
             return values
         try:

@@ -1,6 +1,9 @@
 """
 Support for values that were written by another version of their class, as happens in every rolling deployment.
 
+If a newer version of the application has added a field, an older one that reads and rewrites the value must not erase
+it. Maps with a `value_type` therefore call `merge` before they write, and `is_equal` to compare with an expected value.
+
 This module does not inspect class declarations. Instead, it decodes a stored value and encodes it again, which gives
 the *known* part of the value. Anything else in the stored value is *unknown*. The same rule therefore works for
 dataclasses, pydantic and msgspec, at any depth.
@@ -65,15 +68,16 @@ def merge(codec: TypedCodec, stored: bytes, new: bytes) -> bytes:
         Unfit: Those fields cannot be preserved.
     """
     known = _known_part(codec, stored)
-    if known == stored:
+    if known == stored:  # nothing is unknown
         return new
-    if known is None:
+    if known is None:  # this version cannot read the stored value at all
         _check_replaceable(stored, [new])
         return new
     old_object = codec.decode(stored)
     new_object = codec.decode(new)
     merged_value = _merge(decode_value(stored), decode_value(known), decode_value(new), old_object, new_object)
     merged = encode_value(merged_value)
+    # Reading the merged value back must give what the application has written.
     if not is_equal(codec, merged, new):
         raise Unfit("it has fields that this version does not know, and they would change the new value")
     return merged
@@ -81,7 +85,7 @@ def merge(codec: TypedCodec, stored: bytes, new: bytes) -> bytes:
 
 def merge_all(codec: TypedCodec, stored: Sequence[bytes], new: Sequence[bytes]) -> list[bytes]:
     """Preserve unknown fields like `merge`, but for a key that holds several values."""
-    known_parts: dict[bytes, bytes] = {}  # of the stored values that can be decoded
+    known_parts: dict[bytes, bytes] = {}  # each stored value that can be decoded, with its known part
     for data in stored:
         known = _known_part(codec, data)
         if known is not None:
@@ -104,7 +108,8 @@ def _check_replaceable(unreadable: bytes, new: Sequence[bytes]) -> None:
     Raise `Unfit` unless one of the `new` values has all the fields and items of `unreadable`.
     """
     stored = _decode_or_none(unreadable)
-    replacements = [decode_value(data) for data in new] or [None]  # writing no values keeps no fields, like None
+    # Writing no values at all is checked like writing None, because neither keeps any field.
+    replacements = [decode_value(data) for data in new] or [None]
     lost = [_lost_part(stored, replacement) for replacement in replacements]
     if all(lost):
         raise Unfit(f"it cannot be read, and the write would erase {lost[0]}")
@@ -152,7 +157,8 @@ def _merge(stored: Any, known: Any, new: Any, old_object: Any, new_object: Any) 
         return merged
     if all(type(value) in (list, tuple) for value in (stored, known, new)):
         return type(new)(_merge_items(stored, known, new))
-    # Keep the stored value if the application has not changed it, because an Enum may read a new member as a default.
+    # Keep the stored value if the application has not changed it. For example, an Enum may read a member that it does
+    # not know as a fallback member, and writing that back would replace the real one.
     return stored if _is_same(known, new) else new
 
 

@@ -1,5 +1,6 @@
 """
-The delivery of changes to watches, and of events to subscriptions.
+The delivery of a map's changes to watches, and of events to subscriptions.
 
-`feed` long-polls the members for them. `positions` describes how far a reader has got in a cluster with shards.
+`feed` fetches them from the cluster's members, with queries that wait until there is something new. `positions`
+describes how far a reader has got in a cluster with shards, each of which numbers its own events.
 """

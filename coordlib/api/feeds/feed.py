@@ -1,12 +1,17 @@
 """
 Resumable feeds, which deliver map changes to watches and events to subscriptions, once and in order.
 
-A `Feed` long-polls a member starting from its cursor, which is the last revision or position that it has seen (see
-`node.member.local_queries`). Because any member can answer, the feed resumes from its cursor after a reconnect, a
-change of leader or a restart. The only buffer is the history that the members retain anyway, so a slow consumer uses no
-extra memory.
+A `Feed` fetches *items*, which are changes or events. Its *cursor*, `since`, is the last revision of a map or position
+of an event that it has seen. A *poll* is a query for the items after the cursor, which the member only answers when
+there are some, or after a while (see `node.member.local_queries`). Because any member can answer, the feed resumes from
+its cursor after a reconnect, a change of leader or a restart. The only buffer is the history that the members retain
+anyway, so a slow consumer uses no extra memory.
 
-Everything that follows changes obeys the same contract:
+`ShardsFeed` does the same for a cluster with several shards. `FeedIterator` and `AsyncFeedIterator` are the bases of
+the iterators that the application receives. Feeds are also read by coordlib's background work, such as a watch that
+calls a function.
+
+Every reader of a feed obeys the same contract:
 
 * The starting point is fixed by the call that creates the feed. For asyncio, see `AsyncFeedIterator`. Background
   work that cannot begin at once waits for the cluster, and then loads the state (see `maps.watches`).
@@ -41,7 +46,7 @@ log = logging.getLogger("coordlib")
 
 T = TypeVar("T")
 
-RETRY_SECONDS: Final = 0.1
+RETRY_SECONDS: Final = 0.1  # the pause after a poll has been rejected with `Overloaded`
 
 
 @lru_cache(maxsize=4)
@@ -54,6 +59,9 @@ class Feed:
     """
     A source of the changes or events after a cursor (a revision or position), which it fetches on demand.
 
+    Three methods make one poll each. `fill_gen` puts the items in `found`, and raises if no member answers. `poll_gen`
+    logs such an outage instead. `fetch_gen` does the same as `poll_gen`, and then takes the items out of `found`.
+
     Args:
         question: A function that builds the query for the items after a cursor. The reply is the next cursor and a list
             of items.
@@ -63,7 +71,8 @@ class Feed:
         found: The items that have been fetched but not yet returned.
         since: The cursor that follows the items in `found`.
         index: The index of the shard that `found` came from, if the feed follows several shards.
-        others: The parts of `since` that belong to all the other shards.
+        others: `since` with the part of shard `index` set to 0. An event only knows its number within its own shard, so
+            its reader adds `others` to get a position that covers all shards.
     """
 
     index = 0
@@ -124,10 +133,11 @@ class Feed:
             return
         finally:
             self.request = None
-        # An interrupted poll has an empty reply. If the next question has changed, another task has fetched the items.
+        # An interrupted poll has an empty reply. And if the feed would now send a different query, another task has
+        # advanced the cursor in the meantime, so accepting this reply would deliver items twice.
         if reply and body == self._next_question():
             up_to, rows = _decode_shared_reply(reply)
-            self._accept(max(self.since, up_to), rows)  # the member may be behind
+            self._accept(max(self.since, up_to), rows)  # a lagging member must not move the cursor back
 
     def ask_leader_gen(self, body: bytes) -> OpGen[list[Any]]:
         """Send a query to the leader of the shard that `found` came from. `interrupt` makes it raise NoQuorum."""
@@ -139,6 +149,7 @@ class Feed:
             self.request = None
 
     def _deadline_ms(self) -> int:
+        """Return the time at which a request that is sent now fails with NoQuorum if no member has answered."""
         return self._node.clock() + max(self._node.request_timeout_ms, POLL_MS_MIN)
 
     def _next_question(self) -> bytes:
@@ -157,7 +168,9 @@ class ShardsFeed(Feed):
     """
     A feed that combines the items of all shards.
 
-    The cursor has one part per shard (see `positions`). A poll stays outstanding at every shard, even between fetches.
+    Each shard numbers its own events, so the cursor packs one number, or *part*, per shard into one integer (see
+    `positions`). A poll stays outstanding at every shard, even between fetches.
+
     Each fetch returns the items of one shard, rotating among the shards that have answered.
     """
 
@@ -167,7 +180,8 @@ class ShardsFeed(Feed):
         super().__init__(node, question, since, keep)
         self._router = Router(node, lambda: node)
         self._polls: dict[int, Request] = {}  # by shard, oldest first
-        self._short_poll: Request | None = None  # it has its caller's deadline, so its timeout is not an error
+        # The latest poll that was cut short by its caller's `until_ms`. Its timeout does not indicate an outage.
+        self._short_poll: Request | None = None
         self._waiters: deque[Request] = deque()  # the `Join` steps of the callers that wait for any poll to complete
 
     def interrupt(self, node: Node) -> None:
@@ -179,17 +193,20 @@ class ShardsFeed(Feed):
         deadline_ms = self._deadline_ms()
         end_ms = min(until_ms, deadline_ms)
         try:
+            # This request is never sent. It gives `count_gen` the deadline, and shows that no leader is needed.
             shard_count = yield from count_gen(self._node, Request(RequestKind.LOCAL_QUERY, b"", end_ms))
             if shard_count == 1:
                 yield from super().fill_gen(until_ms)
                 return
-            # Only the poll of shard 0 ends with this call. The others may stay outstanding for later calls.
+            # Only the poll of shard 0 is limited by the caller's `until_ms`, so that one poll completes by then. The
+            # others get the full timeout, and may stay outstanding for later calls.
             self._poll_shard(0, end_ms, is_short=end_ms < deadline_ms)
             for index in range(1, shard_count):
                 self._poll_shard(index, deadline_ms, is_short=False)
-            yield Join(self._add_waiter, end_ms)
+            yield Join(self._add_waiter, end_ms)  # waits until any of the polls has completed
         except NoQuorum:
-            # No node thread has completed the polls, perhaps because they belong to the parent process.
+            # No poll has completed, not even with an error. After a fork, for example, the polls belong to the parent's
+            # node thread and never will. Forget them, so that the next call sends new ones.
             self._polls = {}
             if until_ms < deadline_ms:  # only the caller's own time has run out
                 return
@@ -211,6 +228,7 @@ class ShardsFeed(Feed):
             would_end_too_late = index == 0 and not previous.reply and previous.deadline_ms > deadline_ms
             if previous.body == body and not would_end_too_late:
                 return
+            # Replace the outstanding poll. Its interruption must not wake the waiters as if a shard had answered.
             previous.wake = None
             self._router.submit(Interruption(previous))
         request = Request(RequestKind.LOCAL_QUERY, body, deadline_ms, to=index)
@@ -251,7 +269,7 @@ class ShardsFeed(Feed):
 
     def _add_waiter(self, join: Request) -> None:
         """Arrange for the caller that waits in `join` to be woken as soon as any poll has completed."""
-        join.reply = b""
+        join.reply = b""  # a step needs a reply in order to complete, but the items are in `_polls`
         self._waiters.append(join)
         if self._answered_shard() is not None:
             self._wake_waiters()
@@ -268,6 +286,9 @@ class FeedIteratorBase(Generic[T]):
 
     An iterator has *begun* once its starting point is known. If `has_begun` is true, that is the feed's cursor.
     Otherwise, the iterator first asks the cluster for its current revision or position.
+
+    Subclasses implement `_now_gen` and `_show`. The starting point is fetched either by `_begin_gen`, which waits for
+    it, or by `_begin_soon`, which does not. `_wait_gen` then polls until there is an item, and `_take` returns it.
     """
 
     def __init__(self, node: Node, feed: Feed, has_begun: bool) -> None:
@@ -287,7 +308,11 @@ class FeedIteratorBase(Generic[T]):
         self._feed.interrupt(self._node)
 
     def _now_gen(self, deadline_ms: int) -> OpGen[int]:
-        """Return the current revision or position, using an `OrderedQuery`."""
+        """
+        Return the current revision or position.
+
+        This must use an `OrderedQuery`, which holds back this process's later writes, so the iterator cannot miss them.
+        """
         raise NotImplementedError
 
     @property
@@ -304,7 +329,7 @@ class FeedIteratorBase(Generic[T]):
         found = self._found
         try:
             item = self._show(found[0])
-        except CoordError:  # the item cannot be decoded
+        except CoordError:  # the item cannot be decoded, so drop it, or every later call would fail on it too
             found.popleft()
             raise
         del found[0]  # no call follows, so Ctrl-C cannot lose the item
