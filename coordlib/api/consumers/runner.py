@@ -49,7 +49,7 @@ PAUSE_MS_MAX: Final = 30_000
 CHECK_SECONDS: Final = 0.1
 """The interval at which a waiting runner checks whether it should stop."""
 
-CHECKS_UNTIL_BLOCKED: Final = 5
+CHECKS_UNTIL_HUNG: Final = 5
 """The number of consecutive checks that must find the same handler running before it counts as hung."""
 
 
@@ -141,7 +141,7 @@ class WorkerActivity(Activity):
         return self._worker.is_busy
 
     def is_overdue(self, now_ms: int) -> bool:
-        return self.runner._blockage() is not None
+        return self.runner._hung_call_error() is not None
 
     def ask_to_stop(self) -> None:
         self._worker.stop()
@@ -160,7 +160,7 @@ class Runner:
         self._node = node
         self._is_closed = False  # True from `close` until the next start
         self._failure: Exception | None = None  # the error of the latest round, or the reason why the worker stopped
-        self._failures = 0  # the number of errors since the worker last ran cleanly
+        self._failure_count = 0  # the number of errors since the worker last ran cleanly
         self._hung_call: _HungCall | None = None  # the latest one, which may have returned by now
         # The latest worker, and a flag that is set when that worker has ended.
         self._monitored: tuple[Worker, threading.Event] | None = None
@@ -176,7 +176,7 @@ class Runner:
         A hung handler is reported as a TimeoutError, and so is a wait of more than 3 seconds for a transaction.
         """
         subscription = self._subscription()
-        error = self._blockage() or self._failure
+        error = self._hung_call_error() or self._failure
         if error:
             return error
         return None if subscription is None else subscription.error
@@ -199,7 +199,7 @@ class Runner:
         worker, has_ended = self._monitored
         return None if has_ended.is_set() else worker.subscription
 
-    def _blockage(self) -> TimeoutError | None:
+    def _hung_call_error(self) -> TimeoutError | None:
         """Return the error that reports a hung handler, or None if there is none or it has returned."""
         call = self._hung_call
         if call is not None and call.worker.current is call.current:
@@ -232,16 +232,16 @@ class Runner:
             self._failure = error
             raise
         except Exception as error:
-            pause_ms = backoff(self._failures, PAUSE_MS, self._pause_ms_max)
+            pause_ms = backoff(self._failure_count, PAUSE_MS, self._pause_ms_max)
             self._failure = error
-            self._failures += 1
+            self._failure_count += 1
             self._warn(f"tries again in {pause_ms} ms", error)
         else:
             # The round has not raised, but the worker may have caught a handler's error in order to retry that event.
             self._failure = worker.failure
             pause_ms = 0
             if worker.failure is None:
-                self._failures = 0
+                self._failure_count = 0
         # Pause in short steps, so that stopping the worker or closing the cluster object ends the pause early.
         end_ms = self._node.clock() + pause_ms
         while self._node.clock() < end_ms and not worker.is_stopped:
@@ -274,14 +274,14 @@ class Runner:
         """Until `has_ended` is set, report each call that stays the worker's `current` for `_blocked_seconds`."""
         previous = None
         checks = 0  # the number of consecutive checks that have found no change
-        while not has_ended.wait(self._blocked_seconds / CHECKS_UNTIL_BLOCKED):
+        while not has_ended.wait(self._blocked_seconds / CHECKS_UNTIL_HUNG):
             current = worker.current
             if current is previous:
                 checks += 1
             else:
                 previous = current
                 checks = 0
-            if current is not None and checks == CHECKS_UNTIL_BLOCKED:
+            if current is not None and checks == CHECKS_UNTIL_HUNG:
                 error = TimeoutError(
                     f"the function for {current} has not returned for {self._blocked_seconds:g} s, and later "
                     "events wait. Give its requests a timeout"
@@ -373,7 +373,7 @@ class ThreadRunner(Runner):
         # A handler that calls `close` must not wait for its own thread. Nor may one of coordlib's own threads wait,
         # on which the garbage collector can run this method.
         if thread is not None and thread is not threading.current_thread() and may_wait():
-            while thread.is_alive() and self._blockage() is None:
+            while thread.is_alive() and self._hung_call_error() is None:
                 thread.join(CHECK_SECONDS)
 
     def __enter__(self) -> Self:
@@ -393,7 +393,7 @@ class TaskRunner(Runner, AsyncBlock):
 
     _running: tuple[Worker, asyncio.Task[None]] | None = None
 
-    def _task(self) -> asyncio.Task[None]:
+    def _ensure_task(self) -> asyncio.Task[None]:
         """Return the task of the running worker, starting a new worker if there is none."""
         if self._running is not None:
             worker, task = self._running
@@ -419,7 +419,7 @@ class TaskRunner(Runner, AsyncBlock):
 
     async def start(self) -> None:
         """Start processing events in a background task until `close` is called. Do nothing if it is already running."""
-        self._task()
+        self._ensure_task()
 
     async def run(self) -> None:
         """
@@ -428,7 +428,7 @@ class TaskRunner(Runner, AsyncBlock):
         After a cancellation, unfinished events are delivered again later. The call also returns when the cluster object
         is closed, once its work in progress has finished.
         """
-        await self._task()
+        await self._ensure_task()
         await arun(self._node, self._outlast_closing_gen())
 
     async def close(self) -> None:
@@ -441,7 +441,7 @@ class TaskRunner(Runner, AsyncBlock):
         if _working.get(None) is worker:  # called by one of its handlers, which must not wait for itself
             return
         try:
-            while not task.done() and self._blockage() is None:
+            while not task.done() and self._hung_call_error() is None:
                 await asyncio.wait([task], timeout=CHECK_SECONDS)
         finally:
             task.cancel()

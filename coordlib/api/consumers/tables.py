@@ -44,7 +44,7 @@ __all__ = ["DatabaseView", "Mark", "overtaken"]
 ROWS_MAX: Final = 1000
 """The maximum number of events that are applied in one database transaction. It is large because commits are slow."""
 
-_ENDED: Final = (
+_NO_COMMIT_MESSAGE: Final = (
     "a function of a projection must not commit or roll back. To ignore an error, run the statement in a savepoint"
 )
 _MARIADB_DRIVERS: Final = frozenset({"pymysql", "MySQLdb"})
@@ -105,12 +105,12 @@ class DatabaseView:
         # sees through the proxy of a tracing library.
         self._drivers = {kind.__module__.partition(".")[0] for kind in self._connection.__class__.__mro__}
         try:
-            self._resource = self._open(lambda: detach(connect()))
+            self._resource = self._create_resource(lambda: detach(connect()))
         except BaseException:
             self.close()
             raise
 
-    def _open(self, connect: Callable[[], Any]) -> databases.Resource[Any] | None:
+    def _create_resource(self, connect: Callable[[], Any]) -> databases.Resource[Any] | None:
         """
         Create the transaction resource that matches the connection's database driver.
 
@@ -186,7 +186,9 @@ class DatabaseView:
             # A commit evaluates the query of a cursor declared WITH HOLD. This query fails, because it casts our
             # message to an integer, so a handler's commit raises an error that quotes the message. `random()` keeps the
             # server from evaluating the cast at once. Closing the cursor makes a commit possible again.
-            self._execute(f"DECLARE coordlib_guard CURSOR WITH HOLD FOR SELECT ('{_ENDED} ' || random())::int")
+            self._execute(
+                f"DECLARE coordlib_guard CURSOR WITH HOLD FOR SELECT ('{_NO_COMMIT_MESSAGE} ' || random())::int"
+            )
             yield
             try:
                 self._execute("CLOSE coordlib_guard")
@@ -214,23 +216,23 @@ class DatabaseView:
         except sqlite3.DatabaseError as error:
             if not refused:
                 raise
-            raise UsageError(_ENDED) from error
+            raise UsageError(_NO_COMMIT_MESSAGE) from error
         finally:
             self._connection.set_authorizer(None)
         # The handler may have caught the denial, or an error after which SQLite has rolled back automatically.
         if refused or not self._connection.in_transaction:
-            raise UsageError(_ENDED)
+            raise UsageError(_NO_COMMIT_MESSAGE)
 
     def _execute(self, sql: str) -> Any:
         cursor = self._connection.cursor()
         cursor.execute(sql)
         return cursor
 
-    def _insert(self, name: str) -> None:
+    def _insert_row(self, name: str) -> None:
         """Add the checkpoint row `name`, at position 0 and not live."""
         self._execute(f"INSERT INTO coordlib_projections VALUES ('{name}', 0, 0)")
 
-    def _rows(self) -> dict[int, Mark]:
+    def _select_rows(self) -> dict[int, Mark]:
         """
         Read the projection's checkpoint rows, and return them by shard index.
 
@@ -249,7 +251,7 @@ class DatabaseView:
         """Read the projection's checkpoint rows in a new transaction. Return None if the table does not exist yet."""
         try:
             with self._transaction():
-                return self._rows()
+                return self._select_rows()
         except Exception as error:  # raised by the driver
             if _is_table_missing(error):
                 return None
@@ -276,7 +278,7 @@ class DatabaseView:
             self._connection.commit()
         if not rows or 0 not in rows:
             with self._transaction():
-                self._insert(self._name)
+                self._insert_row(self._name)
                 # An operator rebuilds a view by deleting its row for shard 0. The other shards must start again too.
                 for index in rows or ():
                     self._execute(f"DELETE FROM coordlib_projections WHERE name = '{self._name}@{index}'")
@@ -302,24 +304,24 @@ class DatabaseView:
         moves = list(zip_longest(parts_of(before.position), parts_of(after.position), fillvalue=0))
         old, new = moves[0]
         if old == new and before.is_live == after.is_live:
-            # Only lock the row. `_move` would fail, because MariaDB reports that no row was updated.
+            # Only lock the row. `_move_row` would fail, because MariaDB reports that no row was updated.
             self._execute(f"UPDATE coordlib_projections SET is_live = is_live WHERE name = '{self._name}'")
         else:
-            self._move(self._name, Mark(old, before.is_live), Mark(new, after.is_live))
+            self._move_row(self._name, Mark(old, before.is_live), Mark(new, after.is_live))
         for index, (old, new) in enumerate(moves[1:], start=1):
             if old == new:
                 continue
             row = f"{self._name}@{index}"
-            if not old and index not in self._rows():  # a shard gets its row with its first event
-                self._insert(row)
-            self._move(row, Mark(old), Mark(new))
+            if not old and index not in self._select_rows():  # a shard gets its row with its first event
+                self._insert_row(row)
+            self._move_row(row, Mark(old), Mark(new))
 
     def around_handlers(self) -> AbstractContextManager[None]:
         """Return a context manager in which handlers are refused writes on other connections, which a retry repeats."""
         VIEW_BATCH.fire()  # lets `coordlib.integrations` install that check in Django, if it is in use
         return only_writing_through(self._connection, self._name)
 
-    def _move(self, row: str, before: Mark, after: Mark) -> None:
+    def _move_row(self, row: str, before: Mark, after: Mark) -> None:
         """Change one checkpoint row from `before` to `after`. Raise ConditionFailed if it has another value."""
         updated = self._execute(
             f"UPDATE coordlib_projections SET position = {after.position}, is_live = {after.is_live:d} "

@@ -102,31 +102,31 @@ class RetryTicket:
         if self._withdrawal is not None or self._node.clock() >= self._deadline_ms:
             return False
         locks = sorted(set(map(_lock_of, self.subjects)))
-        ask = Request(RequestKind.COMMAND, Locks.claim.encode(locks), self._deadline_ms)
+        claim = Request(RequestKind.COMMAND, Locks.claim.encode(locks), self._deadline_ms)
         # The locks form one acquisition, which the name of any of them identifies. So this releases them all.
-        withdrawal = Withdrawal(ask, partial(Locks.release.encode, locks[0]))
+        withdrawal = Withdrawal(claim, partial(Locks.release.encode, locks[0]))
         self._node = shard
         self._withdrawal = withdrawal
         with suppress(CoordError):
-            reply = yield ask
-            is_granted, _, _ = commands.decode_reply(reply)
+            reply = yield claim
+            is_granted, _token, _place_in_queue = commands.decode_reply(reply)
             while not is_granted and shard.clock() < self._deadline_ms:
-                is_granted = yield from self._wait_gen(ask, locks)
+                is_granted = yield from self._wait_gen(claim, locks)
         return True
 
-    def _wait_gen(self, ask: Request, locks: list[bytes]) -> OpGen[bool]:
+    def _wait_gen(self, claim: Request, locks: list[bytes]) -> OpGen[bool]:
         """
-        Wait briefly for the queue locks requested by `ask`, and return True if they were granted.
+        Wait briefly for the queue locks requested by `claim`, and return True if they were granted.
 
         If they were not, break any of those locks whose holder has kept it for too long.
         """
-        view = ask.view  # the client's session in which the request was sent
+        view = claim.view  # the client's session in which the request was sent
         # Check on the holders twice within the time that they are allowed. The extra 1 ms keeps the wait above zero.
         until_ms = min(self._node.clock() + self._hold_ms // 2 + 1, self._deadline_ms)
         assert view is not None
-        query = Locks.acquisition.encode(locks[0], view.session_id, ask.sequence)
+        query = Locks.acquisition.encode(locks[0], view.session_id, claim.sequence)
         with suppress(NoQuorum):  # raised if the locks have not been granted by `until_ms`
-            yield GrantWait(RequestKind.WAIT, query, until_ms, sequence=ask.sequence, view=view)
+            yield GrantWait(RequestKind.WAIT, query, until_ms, sequence=claim.sequence, view=view)
             return True
         for lock in locks:
             reply = yield Request(RequestKind.QUERY, Locks.contenders.encode(lock), self._deadline_ms)

@@ -137,23 +137,31 @@ class Scope:
         self.work = work
         self.buffer = buffer
         self.role = role
+        self.revision = 0
+        self._failures = failures
+        self._transaction: weakref.ref[object] | None = None
+
+        # Where the transaction runs.
         self.is_async = is_async
         self.blocks_event_loop = False
         self.has_blocked_loop = False
         self.loop: asyncio.AbstractEventLoop | None = None
-        self.inner_blocks: set[object] = set()
-        self.revision = 0
-        self.enlisting = threading.RLock()
-        self.hooks = Hooks(work)
-        self.request_state: HookState | None = None
-        self.sessions: OrmSessions | None = None
-        self._failures = failures
-        self._transaction: weakref.ref[object] | None = None
-        self._jobs: set[Future[Any]] = set()
-        self.is_serving = False
         self._process = fork.process()
         self._thread = threading.current_thread()
-        self._savepoints: Savepoints | None = None
+
+        # What is in progress.
+        self.inner_blocks: set[object] = set()
+        self.is_serving = False
+        self._jobs: set[Future[Any]] = set()  # the unfinished jobs that it has submitted to thread pools
+        self._savepoints: Savepoints | None = None  # created by the first savepoint
+
+        # Its databases.
+        self.enlisting = threading.RLock()
+        self.sessions: OrmSessions | None = None
+
+        # What waits for its end.
+        self.hooks = Hooks(work)
+        self.request_state: HookState | None = None
 
     def bind(self, transaction: object, *, blocks_event_loop: bool) -> None:
         """Record the public object of the outermost block, without keeping it alive."""

@@ -184,7 +184,7 @@ class WriteBuffer:
 
         # The snapshot.
         self._snapshot: int | None = None  # its revision, or None before the first read
-        self._has_older_reads = False  # a lock was acquired after the snapshot was last set
+        self._has_reads_before_lock = False  # a lock was acquired after the snapshot was last set
         self._has_old_member = False  # a member has rejected a query that coordlib 0.4 does not have
         self._retry_locks: dict[asyncio.AbstractEventLoop, asyncio.Lock] = {}  # see `_one_task_at_a_time_gen`
 
@@ -216,7 +216,7 @@ class WriteBuffer:
 
     def lock_taken(self) -> None:
         """Record that a lock was acquired, so that earlier reads are revalidated if repeated under the lock."""
-        self._has_older_reads = self._snapshot is not None
+        self._has_reads_before_lock = self._snapshot is not None
         self._scanned_since_lock = defaultdict(dict)
         self.forbid_queueing()
 
@@ -267,7 +267,7 @@ class WriteBuffer:
 
     def _stored_gen(self, name: bytes, keys: list[bytes]) -> OpGen[dict[bytes, bytes | None]]:
         """Return the values that `keys` have in the snapshot, and fetch those that are not known yet."""
-        if self._has_older_reads:
+        if self._has_reads_before_lock:
             is_repeated = self._reads.has_whole_map(name) or any((name, key) in self._values for key in keys)
             if is_repeated:
                 yield from self._advance_gen()  # the lock's previous holder may have changed the value
@@ -312,7 +312,7 @@ class WriteBuffer:
         """
         question = _keys_query(name, keys)
         subjects = [Maps.get_versioned.part(name, key) for key in keys]
-        _, reply_revision, *results = yield from self._read_gen([], question, subjects)
+        _failed_index, reply_revision, *results = yield from self._read_gen([], question, subjects)
         if self._snapshot is None:
             self._snapshot = reply_revision
         rows = _rows_of(question, results)
@@ -357,7 +357,7 @@ class WriteBuffer:
             results = yield from self._advance_gen(question, [question])
             self._answers[question] = results
             self._reads.add_question(question, condition(*results))
-        elif self._has_older_reads:
+        elif self._has_reads_before_lock:
             yield from self._advance_gen()
         return self._answers[question]
 
@@ -386,7 +386,7 @@ class WriteBuffer:
         if results is None:
             retry = self._retry_advance_gen(question, subjects, extra_conditions)
             results = yield from self._one_task_at_a_time_gen(retry)
-        self._has_older_reads = False
+        self._has_reads_before_lock = False
         return results
 
     def _one_task_at_a_time_gen(self, retry: OpGen[list[Any]]) -> OpGen[list[Any]]:
@@ -485,8 +485,8 @@ class WriteBuffer:
             # this nesting, the queue checks do not count towards the limit on the real read's conditions.
             inner_read = Transactions.read.part(conditions, question)
             body = Transactions.read.encode(list(queue_checks.values()), inner_read)
-            queued_index, _, *reply = yield from ask_gen(self._node, RequestKind.QUERY, body)
-            if queued_index < 0:  # there is no queue
+            queued_index, _reply_revision, *reply = yield from ask_gen(self._node, RequestKind.QUERY, body)
+            if queued_index < 0:  # no queue check has failed, so there is no queue
                 return reply
             failed_index = reply[0]
             if failed_index >= 0:  # the conditions have failed already, so waiting would not help
@@ -505,7 +505,7 @@ class WriteBuffer:
         self._check_usable()
         if not self._reads.has_whole_map(name):
             yield from self._count_gen(name)
-        elif self._has_older_reads:
+        elif self._has_reads_before_lock:
             yield from self._advance_gen()
         size = self._sizes[name] if name in self._sizes else len(self._scans[name, EVERYTHING, None])
         # A written key only adds to the size if it did not exist before, so look up the written keys. This is a loop
@@ -524,7 +524,7 @@ class WriteBuffer:
             condition = Maps.range_is_at.part(name, self._snapshot)
         else:
             condition = Maps.range_is_at.part(name, snapshot)
-            failed_index, _, size = yield from self._read_gen([condition], Maps.size.part(name))
+            failed_index, _reply_revision, size = yield from self._read_gen([condition], Maps.size.part(name))
             # Check again if the map has changed, another task has advanced the snapshot, or the map is empty now and
             # may not have been empty then.
             if failed_index >= 0 or self._snapshot != snapshot or not size:
@@ -554,7 +554,7 @@ class WriteBuffer:
             yield from self._load_counted_gen(name)
         if scan not in self._scans:
             yield from self._read_range_gen(name, span, fetch_limit)
-        elif self._has_older_reads:
+        elif self._has_reads_before_lock:
             yield from self._advance_gen()
         items = dict(self._scans[scan])
         scanned.update(items)

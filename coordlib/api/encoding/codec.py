@@ -150,13 +150,13 @@ class _Walk:
                 raise Unfit(f"{value} is not a finite number; use None or a str")
             self.is_canonical = False  # only the canonical mode picks the shortest form of a float
         elif kind is list:
-            return self._convert_all(value, depth)
+            return self._convert_items(value, depth)
         elif kind is dict:
             return self._convert_dict(value, depth)
         elif kind is tuple:
-            return cbor2.CBORTag(OBJECT_TAG, ["python/tuple", *self._convert_all(value, depth)])
+            return cbor2.CBORTag(OBJECT_TAG, ["python/tuple", *self._convert_items(value, depth)])
         elif value is not None and kind is not bytes and kind is not bool:
-            return _tag(value)
+            return _to_tagged_item(value)
         return value
 
     def _convert_dict(self, value: dict[Any, Any], depth: int) -> dict[str, Any]:
@@ -180,7 +180,7 @@ class _Walk:
                 raise
         return converted
 
-    def _convert_all(self, items: Iterable[Any], depth: int) -> list[Any]:
+    def _convert_items(self, items: Iterable[Any], depth: int) -> list[Any]:
         self.has_arrays = True
         if depth == DEPTH_MAX:
             raise Unfit(_TOO_DEEP)
@@ -201,7 +201,7 @@ def _check_text(value: str) -> None:
         raise Unfit(f"it is not valid text ({error.reason} at {error.start})") from None
 
 
-def _tag(value: Any) -> cbor2.CBORTag:
+def _to_tagged_item(value: Any) -> cbor2.CBORTag:
     """Convert a datetime, date, UUID or Decimal to a tagged CBOR item. Raise `Unfit` for any other type."""
     kind = type(value)
     if kind is datetime:
@@ -240,7 +240,7 @@ def _tag(value: Any) -> cbor2.CBORTag:
 # The decoders of tags. cbor2 passes them the tag's content, and a flag that they do not need.
 
 
-def _restore(content: Any, _: bool) -> Any:
+def _restore_object(content: Any, _: bool) -> Any:
     """Decode the content of an OBJECT_TAG."""
     name, *arguments = content
     if name == "python/tuple":
@@ -286,7 +286,7 @@ _TAGS: Final = cbor.allow_tags(
         _BIG_INTEGER_TAG: partial(_restore_big_integer, is_negative=False),
         _NEGATIVE_BIG_INTEGER_TAG: partial(_restore_big_integer, is_negative=True),
         _DECIMAL_TAG: _restore_decimal,
-        OBJECT_TAG: _restore,
+        OBJECT_TAG: _restore_object,
     }
 )
 

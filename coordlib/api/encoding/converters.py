@@ -9,7 +9,7 @@ if the value does not match the type, and each enclosing converter adds its fiel
 names recur throughout the module:
 
 * `kind` is a type annotation, such as `list[int]`. Its `origin` is `list`, and its `arguments` are `(int,)`.
-* `is_stored` is true for a converter that restores, and false for one that stores.
+* `is_restoring` is true for a converter that restores, and false for one that stores.
 
 `converter_for` inspects an annotation once, and composes a converter from the converters of its parts. The result then
 looks only at values.
@@ -82,6 +82,8 @@ _PLAIN: Final[dict[type, Callable[[Any], Any]]] = {
 EQUAL_HASHES_MAX: Final = 64
 """The maximum number of items in one set, or keys in one dict, that may have the same hash."""
 
+_EXACT_FLOAT_MAX: Final = 1 << 53  # a float may round a larger integer
+
 _DICTS: Final = (dict, abc.Mapping, abc.MutableMapping)
 # Each annotation for a set, with the class of the set that is restored.
 _SETS: Final[dict[type, Any]] = {set: set, frozenset: frozenset, abc.Set: frozenset, abc.MutableSet: set}
@@ -89,9 +91,9 @@ _SEQUENCES: Final = (list, tuple, abc.Sequence, abc.MutableSequence)
 _BUILT_IN: Final = frozenset([*_PLAIN, *_DICTS, *_SETS, *_SEQUENCES, Any, Union, UnionType])
 
 
-def converter_for(kind: Any, *, is_stored: bool) -> Converter:
+def converter_for(kind: Any, *, is_restoring: bool) -> Converter:
     """
-    Return a function that converts a value of type `kind` to its stored form or, if `is_stored` is true, back.
+    Return a function that converts a value of type `kind` to its stored form or, if `is_restoring` is true, back.
 
     The function raises Unfit if a value does not match the type. A type that cannot be stored is only refused, with
     Unfit or UsageError, when a value needs it.
@@ -102,22 +104,22 @@ def converter_for(kind: Any, *, is_stored: bool) -> Converter:
     if kind is Any:
         return lambda value: value
     if is_alias(kind):
-        return partial(_follow_alias, kind, is_stored)  # resolved on first use, because it may refer to itself
+        return partial(_follow_alias, kind, is_restoring)  # resolved on first use, because it may refer to itself
     if origin in (Union, UnionType):
-        return _union_converter(kind, is_stored)
+        return _union_converter(kind, is_restoring)
     if origin is Literal:
-        return _literal_converter(arguments, is_stored)
+        return _literal_converter(arguments, is_restoring)
     if not isinstance(origin, type):
         return partial(_refuse, kind)  # not a class, so there is no way to store it
     if origin in _PLAIN:
         return _plain_converter(origin)
     if origin in _DICTS:
-        return _dict_converter(arguments, is_stored)
+        return _dict_converter(arguments, is_restoring)
     if origin in _SETS:
-        return _set_converter(origin, arguments, is_stored)
+        return _set_converter(origin, arguments, is_restoring)
     if origin in _SEQUENCES:
-        return _sequence_converter(origin, arguments, is_stored)
-    if is_stored:
+        return _sequence_converter(origin, arguments, is_restoring)
+    if is_restoring:
         return _class_restorer(origin, arguments)
     return _class_storer(origin, arguments)
 
@@ -133,13 +135,13 @@ def has_classes(kind: Any) -> bool:
         return True
 
 
-def _follow_alias(alias: Any, is_stored: bool, value: Any) -> Any:
-    return _alias_converter(alias, is_stored)(value)
+def _follow_alias(alias: Any, is_restoring: bool, value: Any) -> Any:
+    return _alias_converter(alias, is_restoring)(value)
 
 
 @cache
-def _alias_converter(alias: Any, is_stored: bool) -> Converter:
-    return converter_for(alias.__value__, is_stored=is_stored)
+def _alias_converter(alias: Any, is_restoring: bool) -> Converter:
+    return converter_for(alias.__value__, is_restoring=is_restoring)
 
 
 def _plain_converter(kind: type) -> Converter:
@@ -149,17 +151,17 @@ def _plain_converter(kind: type) -> Converter:
         if type(value) is kind:
             return value
         if kind is float and isinstance(value, int):  # type checkers accept an int as a float
-            return float(value) if abs(value) <= 1 << 53 else int(value)  # a float would round a larger one
+            return float(value) if abs(value) <= _EXACT_FLOAT_MAX else int(value)
         return _PLAIN[kind](_expect(kind, value))
 
     return convert
 
 
-def _literal_converter(options: tuple[Any, ...], is_stored: bool) -> Converter:
+def _literal_converter(options: tuple[Any, ...], is_restoring: bool) -> Converter:
     """Return a converter that accepts only the `options` of a `Literal`. An Enum member is stored as its value."""
     stored = [option.value if isinstance(option, Enum) else option for option in options]
-    inputs = stored if is_stored else options
-    outputs = options if is_stored else stored
+    inputs = stored if is_restoring else options
+    outputs = options if is_restoring else stored
     pairs = list(zip(inputs, outputs, strict=True))
 
     def convert(value: Any) -> Any:
@@ -185,7 +187,7 @@ class _Option(NamedTuple):
         return self.kind is not dict, mismatched_fields
 
 
-def _union_converter(union: Any, is_stored: bool) -> Converter:
+def _union_converter(union: Any, is_restoring: bool) -> Converter:
     """
     Return a converter that uses the first type in `union` that accepts a value.
 
@@ -194,7 +196,7 @@ def _union_converter(union: Any, is_stored: bool) -> Converter:
     options = []
     for argument in get_args(union):
         kind = resolve(argument)
-        options.append(_Option(kind, get_origin(kind) or kind, converter_for(argument, is_stored=is_stored)))
+        options.append(_Option(kind, get_origin(kind) or kind, converter_for(argument, is_restoring=is_restoring)))
     # The order in which to try the options, by the class of the value: the option for that very class comes first.
     classes = [option.kind for option in options if isinstance(option.kind, type)]
     by_class = {kind: sorted(options, key=lambda option: option.kind is not kind) for kind in classes}
@@ -223,11 +225,11 @@ def _union_converter(union: Any, is_stored: bool) -> Converter:
 # --- collections ------------------------------------------------------------------------------------------
 
 
-def _dict_converter(arguments: tuple[Any, ...], is_stored: bool) -> Converter:
+def _dict_converter(arguments: tuple[Any, ...], is_restoring: bool) -> Converter:
     key_kind = arguments[0] if arguments else Any
     item_kind = arguments[1] if len(arguments) > 1 else Any
-    convert_key = _key_converter(key_kind, is_stored)
-    convert_item = converter_for(item_kind, is_stored=is_stored)
+    convert_key = _key_converter(key_kind, is_restoring)
+    convert_item = converter_for(item_kind, is_restoring=is_restoring)
 
     def convert(value: Any) -> dict[Any, Any]:
         mapping = _expect(abc.Mapping, value)
@@ -239,9 +241,9 @@ def _dict_converter(arguments: tuple[Any, ...], is_stored: bool) -> Converter:
     return convert
 
 
-def _key_converter(kind: Any, is_stored: bool) -> Converter:
+def _key_converter(kind: Any, is_restoring: bool) -> Converter:
     """Return a converter for the keys of a dict. Integer keys are stored as strings, as in JSON."""
-    convert_value = converter_for(kind, is_stored=is_stored)
+    convert_value = converter_for(kind, is_restoring=is_restoring)
 
     def convert(key: Any) -> Any:
         try:
@@ -249,19 +251,19 @@ def _key_converter(kind: Any, is_stored: bool) -> Converter:
         except Unfit as unfit:
             # A stored key such as "7" does not fit an integer type as it is, so try it again as a number.
             is_number = type(key) is str and len(key) <= DECIMAL_DIGITS_MAX and key.removeprefix("-").isdecimal()
-            if not (is_stored and is_number):
+            if not (is_restoring and is_number):
                 raise Unfit(f"its key {key!r:.50} has a wrong type: {unfit.why}") from None
             return convert_value(int(key))
-        if type(key) is int and not is_stored:
+        if type(key) is int and not is_restoring:
             return str(key)
         return key
 
     return convert
 
 
-def _set_converter(origin: type, arguments: tuple[Any, ...], is_stored: bool) -> Converter:
+def _set_converter(origin: type, arguments: tuple[Any, ...], is_restoring: bool) -> Converter:
     """Return a converter for a set, which is stored as a sorted list."""
-    convert_item = converter_for(arguments[0] if arguments else Any, is_stored=is_stored)
+    convert_item = converter_for(arguments[0] if arguments else Any, is_restoring=is_restoring)
 
     def store(value: Any) -> list[Any]:
         _expect(origin, value)
@@ -274,13 +276,13 @@ def _set_converter(origin: type, arguments: tuple[Any, ...], is_stored: bool) ->
         _check_hashes(items)
         return _call_or_refuse("set", _SETS[origin], items)
 
-    return restore if is_stored else store
+    return restore if is_restoring else store
 
 
-def _sequence_converter(origin: type, arguments: tuple[Any, ...], is_stored: bool) -> Converter:
+def _sequence_converter(origin: type, arguments: tuple[Any, ...], is_restoring: bool) -> Converter:
     """Return a converter for a list or tuple. A tuple like `tuple[int, str]` has one converter for each item."""
     has_fixed_length = origin is tuple and bool(arguments) and arguments[-1] is not ...
-    converters = [converter_for(kind, is_stored=is_stored) for kind in arguments or [Any]]
+    converters = [converter_for(kind, is_restoring=is_restoring) for kind in arguments or [Any]]
 
     def convert(value: Any) -> Any:
         _expect(origin, value)
@@ -351,15 +353,15 @@ def _class_restorer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
 
 
 @cache
-def _field_converters(kind: Any, arguments: tuple[Any, ...], is_stored: bool) -> dict[str, Converter]:
-    return {name: converter_for(hint, is_stored=is_stored) for name, hint in field_types(kind, arguments).items()}
+def _field_converters(kind: Any, arguments: tuple[Any, ...], is_restoring: bool) -> dict[str, Converter]:
+    return {name: converter_for(hint, is_restoring=is_restoring) for name, hint in field_types(kind, arguments).items()}
 
 
 def _typed_dict_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
-    undeclared = converter_for(Any, is_stored=False)
+    undeclared = converter_for(Any, is_restoring=False)
 
     def store(value: Any) -> dict[Any, Any]:
-        converters = _field_converters(kind, arguments, is_stored=False)
+        converters = _field_converters(kind, arguments, is_restoring=False)
         _expect(dict, value)
         return _convert_items(value.items(), (converters.get(name, undeclared) for name in value))
 
@@ -385,7 +387,7 @@ def _record_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
     def store(value: Any) -> dict[str, Any]:
         _expect_exactly(kind, value)
         parts = {}
-        for name, convert in _field_converters(kind, arguments, is_stored=False).items():
+        for name, convert in _field_converters(kind, arguments, is_restoring=False).items():
             try:
                 part = getattr(value, name)
             except Exception as error:
@@ -405,7 +407,7 @@ def _record_restorer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
     construct = _constructor(kind)
 
     def restore(stored: Any) -> Any:
-        converters = _field_converters(kind, arguments, is_stored=True)
+        converters = _field_converters(kind, arguments, is_restoring=True)
         parts = {}
         for name, part in _expect(dict, stored).items():
             if name in converters:

@@ -57,8 +57,8 @@ class TypedCodec:
 
     def __init__(self, value_type: Any, root: str = "value") -> None:
         self.has_classes = has_classes(value_type)
-        self.restore = converter_for(value_type, is_stored=True)
-        self._store = converter_for(value_type, is_stored=False)
+        self.restore = converter_for(value_type, is_restoring=True)
+        self._store = converter_for(value_type, is_restoring=False)
         self.root = root
 
     def encode(self, value: Any, *, source: bytes | None = None) -> bytes:
@@ -211,7 +211,7 @@ def _describe_default(field: _Field) -> str:
         if callable(field.default_factory):  # call it twice to find out whether its result is constant
             first = field.default_factory()
             second = field.default_factory()
-        store = converter_for(field.hint, is_stored=False)
+        store = converter_for(field.hint, is_restoring=False)
         encoded = encode_value(store(first))
         if encoded == encode_value(store(second)):
             return encoded.hex()
