@@ -3,9 +3,8 @@ The `coordlib` command, which parses the arguments and runs a subcommand.
 
 Each subcommand has its own module, which defines `add_arguments` and `run`, and is imported only when it is needed.
 
-The exit code is 0 on success or if the cluster is healthy, and 1 if a problem was found, such as a missing leader, a
-failed check or a failed proof. It is 2 if the command could not run, with the reason on standard error, and 130 if it
-was interrupted.
+The exit code is 0 on success or if the cluster is healthy, and 1 if a problem was found, such as a missing leader or a
+failed check. It is 2 if the command could not run, with the reason on standard error, and 130 if it was interrupted.
 """
 
 from __future__ import annotations
@@ -84,9 +83,10 @@ def run_as_process() -> int:
 
 
 def _run(argv: list[str], after_imports: Callable[[], None]) -> int:
+    """Run a subcommand and return its exit code. Call `after_imports` between importing its module and running it."""
     command = _command_of(argv)
     if command != "serve":
-        # All other commands print their problems themselves, so they need no log.
+        # All other commands print their problems themselves. Without a handler, Python would print the log too.
         logging.getLogger("coordlib").addHandler(logging.NullHandler())
     try:
         arguments = _parse(argv)  # this imports the subcommand's module
@@ -111,12 +111,14 @@ class _Parser(argparse.ArgumentParser):
     """A parser that lists its subcommands if none was given."""
 
     def error(self, message: str) -> NoReturn:
+        # argparse only reports this case as text: "the following arguments are required: COMMAND".
         if message.endswith(("required: COMMAND", "required: ACTION")):
             self.exit(EXIT_ERROR, self.format_help())
         super().error(message)
 
 
 def _command_of(argv: list[str]) -> str:
+    """Return the first word in `argv` that names a subcommand, or "" if there is none."""
     return next((word for word in argv if word in _SUMMARIES), "")
 
 

@@ -29,6 +29,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 @reporting_file_errors()
 def run(arguments: argparse.Namespace) -> int:
+    """Write the backup, to a stream if the argument names standard output or a pipe, and otherwise to a file."""
     name = arguments.file
     with ExitStack() as stack:
         file = _open_stream(name)
@@ -59,6 +60,7 @@ def _open_stream(path: str) -> BinaryIO | None:
                 "`kubectl exec` or `docker exec` without -t"
             )
         is_shared_with_stderr = sys.stderr is not None and os.path.sameopenfile(STDOUT, STDERR)
+        # If both go to /dev/null, the backup is discarded anyway.
         if is_shared_with_stderr and not names_descriptor(os.devnull, STDOUT):
             raise UsageError(
                 "standard error goes to the same place as standard output, so messages would damage the backup. "
@@ -66,6 +68,7 @@ def _open_stream(path: str) -> BinaryIO | None:
             )
         return open(STDOUT, "wb", closefd=False)
     if os.path.exists(path) and stat.S_ISFIFO(os.stat(path).st_mode):
+        # Refuse a pipe that another user could have put there in order to receive the backup.
         ownership.check_links(path)
         ownership.check_not_planted(path)
         return open(path, "wb")

@@ -1,4 +1,9 @@
-"""The client used by commands that read or change replicated state, and helpers for formatting tables."""
+"""
+The client used by commands that read or change replicated state, and helpers for formatting tables.
+
+A command normally connects to members that are already running. The exception is the setting `local_dir`, which keeps a
+cluster of one member in a directory, for development. The command then starts that member if no other process has.
+"""
 
 from __future__ import annotations
 
@@ -73,8 +78,11 @@ class Client:
         Yield all rows of a paginated listing, fetching pages as needed.
 
         Args:
-            listing: Encodes the query for the page that begins after a given key.
+            listing: Encodes the query for the page that begins after a given key. The reply must begin with the page's
+                rows and a flag that says whether more rows follow.
+            after: The key after which the first page begins, or None to begin with the first row.
             key: Returns the key of a row.
+            to: The shard to ask.
         """
         while True:
             page, has_more, *_ = self.query(listing(after), to)
@@ -84,7 +92,7 @@ class Client:
             after = key(page[-1])
 
     def rows_of_all_shards(self, listing: Any) -> Iterator[Any]:
-        """Yield the rows of the query `listing` from all shards, merged in order of name."""
+        """Yield the rows of a state machine's query, such as `Maps.listing`, from all shards, in order of name."""
         rows_by_shard = [self.rows(lambda after: listing.encode(after, PAGE), to=shard) for shard in self.shards]
         yield from heapq.merge(*rows_by_shard, key=_first_field)
 

@@ -3,7 +3,17 @@
 
 Each check returns a list of `Finding`s, which `run` prints at the end. Which checks run depends on whether this host
 is a client (`_check_client`), a member with a disk (`_check_member`), or a member whose log is in etcd
-(`_check_member_with_etcd`). Throughout, `values` holds the member's settings as keyword arguments for `Cluster`.
+(`_check_member_with_etcd`). After those three, the file has one section for each subject: this machine, databases,
+etcd, the running cluster, the network and the data directory.
+
+These names recur:
+
+* `values` holds the member's settings, as keyword arguments for `Cluster`. In it, "node" is the name of this host's
+  member, and "log" is the URL of etcd, if the member keeps its Raft log there instead of on its disk.
+* `observer` is a client that asks each member directly for its status, so it works without a leader.
+* A `Survey` has the statuses of the members that answered, by name. `surveys` has one for each shard. The shards are
+  separate Raft groups on the same hosts, so checks that do not depend on the shard use `surveys[0]`.
+* `stored` gives access to a cluster's data in etcd.
 """
 
 from __future__ import annotations
@@ -58,13 +68,14 @@ if TYPE_CHECKING:
 __all__ = ["add_arguments", "run"]
 
 SYNCS: Final = 50  # the number of writes with which the disk is measured
-SYNCS_MS_MAX: Final = 3000  # a slow disk is measured fewer times
+SYNCS_MS_MAX: Final = 3000  # the measurement stops early once the writes have taken this long in total
 SYNC_SIZE_BYTES: Final = 256
-SLOW_SYNC_MS: Final = 50.0
+SLOW_SYNC_MS: Final = 50.0  # a slower write to the disk or to etcd causes a warning
 CONNECT_SECONDS: Final = 1.0
-REPLY_SECONDS: Final = 3.0  # a member with a slow disk answers only between its writes
-LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1", "0.0.0.0", "::", "*")
+REPLY_SECONDS: Final = 3.0  # the wait for a status is long, because a member answers only between its disk writes
+LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1", "0.0.0.0", "::", "*")  # other machines cannot connect to these
 OPEN_FILES_MIN: Final = 4096
+# The file systems that do not suit a data directory, each with the reason.
 UNFIT_FILE_SYSTEMS: Final = {
     **dict.fromkeys(("tmpfs", "ramfs"), "a restart of the machine erases it. Use a disk"),
     "overlay": "it is deleted with its container. Mount a volume",
@@ -147,10 +158,11 @@ def _asks_about_cluster(arguments: argparse.Namespace) -> bool:
 
 def _is_client(arguments: argparse.Namespace) -> bool:
     """Return True if the environment specifies a cluster, but no setting configures a member on this host."""
-    with suppress(ConfigError):  # the checks report it
+    with suppress(ConfigError):  # the check that `run` chooses reports invalid settings
         values = member_arguments(arguments)
         if "node" not in values:
-            # With the log in etcd, only the key distinguishes a client from a member.
+            # Only a member whose log is in etcd needs no name. A client of such a cluster has the same settings, except
+            # that it may have a client key in place of the cluster's secret.
             newest_secret = check_secrets(values.get("secret"))[0]
             if newest_secret.startswith(CLIENT_KEY_PREFIX):
                 return True
@@ -171,7 +183,7 @@ def _check_client(arguments: argparse.Namespace, reason: str) -> list[Finding]:
     arguments.timeout = REPLY_SECONDS  # `client_settings` reads this option, which `doctor` does not have
     settings = client_settings(arguments, f"doctor-{os.getpid()}")
     with closing(MonitoringClient(settings)) as observer:
-        observer.check_hosts()
+        observer.check_hosts()  # must come first; it detects endpoints that belong to another cluster
         event_findings = _check_events(observer) if arguments.events else []
         state_findings = _check_states(observer) if arguments.state else []
         surveys = observer.surveys()
@@ -186,6 +198,7 @@ def _check_client(arguments: argparse.Namespace, reason: str) -> list[Finding]:
 
 
 def _check_member(values: dict[str, Any], arguments: argparse.Namespace) -> list[Finding]:
+    """Check a member's settings, network and disk, and its cluster. The member need not be running."""
     cluster = Cluster(**values)  # validates all settings without starting anything
     if values.get("log"):
         return _check_member_with_etcd(cluster, values, compares_states=arguments.state)
@@ -211,7 +224,8 @@ def _check_member(values: dict[str, Any], arguments: argparse.Namespace) -> list
 
 
 def _check_member_with_etcd(cluster: Cluster, values: dict[str, Any], *, compares_states: bool) -> list[Finding]:
-    from coordlib.node.etcd_log.driver import own_host  # needs an extra
+    """Check etcd first, then the address that this member would announce, and then the members that etcd lists."""
+    from coordlib.node.etcd_log.driver import own_host  # needs the optional dependencies for etcd
 
     state_findings = [NO_STATES] if compares_states else []  # replaced below if any member runs
     with stored_cluster(values["log"], values["cluster"], values["secret"]) as stored:
@@ -235,7 +249,7 @@ def _check_member_with_etcd(cluster: Cluster, values: dict[str, Any], *, compare
             advice = "If members run on other machines, give the address of this machine in `bind`"
             findings.append(Finding(WARN, f"members: etcd is reached from {host}. {advice}"))
     if not endpoints:
-        level = FAIL if has_cluster else WARN
+        level = FAIL if has_cluster else WARN  # it is normal before the cluster's first start
         findings.append(Finding(level, "cluster: no member runs"))
         return findings + state_findings
 
@@ -305,8 +319,10 @@ def _try_database(url: str) -> Finding:
     try:
         parameters = _connection_parameters(url)
         with closing(databases.MySQL(parameters["database"], **parameters)) as resource:
-            resource.open(bytes(TAG_SIZE))  # no branch is created, so any cluster tag will do
-            resource.prepared()
+            # `open` takes the tag that marks a cluster's transactions in the database. No transaction is begun here, so
+            # zeros will do.
+            resource.open(bytes(TAG_SIZE))
+            resource.prepared()  # fails unless this user can list prepared transactions, as recovery must
     except CoordError as error:
         return Finding(FAIL, f"database: {error.message}")
     except Exception as error:  # the driver is missing, or has raised one of its own errors
@@ -337,7 +353,8 @@ def _connection_parameters(url: str) -> dict[str, Any]:
 def _time_etcd_write(stored: StoredCluster) -> float:
     """Return the duration of one write to etcd, in milliseconds."""
     begin = time.perf_counter()
-    # The comparison fails, so this changes nothing. It still needs write permission, a quorum and free space.
+    # This is a conditional write whose condition is false, so it changes nothing. Like a real write, it still needs
+    # write permission, a quorum and free space.
     stored.client.ask(Txn((Compare(b"probe", b"never"),), (PutOp(b"probe", b"never"),)))
     return (time.perf_counter() - begin) * 1000
 
@@ -346,7 +363,7 @@ def _check_etcd_servers(stored: StoredCluster) -> list[Finding]:
     client = stored.client
     findings = []
     for name, server in client.status()["servers"].items():
-        if "version" in server:
+        if "version" in server:  # the server has reported its status
             size = format_size(server["size_bytes"])
             findings.append(Finding(OK, f"log: etcd {server['version']} at {name} has {size}"))
             if warning := release_warning(server["version"]):
@@ -371,10 +388,11 @@ def _has_own_address(values: dict[str, Any]) -> bool:
 
 def _check_cluster(surveys: list[Survey], node: str = "") -> list[Finding]:
     """Report the health of the cluster. `node` is the name of this host's member, if that is known."""
-    fullest = max(surveys, key=lambda survey: len(survey.statuses))
+    fullest = max(surveys, key=lambda survey: len(survey.statuses))  # the shard in which most members answered
     if not fullest.statuses:
         findings = [Finding(WARN, "cluster: no member answers")]
-        # Report only refusals, because `_check_peers` reports the endpoints that nothing is listening on.
+        # Give details only if something answered and then rejected the connection. `_check_peers` reports the endpoints
+        # that nothing is listening on.
         if fullest.has_contact:
             findings += [Finding(FAIL, f"cluster: {text}") for text in fullest.problems()]
         return findings
@@ -404,6 +422,7 @@ def _older_members(survey: Survey) -> list[str]:
 
 def _check_events(observer: MonitoringClient) -> list[Finding]:
     """Make the members verify their stored events, one shard at a time."""
+    # The members of all shards, in order and without duplicates.
     names = dict.fromkeys(name for survey in observer.surveys() for name in survey.endpoints)
     if not names:
         return [Finding(FAIL, "events: not checked, because no member answers")]
@@ -436,6 +455,11 @@ def _check_states(observer: MonitoringClient) -> list[Finding]:
 
 
 def _describe_comparison(comparison: StateComparison) -> list[Finding]:
+    """
+    Describe whether the members of one shard have the same state.
+
+    Each member has reported a digest of its state at the same log index. A *group* is the members with the same digest.
+    """
     findings = []
     for name, reason in comparison.failures.items():
         findings.append(Finding(FAIL, f"{name} was not compared, because {reason}"))
@@ -466,6 +490,7 @@ def _check_member_list(members: dict[str, str], survey: Survey) -> list[Finding]
     """Warn of an even number of voters, and of a list that mixes local addresses with those of other machines."""
     findings = []
     voters = [entry for entry in survey.newest.get("members", {}).values() if entry["role"] != "learner"]
+    # If no member has answered, count the members in the settings instead.
     count = len(voters) if voters else len(members)
     if count % 2 == 0:
         findings.append(Finding(WARN, f"members: {count} members tolerate no more failures than {count - 1}"))
@@ -493,8 +518,9 @@ def _check_loopback(values: dict[str, Any], survey: Survey) -> list[Finding]:
     peer_endpoints = [peer_endpoint for name, peer_endpoint in members.items() if name != node]
     has_remote_peers = any(host_of(peer) and not _loopback_address(peer) for peer in peer_endpoints)
     if not has_remote_peers and is_loopback(host_of(members[node])):
-        return []
-    has_leader = survey.statuses.get(node, {}).get("leader")  # a proxy may forward the connections
+        return []  # the whole cluster is meant to run on this machine
+    # If the member knows a leader, it is in contact with its peers after all, for example through a proxy.
+    has_leader = survey.statuses.get(node, {}).get("leader")
     level = FAIL if has_remote_peers and not has_leader else WARN
     return [Finding(level, f"members: {loopback_problem(endpoint, address)}")]
 
@@ -527,7 +553,9 @@ def _check_peers(values: dict[str, Any], survey: Survey, shard: int) -> list[Fin
         if name == values["node"] or address is None:
             continue
         if name in survey.statuses or endpoint in survey.strangers:
-            continue  # a running member would count the connection as bad input
+            # A member of this cluster, or a "stranger" from another one, has answered there. It would count a plain TCP
+            # connection as bad input.
+            continue
         subject = f"member {name!r} at {endpoint}"
         try:
             socket.create_connection(address, CONNECT_SECONDS).close()
@@ -573,9 +601,9 @@ def _check_disk(values: dict[str, Any], surveys: list[Survey]) -> list[Finding]:
     subject = f"data_dir {directory}"
     # Test the nearest existing directory. The member creates the rest of the path.
     existing = ownership.nearest_directory(directory)
-    has_joined = False
+    has_joined = False  # whether the directory shows that this member has been part of a formed cluster
     try:
-        if existing == os.path.abspath(directory):
+        if existing == os.path.abspath(directory):  # the data directory itself exists
             check_mode(existing)
             if problem := _foreign_file_problem(existing):
                 return [Finding(FAIL, f"{subject}: {problem}")]
@@ -632,7 +660,7 @@ def _membership_problem(node: str, surveys: list[Survey], *, has_joined: bool) -
         return "it belongs to a cluster of which no member answers. Start the members"
     record = surveys[0].newest.get("members", {}).get(node)
     if not record or record.get("state") in ("joining", "replaced"):
-        return ""  # an empty directory is expected
+        return ""  # the cluster does not list this member or is waiting for it, so an empty directory is expected
     return (
         "it has no data of the cluster. If this member has run before, the others refuse it. Give it its own "
         f"directory back, or run `coordlib members replace {node}`"

@@ -16,7 +16,7 @@ STDERR = 2
 
 
 def names_descriptor(path: str, descriptor: int) -> bool:
-    """Return True if `path` is "-", or refers to the same file as `descriptor`, as /dev/stdout does."""
+    """Return True if `path` is "-" or refers to the same file as `descriptor`, like "/dev/stdout" and `STDOUT`."""
     with suppress(OSError):
         return path == "-" or os.path.samestat(os.stat(path), os.fstat(descriptor))
     return False

@@ -1,4 +1,4 @@
-"""The web server of `coordlib serve --http`."""
+"""The web server of `coordlib serve --http`, which serves the health probes, the metrics and the status page."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ __all__ = ["serving"]
 
 STOP_SECONDS: Final = 1  # grace period for requests in progress
 CONNECTIONS_MAX: Final = 64
-BACKLOG: Final = 32  # asyncio accepts this many connections at a time, before any of them is counted
+BACKLOG: Final = 32
+"""The listen backlog. asyncio accepts up to this many connections at once, before `CONNECTIONS_MAX` is enforced."""
 
 
 class _LimitedProtocol(H11Protocol):
     """
-    An HTTP connection that closes the oldest ones when there are more than `CONNECTIONS_MAX`.
+    uvicorn's HTTP protocol, except that a new connection closes the oldest ones beyond `CONNECTIONS_MAX`.
 
     uvicorn neither limits nor times out connections that send nothing, and they use the member's file descriptors.
     """
@@ -53,7 +54,7 @@ def serving(application: ASGIApp, address: str) -> Iterator[str]:
     host, colon, port = address.rpartition(":")
     if not colon or not port.isdecimal() or int(port) > 65535:
         raise ConfigError(f"--http must look like :7480 or 127.0.0.1:7480; got {address!r}")
-    is_dual = not host and socket.has_dualstack_ipv6()
+    is_dual = not host and socket.has_dualstack_ipv6()  # one socket then accepts both IPv4 and IPv6
     family = socket.AF_INET6 if is_dual or ":" in host else socket.AF_INET
     try:
         listener = socket.create_server((host.strip("[]"), int(port)), family=family, dualstack_ipv6=is_dual)

@@ -1,7 +1,14 @@
 """
 `coordlib ids`: inspect ids, generate new ones, and skip the original cluster's ids after restoring a backup.
 
-No cluster is needed to inspect an id without `--name`.
+An id is an integer that consists of a time, a worker number and a sequence number. Its *layout* says how many bits each
+part has, and in which unit and from which epoch the time is counted. A *generator* is a name in the cluster with a
+fixed layout. No cluster is needed to inspect an id without `--name`.
+
+To generate, or *mint*, ids, a process takes a *lease* on a worker number. The lease comes with a *window*: a range of
+times that only this process may use with that worker number. A cluster that was restored from a backup does not know
+which windows the original cluster granted after the backup, and could grant them again. `coordlib ids skip` prevents
+that by ending all leases and setting a *floor*, a time before which no new window may begin.
 """
 
 from __future__ import annotations
@@ -36,7 +43,7 @@ __all__ = ["FORMS", "add_arguments", "run", "time_ms"]
 
 BLOCK: Final = 1000  # the maximum number of ids that are generated and printed at a time
 ROUNDING_MS: Final = 60_000
-"""A margin for rounding, because windows are aligned to their layout's time unit, which is at most 10 seconds."""
+"""A margin for the floor, because windows are rounded to their layout's time unit, which is at most 10 seconds."""
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -115,6 +122,7 @@ def _mint(arguments: argparse.Namespace) -> int:
     with Client(arguments) as client:
         layout = _preset(arguments) or _replicated_layout(client, name)
         ids = client.cluster.ids(name, layout=layout)
+        # `mint_many` limits its count, so ask for no more than the ids that fit into one time unit of the layout.
         size = min(BLOCK, ids.layout.sequences)
         for done in range(0, arguments.count, size):
             block = ids.mint_many(min(size, arguments.count - done))
@@ -165,7 +173,8 @@ def time_ms(text: str) -> int:
         raise UsageError(
             f"--not-before must be milliseconds since 1970 or a time like 2026-01-31T23:59:59.999Z, not {text!r}"
         )
-    return (time - _UNIX_EPOCH) // timedelta(milliseconds=1) + 1  # round up
+    # The division drops any fraction of a millisecond. Add 1, so that the result is never earlier than `time`.
+    return (time - _UNIX_EPOCH) // timedelta(milliseconds=1) + 1
 
 
 def _latest_time(client: Client) -> tuple[int, int]:
@@ -220,4 +229,5 @@ def _replicated_layout(client: Client, name: str) -> Layout | None:
 
 
 def _preset(arguments: argparse.Namespace) -> Layout | None:
+    """Return the predefined layout that `--layout` names, or None if that option was not given."""
     return None if arguments.layout is None else LAYOUTS[arguments.layout]

@@ -1,7 +1,9 @@
 """
 `coordlib keys`: create a secret, derive client keys from it, and rotate it without downtime.
 
-See docs/operate/maintenance.md. A rotation has two steps::
+All members share the cluster's *secret*. A *client key* is derived from it, and lets a client connect with fewer
+rights. The secret file lists one secret, or two during a rotation, with the newest first. A rotation has two steps (see
+also docs/operate/maintenance.md)::
 
     [old] ──rotate──▶ [new, old] ──rotate --finish──▶ [new]
 
@@ -9,7 +11,9 @@ Each step changes a file, which the operator distributes to all processes before
 new secret is never sent through the cluster, where an attacker who has the old one could intercept it.
 
 Invariant: any two processes share a secret. This holds as long as they are at most one step apart, so a step is refused
-until every member reports exactly the secrets in the file, and every connected client uses the newest one.
+until every member reports exactly the secrets in the file, and every connected client uses the newest one. The
+reasons for such a refusal are called *obstacles* here. They are found in *surveys*, one for each shard, which hold the
+status of every member that answered. A status names secrets only by their ids, which do not reveal them.
 """
 
 from __future__ import annotations
@@ -89,7 +93,7 @@ def _run_status(arguments: argparse.Namespace) -> int:
     if obstacles:
         show("Not done yet:", *(f"  - {text}" for text in obstacles))
         return 1
-    if len(our_ids) > 1:
+    if len(our_ids) > 1:  # a rotation is in progress
         show("All connected processes have the new secret. Next: `coordlib keys rotate --finish`.")
     else:
         show("All members accept only this secret.")
@@ -124,7 +128,7 @@ def _client_key(arguments: argparse.Namespace) -> str:
     values = load_secret(vars(arguments), arguments.config)
     cluster = check_name(values["cluster"], "cluster")
     keys = ClusterKeys.from_secrets(check_secrets(values.get("secret")), cluster, is_client=True)
-    return keys.epochs[0].make_client_key(claims)
+    return keys.epochs[0].make_client_key(claims)  # an epoch has the keys of one secret, and the newest comes first
 
 
 def _expiry_ms(text: str) -> int:
@@ -148,7 +152,11 @@ def _expiry_ms(text: str) -> int:
 
 
 def _secret_ids(settings: ClientSettings, *, is_client: bool) -> list[str]:
-    """Return the ids of the secrets in `settings`, newest first. An id identifies a secret without revealing it."""
+    """
+    Return the ids of the secrets in `settings`, newest first.
+
+    If `is_client` is True, the settings may have client keys in place of secrets. Otherwise, those raise `ConfigError`.
+    """
     keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster, is_client=is_client)
     return [epoch_id.hex() for epoch_id in keys.epoch_ids]
 
@@ -190,7 +198,7 @@ def _member_obstacles(survey: Survey, our_ids: list[str]) -> list[str]:
             texts.append(f"member {name!r} does not answer: start it, or remove it from the cluster")
         elif not their_ids:
             texts.append(f"member {name!r} does not report its secrets: see `coordlib status`")
-        elif their_ids[0] not in our_ids:
+        elif their_ids[0] not in our_ids:  # we do not have its newest secret
             texts.append(f"member {name!r} has a newer secret than you: continue with its secret file")
         elif their_ids != our_ids:
             texts.append(

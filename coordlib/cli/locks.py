@@ -1,4 +1,4 @@
-"""`coordlib locks`: list, show or break locks. Like any other client, it sends its requests to the leader."""
+"""`coordlib locks`: list, show or break locks. The action `coordlib locks run` is implemented in `locks_run`."""
 
 from __future__ import annotations
 
@@ -88,7 +88,12 @@ def _break(arguments: argparse.Namespace, client: Client) -> None:
 
 
 def _not_held(client: Client, name: str) -> str:
-    """Return the message for a lock that is not held, with a hint if an election or a lease has the same name."""
+    """
+    Return the message for a lock that is not held, with a hint if an election or a lease has the same name.
+
+    The user may have meant one of those. An election uses a lock whose name has a prefix, and a lease is a key in the
+    map "coordlib.lease", so neither is found as the lock `name`.
+    """
     text = f"lock {name!r} is not held"
     election = f"coordlib.election.{name}"
     if any(lock.name == election for lock in client.cluster.admin.locks()):
@@ -100,7 +105,11 @@ def _not_held(client: Client, name: str) -> str:
 
 
 def _lock(client: Client, name: str) -> Lock:
-    """Return the lock `name`. The internal lock of an election or projection is on the same shard as that object."""
+    """
+    Return the lock `name`, which may be the internal lock of an election or a projection.
+
+    Such a lock is on the shard of its object. For example, the shard of "coordlib.election.cron" is chosen by "cron".
+    """
     object_name = re.sub(r"^coordlib\.(election|projection)\.", "", name)
     shard = shard_for(client.cluster._node, object_name)
     return Lock(lock_spec(shard, name))

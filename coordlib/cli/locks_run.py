@@ -1,4 +1,12 @@
-"""`coordlib locks run`: run a command while holding a lock, like flock(1)."""
+"""
+`coordlib locks run`: run a command while holding a lock, like flock(1).
+
+The command runs as a child process. This process forwards signals to it, and terminates it if the lock is lost.
+
+The application on this host may not have started yet, as when an entrypoint script migrates a database. In that case,
+`StandbyMember` runs the host's member, so that the cluster can have a quorum. The member stops with this process, so
+after the command has finished, this process waits for the other users of the lock that still need the member.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +71,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
+    """Run the command, which the parser has put in `arguments.argv` if there was a "--", and return the exit status."""
     try:
         if not getattr(arguments, "argv", None):
             raise UsageError("the command is missing: write `coordlib locks run NAME -- COMMAND`")
@@ -106,7 +115,9 @@ def _run_locked(cluster: Cluster, command: _Command, arguments: argparse.Namespa
             return _fail(f"cannot run {arguments.argv[0]!r}: {error.strerror}{advice}", status)
         status = command.wait(grant)
         if command.was_stopped:
-            lock.release(wait=False)  # the members may be stopping too, and closing waits briefly for the release
+            # The members may be stopping too, so do not wait for a confirmation that may never come. Closing the
+            # cluster object still waits briefly for the release.
+            lock.release(wait=False)
         return status
 
 
@@ -134,14 +145,16 @@ class _Command:
         self.was_stopped = False
         self._is_forwarding = False
         self._received: list[int] = []  # signals that have not been forwarded yet
-        # After a signal, the child's descendants may still be cleaning up when the child itself has exited.
+        # Whether any signal has arrived for the command or been sent to it. If so, we wait for the child's descendants
+        # too, because they may still be cleaning up when the child itself has exited.
         self._was_signalled = False
         self._pids: set[int] = set()  # the child and its descendants, including those whose parent has exited
 
     def forward(self, signals: list[int]) -> None:
         """Handle `signals` from now on. They end this process until the command starts, and are then forwarded."""
         for number in signals:
-            if signal.getsignal(number) != signal.SIG_IGN:  # the command must ignore it too, as under nohup
+            # An ignored signal, such as SIGHUP under nohup, stays ignored, so that the command inherits that setting.
+            if signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, self._on_signal)
 
     def stop_forwarding(self) -> None:
@@ -150,7 +163,7 @@ class _Command:
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         if not self._is_forwarding:
-            raise SystemExit(128 + number)  # this withdraws any request for the lock
+            raise SystemExit(128 + number)  # unwinding the stack withdraws any request for the lock
         self._was_signalled = True
         if _is_stop_signal(number):
             self.was_stopped = True
@@ -169,7 +182,9 @@ class _Command:
                 env=os.environ | {"COORDLIB_LOCK_TOKEN": str(grant.token)},
                 # Our own descriptors are not inheritable, so this passes on only those that we were given.
                 close_fds=False,
-                preexec_fn=system.dying_with_this_process(),  # noqa: PLW1509  # it takes no lock
+                # On Linux, the child is killed if this process dies and so loses the lock. A `preexec_fn` can deadlock
+                # in a process with threads, but only by taking a mutex, which this one never does.
+                preexec_fn=system.dying_with_this_process(),  # noqa: PLW1509
             )
 
     def wait(self, grant: Grant) -> int:
@@ -200,7 +215,8 @@ class _Command:
 
     def _update_pids(self) -> None:
         child = self._process.pid if self._process.poll() is None else None
-        # A daemon is normally left alone, but a process orphaned by a signal is still part of the job.
+        # A descendant that has outlived its parent and left our session is a daemon, and is normally left alone. After
+        # a signal it still counts as part of the command, because the signal may be what has killed its parent.
         self._pids = system.process_tree(child, self._pids, include_daemons=self._was_signalled)
 
     def _stop_with(self, number: int) -> None:
@@ -212,6 +228,7 @@ class _Command:
                 os.kill(pid, number)
 
     def _terminate(self) -> None:
+        """Send SIGTERM and then SIGKILL, and after each wait up to `--kill-after` for the processes to exit."""
         for number in (signal.SIGTERM, signal.SIGKILL):
             self._stop_with(number)
             deadline = time.monotonic() + self._kill_after_seconds

@@ -39,11 +39,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Run `coordlib maps` and return its exit code, which is 1 if the key for `get` or `delete` does not exist."""
     with Client(arguments) as client:
-        if arguments.map is None:
+        if arguments.map is None:  # only "list" may be given without a map
             print_rows(arguments, _map_rows(client, arguments.prefix or ""), empty="no maps")
             return 0
         map_: Map[Any, Any] = client.cluster.map(arguments.map)
         if arguments.action == "list":
+            # Fetch one extra item, from which `print_rows` can tell that there are more.
             items = map_.items(prefix=arguments.prefix, limit=arguments.count + 1)
             rows = ({"key": key, "value": value} for key, value in items)
             print_rows(arguments, rows, empty="no keys")

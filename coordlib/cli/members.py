@@ -1,4 +1,9 @@
-"""`coordlib members`: list, add, remove, replace and promote members."""
+"""
+`coordlib members`: list, add, remove, replace and promote members.
+
+A *voter* counts towards the quorum, whereas a *learner* only receives the log. Replacing a member tells the cluster to
+accept it again with an empty disk. Every action ends by printing the members.
+"""
 
 from __future__ import annotations
 
@@ -70,9 +75,11 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _advice(members: list[MemberInfo]) -> Iterator[str]:
     """Yield what the operator must do before the new members can join."""
+    # The members that have been added or replaced, but are not running yet.
     awaited = [member for member in members if member.state in ("joining", "replaced") and not member.is_up]
     for member in awaited:
         yield f"Start {member.name} at {member.endpoint}. A new member needs an empty data_dir."
+    # A new member on another machine cannot reach an existing member that is listed with a loopback address.
     awaited_hosts = [host_of(member.endpoint) for member in awaited]
     if any(host and not is_loopback(host) for host in awaited_hosts):
         for member in members:

@@ -1,7 +1,13 @@
 """
 The command `coordlib move`, which moves a stopped cluster from its members' directories to etcd, or back.
 
-This module only checks the arguments and reports the result. See `coordlib.node.process.move` for the procedure.
+A cluster keeps its Raft log either on each member's disk or in etcd. With `--to`, the operator runs the command on one
+member after another. Each run *closes* that member's directory, so that no member can ever start there again. Once a
+quorum has done so, a member with the newest log among them copies its state to etcd. With `--from`, a single run closes
+the cluster in etcd, and copies its state into the directory of a new cluster's first member.
+
+This module only checks the arguments and reports the result. `StoredCluster`, which stands for the cluster's data in
+etcd, does the work. `values` holds the member's settings.
 """
 
 from __future__ import annotations
@@ -85,7 +91,7 @@ def _move_to_etcd(stored: StoredCluster, values: dict[str, Any], not_before_ms: 
     cluster_name = stored.moved_name if is_closed else values["cluster"]
     with closing(open_directory(directory, cluster_name, values["node"])) as storage:
         member = Survivor(storage, values, shard=0, seconds=timeout)
-        events = storage.events(0)
+        events = storage.events(0)  # the stream events of Raft group 0, the only group of a cluster without shards
         return stored.move_in(
             directory, member.disk, member.machine, events, events_limit(values), wall_ms(), not_before_ms
         )

@@ -1,4 +1,13 @@
-"""The steps that `restore`, `repair` and `move` share. These commands work on the data of a stopped cluster."""
+"""
+The steps that `restore`, `repair` and `move` share. These commands work on the data of a stopped cluster.
+
+Each of them creates a new cluster from the data of the *original* one. If both ran, they would grant the same locks, so
+the commands look for running members first. `--not-before` helps the new cluster to avoid the original's ids, which
+contain a time, if that time may be ahead of this machine's clock.
+
+Throughout, `values` holds the member's settings as keyword arguments for `Cluster`. In it, "node" is the name of this
+host's member, and "log" is the URL of etcd, if the Raft log is kept there instead of in "data_dir".
+"""
 
 from __future__ import annotations
 
@@ -51,6 +60,7 @@ def add_member_options(parser: argparse.ArgumentParser) -> None:
 
 
 def events_limit(values: dict[str, Any]) -> int:
+    """Return the number of bytes of stream events that a cluster may keep in etcd."""
     return int(values.get("etcd_events_limit", Tuning().etcd_events_limit))
 
 
@@ -81,10 +91,12 @@ class Survivor:
         Raise `UsageError` if a running member has a newer log and would lose less.
         """
         node = self.node
-        (group,) = self.disk.groups.values()
+        (group,) = self.disk.groups.values()  # a shard's directory holds exactly one Raft group
+        # The log ends with its last entry, or with the snapshot if no entry follows it. Both have a term and an index.
         end = group.entries[-1] if group.entries else group.snapshot
         assert end is not None
         for name, status in self.alive.items():
+            # As in a Raft election, compare the terms first. If a member reports no term, only the indexes count.
             their_end = (status.get("last_term", end.term), status["last_index"])
             if their_end > (end.term, end.index):
                 raise UsageError(
@@ -99,12 +111,12 @@ class Survivor:
 
 
 def load_settings(arguments: argparse.Namespace) -> tuple[dict[str, Any], int]:
-    """Return the member's validated settings, and the value of `--not-before` in milliseconds."""
+    """Return the member's validated settings, and `--not-before` in milliseconds since 1970, or 0 without it."""
     values = member_arguments(arguments)
     check_name(values["cluster"], "cluster")
     not_before_ms = time_ms(arguments.not_before or "0")
     if values.get("log"):
-        # Only `restore` can write to etcd without a member's directory.
+        # Only `restore` accepts the settings of a member whose log is in etcd, and then there is no directory to check.
         if arguments.command != "restore" or values.get("data_dir"):
             raise ConfigError(
                 "this needs the settings of a member with a disk: give node, members and data_dir, but no log"
@@ -119,6 +131,7 @@ def load_settings(arguments: argparse.Namespace) -> tuple[dict[str, Any], int]:
 
 
 def check_owner(directory: str) -> None:
+    """Raise `UsageError` if the current user must not create files in `directory`, as when another user owns it."""
     if problem := owner_problem(directory):
         raise UsageError(f"nothing was changed: {problem}")
 
@@ -139,7 +152,7 @@ def query_statuses(
         endpoints=tuple(sorted({endpoint for _, endpoint in members})),
         secrets=check_secrets(values.get("secret")),
         transport=values.get("transport", "zmq"),
-        group=group_of(shard, values["shards"]) if shard else None,
+        group=group_of(shard, values["shards"]) if shard else None,  # a client reaches shard 0 by default
     )
     driver = ClientDriver(settings, wants_session=False)
     # This host's own member should be stopped, so it is awaited only if there is no other.
@@ -158,6 +171,7 @@ def query_statuses(
 
 
 def refuse_leader(statuses: dict[str, dict[str, Any]]) -> None:
+    """Raise `UsageError` if any member reports a leader, which shows that the cluster is still running."""
     for status in statuses.values():
         if status.get("leader"):
             raise UsageError(
@@ -167,6 +181,7 @@ def refuse_leader(statuses: dict[str, dict[str, Any]]) -> None:
 
 
 def print_next_steps(values: dict[str, Any], machine: Machine) -> None:
+    """Tell the operator how to start the new cluster, whose state is `machine`, and how to add the other members."""
     node = values["node"]
     show(
         f"{node} is now the only member of a new cluster, with restore epoch {machine.kind(Locks).epoch}. "

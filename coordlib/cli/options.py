@@ -49,6 +49,7 @@ def add_setting_options(parser: argparse.ArgumentParser, *names: str) -> None:
     for name in names:
         setting = SETTINGS[name]
         if setting.kind is FLAG:
+            # Store a text, as for every other setting, so that all values are converted in the same way.
             parser.add_argument(option_of(name), action="store_const", const="1", help=setting.help)
         else:
             text = setting.help if setting.default is None else f"{setting.help}; default: {setting.default}"
@@ -61,6 +62,8 @@ def add_connection_options(parser: argparse.ArgumentParser) -> None:
 
 
 def add_list_options(parser: argparse.ArgumentParser) -> None:
+    """Add `-n` and `--json`, for an action that prints rows."""
+
     def count(text: str) -> int:
         if not 1 <= int(text) < 1 << 62:
             raise argparse.ArgumentTypeError("must be a positive number")

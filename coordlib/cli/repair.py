@@ -1,4 +1,10 @@
-"""The command `coordlib repair`, which creates a new cluster from a survivor after the loss of a majority."""
+"""
+The command `coordlib repair`, which creates a new cluster from a survivor after the loss of a majority.
+
+Without a majority, the remaining members can neither elect a leader nor change the membership. The command rewrites the
+directory of one stopped member, the *survivor*, so that it is the only member of a new cluster with the same data.
+Without `--majority-is-lost`, it only shows what would be lost.
+"""
 
 from __future__ import annotations
 

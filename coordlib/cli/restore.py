@@ -1,4 +1,9 @@
-"""The command `coordlib restore`, which creates a new cluster from a backup."""
+"""
+The command `coordlib restore`, which creates a new cluster from a backup.
+
+The backup goes into etcd if the setting `log` names it, and otherwise into the data directory of this host's member,
+which becomes the new cluster's only member. Without `--original-is-stopped`, the command only verifies the backup.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +46,7 @@ def run(arguments: argparse.Namespace) -> int:
     is_stdin = names_descriptor(arguments.file, STDIN)
     name = "the backup" if is_stdin else arguments.file
     source = STDIN if is_stdin else arguments.file
+    # This verifies the whole backup at once, and returns an iterator that reads its content later.
     pieces = read_backup(source, _spool_directory(values.get("data_dir")))
     if not arguments.original_is_stopped:
         raise UsageError(

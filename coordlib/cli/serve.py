@@ -1,4 +1,14 @@
-"""`coordlib serve`: run a member in the foreground, without an application."""
+"""
+`coordlib serve`: run a member in the foreground, without an application.
+
+The member normally runs directly in this process. A member with several shards, or without a directory, is started by a
+cluster object instead, as in an application, and this process only watches it.
+
+All processes on a host share one member through its directory, and whichever holds the directory's lock runs it. Each
+process *attaches* to the directory with a *version*, a fingerprint of the code and settings that it wants the member to
+have. This command attaches with a *pinned* version, which takes precedence. A member that an application has started
+therefore stops, and this process takes over the lock.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +54,7 @@ def _request_stop(_signal: int, _frame: FrameType | None) -> None:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = ENVIRONMENT_HELP
+    # Offer every setting that has an option, which its help text shows, and whose set of roles includes members.
     member_settings = [name for name, setting in SETTINGS.items() if setting.help and setting.roles >= MEMBER]
     add_setting_options(parser, *member_settings)
     parser.add_argument(
@@ -76,7 +87,8 @@ def run(arguments: argparse.Namespace) -> int:
             runs_here = values.get("shards", 1) == 1 and settings.directory is not None
             driver = stack.enter_context(_serving(settings)) if runs_here else None
             stack.callback(cluster.close)
-            if arguments.http is not None:  # first, so that probes work while the member waits for its peers
+            # Start the web server before waiting for the member, so that probes are answered until its peers arrive.
+            if arguments.http is not None:
                 with fork.importing_extra("http"):
                     from coordlib.cli.http import serving
 
@@ -101,16 +113,17 @@ def _serving(settings: MemberSettings) -> Iterator[ServerDriver]:
     with ExitStack() as stack:
         try:
             directory.make()
-            # A pinned version takes precedence, so any member that an application has started makes way for this one.
             version = directory.version_for(monotonic_ms(), is_pinned=True)
             attachment, _ = directory.attach(version)
             stack.callback(attachment.release)
             lock = _wait_for_lock(directory)
         except OSError as error:
             raise directory_error(directory.path, error) from error
-        directory.write_run(Run(version, is_running=True))
+        directory.write_run(Run(version, is_running=True))  # tells other processes which version is running
         server = Server(settings, version, lock, driver_maker(settings))
-        stack.callback(server.release)  # these callbacks run in reverse order
+        # The callbacks run in reverse order: stop the member, detach, and only then release the directory's lock, which
+        # is needed for removing a temporary directory.
+        stack.callback(server.release)
         stack.callback(_leave, directory, version, attachment)
         stack.callback(server.finish)
         server.driver.begin()
@@ -119,7 +132,7 @@ def _serving(settings: MemberSettings) -> Iterator[ServerDriver]:
 
 def _wait_for_lock(directory: MemberDirectory) -> PosixLock:
     """Wait until the member that runs in `directory` has stopped, and return the directory's lock."""
-    deadline = time.monotonic() + 2 * STOP_SECONDS
+    deadline = time.monotonic() + 2 * STOP_SECONDS  # a member may take `STOP_SECONDS` to stop once it has noticed us
     while (lock := directory.try_lock()) is None:
         holder = directory.read_run()
         # Another `coordlib serve` is pinned too, and will not make way.
@@ -131,6 +144,7 @@ def _wait_for_lock(directory: MemberDirectory) -> PosixLock:
 
 
 def _leave(directory: MemberDirectory, version: MemberVersion, attachment: PosixLock) -> None:
+    """Detach from the directory, and remove it if it is a temporary one that no other process is using."""
     with suppress(OSError):  # the directory may have been removed
         directory.detach(version, attachment)
         directory.remove_if_unused()
@@ -146,7 +160,7 @@ def _watch_member(driver: ServerDriver, settings: MemberSettings) -> None:
     if driver.error is None:
         _announce(driver.stats(), settings)
     while driver.error is None:
-        driver.wait_for_end(START_SECONDS)
+        driver.wait_for_end(START_SECONDS)  # any long timeout will do
     raise driver.error
 
 
@@ -161,11 +175,13 @@ def _watch_cluster(cluster: Cluster, settings: MemberSettings) -> None:
             if driver.fatal is not None:
                 raise driver.fatal
             if driver.supervisor is not None and driver.supervisor.final_problem:
+                # The shard's member has stopped, and will not be restarted.
                 raise FatalError(driver.supervisor.final_problem)
 
 
 def _announce(stats: dict[str, Any], settings: MemberSettings) -> None:
     node = stats.get("node", settings.node)
+    # If the settings do not list this member's endpoint, as with the log in etcd, take it from the member's status.
     endpoint = settings.members.get(node) or stats["members"][node]["endpoint"]
     show(
         f"coordlib: {node} serves cluster {settings.cluster!r} at {endpoint}; "

@@ -1,4 +1,13 @@
-"""Loading of a command's settings from its options, a configuration file and the environment."""
+"""
+Loading of a command's settings from its options, a configuration file and the environment.
+
+A command that runs a member or works on its data calls `member_arguments`. A command that talks to a running cluster
+calls `client_settings`. Two settings need special treatment:
+
+* `log` is the URL of etcd, for a cluster that keeps its Raft log there. A client can look up the members in etcd.
+* `local_dir` stands for all the settings of a cluster with one member, for development. A client command starts that
+  member itself, with the result of `local_member_arguments`.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +37,8 @@ START_SECONDS: Final = 86_400.0
 """
 The default start timeout of a command that runs a member, which is long enough to be effectively unlimited.
 
-Members that exit are restarted at increasing intervals, so a quorum might never be running at the same time.
+If members gave up waiting for each other and exited, their service managers would restart them at increasing intervals,
+and a quorum might never be running at the same time.
 """
 
 
@@ -51,8 +61,8 @@ def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
     """
     Return the client settings for a command.
 
-    This works like `connect`, except that `--timeout` sets both timeouts, and that members can be discovered through
-    etcd.
+    This works like `coordlib.connect`, except that `--timeout` sets both `start_timeout` and `request_timeout`, and
+    that members can be discovered through etcd. `name` is the name of the client.
 
     Raises:
         ConfigError: A setting is missing, unknown or invalid.
@@ -72,13 +82,14 @@ def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
 def local_member_arguments(arguments: argparse.Namespace) -> dict[str, Any] | None:
     """Return the keyword arguments for `Cluster` if the settings include a `local_dir`, or None if they do not."""
     given = _client_options(arguments)
-    # A client's settings include a data directory only if `local_dir` has been expanded.
+    # `load_client` replaces `local_dir` with the settings that it stands for. A client has no `data_dir` otherwise.
     if "data_dir" not in load_client(given, arguments.config):
         return None
     return load_member(given, arguments.config)
 
 
 def stored_cluster(url: str, cluster: str, secret: object) -> closing[StoredCluster]:
+    """Return a context manager that gives access to the data of `cluster` in the etcd at `url`."""
     with fork.importing_extra("etcd"):
         from coordlib.node.process.move import StoredCluster
 
@@ -86,6 +97,7 @@ def stored_cluster(url: str, cluster: str, secret: object) -> closing[StoredClus
 
 
 def _client_options(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Return the settings that were given as options, plus the two timeouts if the command has `--timeout`."""
     if "timeout" not in arguments:
         return _options(arguments)
     seconds = milliseconds(arguments.timeout, "--timeout", low=100, high=600_000) / 1000

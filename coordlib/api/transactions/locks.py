@@ -1,15 +1,28 @@
 """
 How a transaction treats the locks that are acquired inside it or already held when it begins.
 
-A transaction retains every lock that is acquired or released inside it, through any cluster object. Such a lock stays
-held after its own block, like `pg_advisory_xact_lock`, and a later block in the same transaction gets the same grant.
-At the commit, the transaction also retains the locks whose blocks enclose it. `coordlib.txn.locks` describes how the
-commit checks them all.
+If a lock were released before the commit, its next holder could read data without the transaction's writes. A
+transaction therefore *retains* every lock that is acquired or released inside it, through any cluster object. Such a
+lock stays held after its own `with` block, like `pg_advisory_xact_lock`, and a later block in the same transaction gets
+the same grant. At the commit, the transaction also retains the locks whose blocks enclose it. `TransactionLocks` does
+this for one transaction in one process. Lock objects call it to acquire a lock, and the code that ends the transaction
+calls it to list the locks, which the commit checks, and then to release them.
 
 Transactions that retain locks can deadlock, both with each other and with the row locks of a database, and no process
 can see all of those waits. So a transaction that already holds something limits its wait, and reports a conflict when
-the limit is reached. A decorated function then runs again, and first takes the locks that it needed, in the order of
-their names.
+the limit is reached. A `@transactional` function then runs again. Before that next *run*, the locks that it needed are
+acquired in the order of their names, so that two such retries cannot deadlock over them. `LockHistory` carries the list
+of those locks from one run to the next.
+
+Terms:
+
+* An `Acquisition` is one request for a lock, together with its grant. A `Hold` is one use of that grant by the
+  application, such as a `with` block.
+* A lock's *keys* are its encoded names, in sorted order. Only a multilock has more than one. Its *permits* are the
+  number of holders that it allows: 1 for an exclusive lock, `SHARED` for a read lock, or the size of a semaphore.
+* A lock that was acquired before a run is *unclaimed* until the function asks for it.
+* `work` is the commit protocol's record of the transaction, with its deadline and its *participants*, which are the
+  databases and services that it has used. A *branch* is the transaction's part in one database.
 """
 
 from __future__ import annotations
@@ -50,7 +63,12 @@ POLL_SECONDS: Final = 0.002  # how often a task checks whether another task of i
 
 
 def holds_lock(node: Node) -> bool:
-    """Return True if the caller or its transaction has a lock, for which admitted transactions may be waiting."""
+    """
+    Return True if the caller or its transaction has a lock.
+
+    `admission`, which limits how many transactions run at once, needs to know, because the running transactions may be
+    waiting for that lock.
+    """
     if context_holds():
         return True
     keeper = current_keeper(node)
@@ -59,7 +77,7 @@ def holds_lock(node: Node) -> bool:
 
 class LockHistory:
     """
-    The locks used by earlier attempts of a `@transactional` function, which a retry acquires up front.
+    The locks used by earlier runs of a `@transactional` function, which a retry acquires up front.
 
     Attributes:
         retries_left: The number of further runs that the application allows, or None if it has given no `retries`.
@@ -69,7 +87,7 @@ class LockHistory:
     def __init__(self) -> None:
         self.retries_left: int | None = 0
         self.caused_conflict = False
-        # Templates that are never run themselves. No two of them share a name.
+        # Unstarted acquisitions, which serve as templates for `new_acquisitions`. No two of them share a lock name.
         self._needed: list[Acquisition] = []
 
     def begin_run(self, retries_left: int | None) -> None:
@@ -79,7 +97,9 @@ class LockHistory:
     def may_run_again(self, work: Work) -> bool:
         """Return True if the function would be retried if it had a conflict now."""
         if self.retries_left is None:
-            return not work.has_orm  # a rollback does not restore an ORM's objects, so a retry has to be asked for
+            # A rollback does not restore an ORM's objects, so a function that has used an ORM is retried only if the
+            # application has given `retries`.
+            return not work.has_orm
         return self.retries_left > 0
 
     def remember(self, template: Acquisition) -> None:
@@ -97,24 +117,32 @@ class TransactionLocks:
     """
     The locks that this process keeps held until a transaction finishes.
 
-    An `Acquisition` is one request for a lock, together with its grant. A `Hold` is one use of that grant by the
-    application, such as a `with` block. This class retains acquisitions after their holds have ended.
+    Locks are added by `acquire_gen` when the application asks for one, by `reacquire_gen` before a retry, and by `keep`
+    if they are already granted. At the commit, `collect` adds the enclosing locks and lists them all. Finally,
+    `release_gen` releases them and waits for the cluster, or `abandon` does so without waiting.
 
-    It implements `LockKeeper` and `ServiceLocks`.
+    Several threads or tasks may work in one transaction, so the methods iterate over copies of the collections. This
+    class implements the protocols `LockKeeper` and `ServiceLocks`.
+
+    Attributes:
+        is_open: True until the release of the locks has begun.
+        needs_owner: True if only the code that began the transaction can finish it. It is False in a process that has
+            joined another application's transaction, because the outcome arrives there in the background.
     """
 
     def __init__(self, node: Node, work: Work, history: LockHistory | None = None) -> None:
         self.is_open = True
-        self.needs_owner = isinstance(work, TransactionRecord)  # a callee's branch is finished in the background
+        self.needs_owner = isinstance(work, TransactionRecord)
         self._node = node
         self._work = work
         self._history = history or LockHistory()
-        self._kept: dict[Acquisition, None] = {}  # an ordered set
+        self._kept: dict[Acquisition, None] = {}  # the retained locks, as an ordered set
         # The request in progress for each lock key. Only one task at a time may request a given lock.
         self._requesting: dict[bytes, Acquisition] = {}
         # The locks that `reacquire_gen` has taken, and that this run has not asked for yet.
         self._unclaimed: set[Acquisition] = set()
-        # The keys and the timeout of each lock that `reacquire_gen` could not get.
+        # The keys and the timeout of each lock that `reacquire_gen` could not get. When the function makes the same
+        # request, it does not wait a second time.
         self._timed_out_requests: set[tuple[tuple[bytes, ...], float | None]] = set()
         # The keys of those locks. Another run would not get them either, so further waits for them are not cut short.
         self._busy_keys: set[tuple[bytes, ...]] = set()
@@ -127,7 +155,9 @@ class TransactionLocks:
         """Return True if this transaction retains the locks that the caller uses through `node`."""
         if not self.is_open:
             return False
-        scope = live_scope(node)  # a dropped transaction must not make a release fail
+        # `current_scope` raises if the application has dropped a transaction without ending it, which would make the
+        # release of a lock fail. `live_scope` never raises.
+        scope = live_scope(node)
         return scope is not None and scope.work is self._work and scope.is_open
 
     def keep(self, acquisition: Acquisition) -> None:
@@ -155,9 +185,9 @@ class TransactionLocks:
         scope.buffer.check_open()
         self._forget_lost_unclaimed()
         if self._kept or self._requesting:
-            yield from _identify_cluster_gen(acquisition.spec.node)
+            yield from _identify_cluster_gen(acquisition.spec.node)  # `_overlap` compares the ids of clusters
         self._check_overlaps(acquisition.spec)
-        template = acquisition.repeat()
+        template = acquisition.repeat()  # copied now, because `limit_wait` changes the timeout
         request = (acquisition.spec.keys, acquisition.timeout)
         if request in self._timed_out_requests:
             self._timed_out_requests.remove(request)
@@ -180,13 +210,14 @@ class TransactionLocks:
             self._stop_requesting(acquisition)
 
     def reacquire_gen(self, acquisition: Acquisition) -> OpGen[None]:
-        """Acquire a lock that an earlier attempt needed, before the function is retried."""
+        """Acquire a lock that an earlier run needed, before the function is retried."""
         scope = current_scope(self._node)
         assert scope is not None
         try:
             yield from self._request_gen(acquisition)
         except LockTimeout:
-            # Let the function get this error where it expects it.
+            # The function may handle `LockTimeout` around its own request, so the error is not raised here. That
+            # request fails without waiting if the lock is still busy.
             self._timed_out_requests.add((acquisition.spec.keys, acquisition.timeout))
             self._busy_keys.add(acquisition.spec.keys)
         else:
@@ -219,15 +250,17 @@ class TransactionLocks:
         """
         Wait until no other task of this transaction is using or requesting the lock.
 
-        The cluster cannot do this for us, because releases inside a transaction never reach it. Return an acquisition
-        that can be reused, or None if the lock has to be requested from the cluster.
+        The tasks cannot queue in the cluster, because a release inside a transaction is not sent to it. Return an
+        acquisition that can be reused, or None if the lock has to be requested from the cluster. In both cases, the
+        lock's keys stay reserved in `_requesting` until the caller calls `_stop_requesting`.
         """
         spec = acquisition.spec
         while True:
             # Reserve each key for this request, unless another task has reserved it.
             is_our_turn = all(self._requesting.setdefault(key, acquisition) is acquisition for key in spec.keys)
             if is_our_turn:
-                self._check_overlaps(spec)
+                self._check_overlaps(spec)  # again, because another task may have added a lock during the wait
+                # The transaction's grants of this very lock. Only a semaphore can have several.
                 grants = [
                     other for other in self._kept.copy() if other.spec.keys == spec.keys and _overlap(other.spec, spec)
                 ]
@@ -235,7 +268,7 @@ class TransactionLocks:
                     if _may_share(grant, acquisition):
                         return grant
                 if len(grants) < spec.permits:
-                    return None
+                    return None  # the transaction does not use up all permits itself
             self._stop_requesting(acquisition)
             acquisition.check_cancelled()
             if why := acquisition.explain_endless_wait():
@@ -273,20 +306,23 @@ class TransactionLocks:
         if not self.is_open:
             return  # the transaction has ended, so the caller holds the lock independently
         self.keep(acquisition)
-        if spec.permits in (1, SHARED):  # the permit of a semaphore does not protect data
+        # Exclusive locks and read locks protect data. A semaphore does not, so an earlier snapshot is harmless.
+        if spec.permits in (1, SHARED):
             yield from self._check_snapshots_gen(spec)
 
     def _deadlock_limit_ms(self, spec: LockSpec) -> int:
         """
         Return how long to wait for a lock before assuming a deadlock.
 
-        The wait is shortest for a lock that is taken out of name order, because every deadlock cycle includes such a
-        lock.
+        The wait is shortest for a lock that is taken out of name order, such as "a" while holding "b", because every
+        deadlock between locks includes such a request. It is equally short once the transaction has a participant,
+        whose row locks have no such order. A transaction that holds nothing may use all of its remaining time.
         """
         left_ms = self._work.expires_ms - self._node.clock()
         is_out_of_order = any(other.spec.keys[-1] >= spec.keys[0] for other in self._kept.copy())
         if spec.keys in self._busy_keys or not self._history.may_run_again(self._work):
-            # Leave the other transaction time to commit.
+            # A retry is either pointless or not allowed, so wait for as long as possible. If the request is out of
+            # order, give up halfway, so that the other transaction in a deadlock still has time to commit.
             limit_ms = left_ms // 2 if is_out_of_order else left_ms
         elif is_out_of_order or self._work.participants:
             limit_ms = min(RISKY_WAIT_MS, left_ms)
@@ -294,7 +330,7 @@ class TransactionLocks:
             limit_ms = min(ORDERED_WAIT_MS, left_ms // 2)
         else:
             limit_ms = left_ms
-        return max(1, limit_ms)
+        return max(1, limit_ms)  # a limit of 0 would mean not joining the lock's queue at all
 
     def _check_snapshots_gen(self, spec: LockSpec) -> OpGen[None]:
         """
@@ -315,7 +351,12 @@ class TransactionLocks:
                 raise self._conflict(why)
 
     def _stopped_waiting(self, timeout: LockTimeout) -> TransactionAborted:
-        """Return the error for a wait that has reached its `_deadlock_limit_ms`."""
+        """
+        Return the error for a wait that has reached its `_deadlock_limit_ms`.
+
+        If the transaction held nothing, it cannot have been in a deadlock, and has simply timed out. Otherwise, the
+        error is a `TransactionConflict`.
+        """
         now_ms = self._node.clock()
         if not (self._kept or self._work.participants):
             return self._work.abort_later("deadline", timeout.message, now_ms)
@@ -352,11 +393,21 @@ class TransactionLocks:
         return self.held(home) if self._kept else []
 
     def held(self, home: Node | None = None) -> list[HeldLock]:
-        """Return the transaction's locks for the commit to check. `home` is the shard that will record the decision."""
+        """
+        Return the transaction's locks for the commit to check.
+
+        `home` is the shard that will record the decision to commit. It is None in a process that has joined another
+        application's transaction, because that process makes no decision.
+        """
         return [self._describe(acquisition, home) for acquisition in self._kept.copy()]
 
     def _describe(self, acquisition: Acquisition, home: Node | None) -> HeldLock:
-        """Describe a lock for the commit. A lock in the transaction's own cluster gets a guard: its key and token."""
+        """
+        Describe a lock for the commit.
+
+        A lock in the transaction's own cluster gets a *guard*: its key and fencing token, with which the cluster can
+        check that the lock is still held. A lock in another cluster can only be checked by `ensure_held`.
+        """
         node = acquisition.spec.node
         guard = None
         with suppress(CoordError):  # its cluster object was closed, which `ensure_held` will report
@@ -367,6 +418,7 @@ class TransactionLocks:
         elif node.shard_count == 1:
             is_on_home_shard = True
         else:
+            # `shard_count` is 0 until the cluster object has learnt it.
             is_on_home_shard = home.shard_count > 0 and index_of(home) == index_of(node)
         other_shard = None if is_on_home_shard else index_of(node)
         return HeldLock(acquisition.ensure_held, guard, other_shard)
@@ -379,7 +431,7 @@ class TransactionLocks:
         unused = []
         for acquisition in self._kept.copy():
             remaining_users = acquisition.drop(self)
-            # The locks of other cluster objects are left to `abandon`.
+            # Requests from here go through our own cluster object, so `abandon` releases the locks of other ones.
             if remaining_users == 0 and root_of(acquisition.spec.node) is self._node:
                 unused.append(acquisition)
         if unused:
@@ -398,6 +450,7 @@ class TransactionLocks:
             self._let_go(acquisition)
 
     def _let_go(self, acquisition: Acquisition) -> None:
+        """Stop retaining a lock, and release it in the background unless the application is still using it."""
         acquisition.drop(self)
         acquisition.abandon()
         self._kept.pop(acquisition, None)

@@ -1,9 +1,16 @@
 """
 Waiting for recovery before a schema migration, which an abandoned branch would block for ever.
 
-Only the branches that are prepared at the beginning count, so that continuous traffic cannot prolong the wait. Live
-branches normally finish within milliseconds. If one stays, the cluster object is started, and its ordinary recovery
-does the work. The database is polled throughout, so a branch that another process finishes needs no quorum here.
+A *branch* is a transaction's part in one database, and a *resource* is a database as it is registered with coordlib.
+Once a branch is *prepared* for two-phase commit, it keeps its database locks until it is committed or rolled back, even
+if its process dies. It is then *abandoned*, until *recovery*, a background job of a cluster object, looks up the
+outcome and finishes it. A branch is *live* if the process that began its transaction is still working on it.
+
+The adapters for Alembic and Django call `finish_abandoned` before they migrate. Only the branches that are prepared at
+that moment count, so that continuous traffic cannot prolong the wait. Live branches normally finish within
+milliseconds. If a branch is still prepared after `GRACE_MS`, the cluster object is started, and its ordinary recovery
+does the work. The database is polled throughout, so if another process finishes the branch, the wait ends even though
+this process cannot reach the cluster.
 """
 
 from __future__ import annotations
@@ -40,7 +47,9 @@ def finish_abandoned(
 
     Args:
         names: The names of the resources whose branches count.
-        register: Returns the node that recovers the resource with this name. It is only called if a branch stays.
+        list_branches: Returns the branches that are currently prepared in the database.
+        register: Returns the node that recovers the resource with this name. It is only called if one of the
+            resource's branches is still prepared after `GRACE_MS`.
 
     Raises:
         WaitTimeout: A branch could not be finished.
@@ -52,15 +61,15 @@ def finish_abandoned(
     waits: dict[ListedBranch, BranchWait] = {}
     for listed in prepared:
         for name in names:
+            # A branch's qualifier (`bqual`) begins with a short tag for the name of its resource.
             if listed.branch.bqual.startswith(resource_tag(name)):
                 waits[listed] = BranchWait(name, listed.branch, began_ms)
     recovery_of = cache(lambda name: _ResourceRecovery(name, register))  # starts each recovery when it is first needed
     while waits:
         time.sleep(POLL_SECONDS)
         now_ms = monotonic_ms()
-        waits = {
-            listed: waits[listed] for listed in list_branches() if listed in waits
-        }  # those that are still prepared
+        # Keep waiting only for the branches that are still prepared.
+        waits = {listed: waits[listed] for listed in list_branches() if listed in waits}
         if now_ms < began_ms + GRACE_MS:
             continue
         for listed, wait in list(waits.items()):
@@ -80,7 +89,8 @@ class _ResourceRecovery:
             self._node = register(name)
             self._driver = self._node.driver
         except CoordError as error:
-            self._error = error  # not raised, because the branches may be live
+            # The branches may be live and finish without our help. The error is reported only if they do not.
+            self._error = error
 
     def must_wait(self, listed: ListedBranch, wait: BranchWait, now_ms: int) -> bool:
         """Update `wait` with what recovery has found. Return False if the migration can begin despite the branch."""
@@ -88,7 +98,7 @@ class _ResourceRecovery:
         if error is not None:
             wait.note_error(f"the cluster object cannot start: {error}")
             return True
-        if not self._driver.view.session_id:
+        if not self._driver.view.session_id:  # the cluster has not opened a session for this process
             wait.note_error("the cluster is unreachable, or has no quorum")
             return True
         if listed.cluster != cluster_tag(self._driver.cluster_uuid):

@@ -1,9 +1,10 @@
 """How an exception of a service reaches its caller.
 
-A method declares the exceptions that its callers may catch with `raises`. The host sends the names of the declared
-classes that the exception is an instance of, together with its arguments and attributes as plain values. The caller
-looks these names up in its own declaration of the method. It never imports or unpickles anything, so a host cannot
-choose the code that runs in its callers. Every other exception arrives as a `ServiceError`.
+A service is an object whose methods other processes call, and its *host* is the process that runs them. With `raises`,
+a method declares the exceptions that its callers may catch. The host sends the names of the declared classes that the
+exception is an instance of, together with its arguments and attributes as plain values (`report_error`). The caller
+looks these names up in its own declaration of the method (`error_for_caller`). It never imports or unpickles anything,
+so a host cannot choose the code that runs in its callers. Every other exception arrives as a `ServiceError`.
 
 Source: the `throws` clause of Apache Thrift.
 """
@@ -94,7 +95,8 @@ def report_error(error: Exception, declared: Declared) -> ErrorReport:
     """Convert an exception from a hosted method into the report that is sent to the caller."""
     report = ErrorReport.of(error)
     names = [kind.__name__ for kind in type(error).__mro__ if declared.get(kind.__name__) is kind]
-    # Some of coordlib's errors derive from built-in classes that a method may declare, such as ValueError.
+    # Some of coordlib's errors derive from built-in classes that a method may declare, such as ValueError. They
+    # describe the host's situation, so the caller must not receive them as that class.
     if not names or isinstance(error, CoordError):
         return report
     try:
@@ -105,6 +107,7 @@ def report_error(error: Exception, declared: Declared) -> ErrorReport:
 
 
 def _attributes_of(error: Exception) -> dict[str, Any]:
+    """Return the instance attributes of `error`, including slots, but without special ones such as `__notes__`."""
     state: Any = object.__getstate__(error)  # the `__dict__`, or a pair of that and the slots
     in_dict, in_slots = state if isinstance(state, tuple) else (state, None)
     attributes = {**(in_dict or {}), **(in_slots or {})}
@@ -121,7 +124,7 @@ def error_for_caller(report: ErrorReport, declared: Declared, operation: str, gt
     Args:
         declared: The exception classes that the caller has declared for the method.
         operation: The names of the service and the method, for the message.
-        gtid: The transaction that the exception has aborted. Empty if the call was outside of a transaction.
+        gtid: The id of the transaction that the exception has aborted. Empty if the call was outside of one.
     """
     message = f"{operation} raised {report.type_name}: {report.message}"
     kind = next((declared[name] for name in report.class_names if name in declared), None)
@@ -145,6 +148,7 @@ def error_for_caller(report: ErrorReport, declared: Declared, operation: str, gt
 def _service_error(message: str, type_name: str, gtid: bytes) -> ServiceError:
     if not gtid:
         return ServiceErrorOutsideTransaction(message, type_name=type_name)
+    # A service whose method has raised votes against the commit, which is the abort reason "vote-no".
     error = ServiceErrorInTransaction(message, type_name=type_name, reason="vote-no", gtid=gtid, summary=message)
     error.extend_message(describe_abort(gtid, "vote-no"))
     return error

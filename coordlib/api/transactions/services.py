@@ -7,8 +7,20 @@ The calling side of services, inside or outside a transaction.
     with cluster.transaction():
         inventory.reserve("sku-1", 1)  # joins the transaction, whose calls all go to the same host
 
-A *host* is a process that serves the service, and is addressed by the id of its session. A call tries the hosts in turn
-until one receives it. In a transaction, that host becomes a participant, and a call whose reply is lost is sent again.
+A *host* is a process that serves the service, and is addressed by the id of its session with the cluster. An
+*operation* is one of the service's methods. A call tries the hosts in turn until one receives it. In a transaction,
+that host becomes a *participant*, which votes on the commit, and a call whose reply is lost is sent again.
+
+The code for transactions uses these terms:
+
+* The *initiator* is the process that began the transaction. A *callee* has joined it to serve a call, and may call
+  further services. A *branch* is a participant's part of the transaction.
+* `scope` is the transaction as the application's code in this process shares it. Its `work` is the commit protocol's
+  record, which has the deadline, the participants and the transaction's id, `gtid`.
+* `work.doom` makes the commit fail later. `work.abort_later` does the same, and also returns an error to raise now.
+
+`_HostDirectory` finds the hosts, and `_ServiceBase` makes the calls. `Service` and `AsyncService` are the public
+proxies, and `_TypedService` wraps one of them if the application has given the service's class.
 
 `signatures` converts arguments and results. The protocol is in `coordlib.txn.service`, and `node.network.calls`
 transports the calls.
@@ -65,10 +77,10 @@ __all__ = ["AsyncService", "Service", "check_service_name", "new_execution", "re
 P = ParamSpec("P")
 T = TypeVar("T")
 
-SERVICES_MAX: Final = BRANCHES_MAX // 4  # in one transaction
+SERVICES_MAX: Final = BRANCHES_MAX // 4  # the number of services that one transaction may call
 POLL_SECONDS: Final = 0.002  # how often a call checks whether its transaction's previous call has finished
-RETRY_SECONDS: Final = 0.02
-RETRY_SECONDS_MAX: Final = 0.2
+RETRY_SECONDS: Final = 0.02  # the pause before a call is sent again, and the first pause in the search for a host
+RETRY_SECONDS_MAX: Final = 0.2  # the longest pause in that search
 HOST_WAIT_SHARE: Final = 0.5
 """The fraction of its remaining time that a call waits for a host to appear, for example while a web server reloads."""
 
@@ -125,17 +137,22 @@ def _as_operation(method: Any) -> Operation:
 
 
 def new_execution() -> int:
-    """Return an id for one callee's part of a transaction. It is random, so the initiator need not assign it."""
+    """
+    Return a number that identifies an *execution*, which is one callee's part of a transaction.
+
+    The number is random, so the initiator need not assign it. It is at least `EXECUTION_MIN`, so it differs from the
+    numbers that the initiator does assign, which count from 0.
+    """
     random_61_bits = int.from_bytes(os.urandom(8)) >> 3  # the protocol limits integers to 62 bits
     return EXECUTION_MIN + random_61_bits
 
 
 class _HostDirectory:
-    """The component that caches the hosts of each service, and spreads this process's calls over them."""
+    """A cluster object's cache of the hosts of each service, which also spreads its calls over those hosts."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._counters: dict[str, Iterator[int]] = {}
+        self._counters: dict[str, Iterator[int]] = {}  # service -> a counter that selects the first host to try
         self._cache: dict[str, tuple[int, list[int]]] = {}  # service -> (expiry time, sessions of its hosts)
 
     def cached(self, service: str) -> list[int]:
@@ -152,7 +169,7 @@ class _HostDirectory:
         if not rows:
             return []
         hosts = [ServiceRow.from_fields(row).session for row in rows]
-        # Each process starts with a different host.
+        # Start the counter at a hash of our session, so that the processes do not all begin with the same host.
         first_turn = zlib.crc32(b"%d" % self._node.driver.view.session_id)
         self._counters.setdefault(service, itertools.count(first_turn))
         self._cache[service] = expires_ms, hosts
@@ -167,14 +184,23 @@ class _HostDirectory:
         return hosts[first:] + hosts[:first]
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
-        pass
+        """Do nothing. A cluster object calls this on everything that it has created through `Node.component`."""
 
 
 class _ServiceBase:
-    """The logic that `Service` and `AsyncService` share."""
+    """
+    The logic that `Service` and `AsyncService` share.
+
+    Every call begins in `_call_gen`. Outside a transaction, it goes straight to `_try_hosts_gen`. Inside one, it passes
+    through these steps:
+
+    1. `_call_in_transaction_gen` waits for the transaction's previous call to this service.
+    2. `_call_participant_gen` chooses the host. For the first call, it tries each host with `_first_call_gen`.
+    3. `_call_with_retries_gen` sends the call until there is a reply, which `_check_answer` examines.
+    """
 
     def __init__(self, node: Node, name: str, *, within: Scope | None = None) -> None:
-        self._within = within  # set by `Transaction.service`
+        self._within = within  # the transaction that `Transaction.service` has bound this proxy to, if any
         self._node = node
         self._name = check_service_name(name)
 
@@ -187,11 +213,14 @@ class _ServiceBase:
         payload = method.encode_arguments(args, kwargs)
         scope = self._within or current_scope(self._node)
         if scope is None:
+            # This raises if the caller is working for a transaction that the call would silently bypass.
             check_for_escape(self._node, "a call to a service")
             deadline_ms = self._node.clock() + self._node.request_timeout_ms
+            # `may_wait` lets the call queue for one of the host's threads.
             call = ServiceCall(Verb.CALL, self._name, operation=operation, payload=payload, may_wait=True)
             attempt_gen = partial(_call_outside_transaction_gen, call, deadline_ms)
             name = f"a call to {self._name}.{operation}"
+            # Record the call as work in progress, for `Cluster.close`.
             with Activity(self._node.activities, ActivityKind.APPLICATION, name, deadline_ms):
                 answer = yield from self._try_hosts_gen(attempt_gen, deadline_ms)
         else:
@@ -207,7 +236,13 @@ class _ServiceBase:
         raise ServiceUnreachable(f"service {self._name!r} refused the call: {answer.payload}")
 
     def _note_exception(self, work: Work, operation: str, report: ErrorReport) -> None:
-        """Record why the service is going to vote no. Raise `TransactionAborted` if the timeout was the cause."""
+        """
+        Record that an operation has raised an exception, which means that its host will vote against the commit.
+
+        The application may catch the exception, so the reason is kept in `work` for the error that the commit raises.
+        A declared exception is a deliberate answer. Any other is a failure, and if it arrives when the transaction's
+        time is up, this method raises `TransactionAborted` for the timeout instead.
+        """
         why = f"{self._name}.{operation} raised {report.type_name}: {report.message}"
         work.note_veto(why)
         if report.class_names:  # the service has declared this exception
@@ -224,6 +259,7 @@ class _ServiceBase:
     def _timed_out(
         self, work: Work, operation: str, began_ms: int, problem: str = "did not answer in time"
     ) -> TransactionAborted:
+        """Prevent the commit, and return the error for a call that has run into the transaction's timeout."""
         return work.abort_later(
             "deadline", f"{self._name}.{operation} {problem}", self._node.clock(), since_ms=began_ms
         )
@@ -233,6 +269,7 @@ class _ServiceBase:
         Try the hosts of the service one after the other, until one of them receives the call.
 
         More than one attempt may be needed, because a host that has died stays registered until its session expires.
+        `call_gen` makes the call to the host with a given session id.
         """
         now = self._node.clock()
         give_up_ms = now + HOST_WAIT_SHARE * (deadline_ms - now)
@@ -245,12 +282,12 @@ class _ServiceBase:
             for session in hosts:
                 try:
                     return (yield from call_gen(session))
-                except ServiceUnreachable:  # certainly not delivered
+                except ServiceUnreachable:  # the call was certainly not delivered, so another host may run it
                     directory.invalidate(self._name)
                     if self._node.clock() >= deadline_ms:
-                        raise  # the host may be fine
+                        raise  # the time ran out, so the error below could wrongly claim that there is no host
             if is_from_cache:
-                continue  # other hosts may have replaced them
+                continue  # the cached hosts may have been replaced, so fetch the list without a pause
             if self._node.clock() >= give_up_ms:
                 break
             yield Pause(backoff(attempt, RETRY_SECONDS, RETRY_SECONDS_MAX))
@@ -270,6 +307,7 @@ class _ServiceBase:
         this_call = object()
         try:
             scope.buffer.check_open()
+            # `setdefault` takes the service's entry if it is free, and otherwise returns the other call's marker.
             while calls.setdefault(self._name, this_call) is not this_call:
                 yield Pause(POLL_SECONDS)
                 scope.buffer.check_open()
@@ -294,7 +332,8 @@ class _ServiceBase:
                 raise
         if len(work.services) >= SERVICES_MAX:
             raise UsageError(f"a transaction can call at most {SERVICES_MAX} services")
-        check_all_can_prepare(work.participants)
+        check_all_can_prepare(work.participants)  # with a further participant, they need two-phase commit
+        # This number identifies the service's part of the transaction in every message to its host.
         number = work.number_service(self._name) if isinstance(work, TransactionRecord) else new_execution()
         first_call_gen = partial(self._first_call_gen, work, number, operation, payload)
         return (yield from self._try_hosts_gen(first_call_gen, work.expires_ms))
@@ -304,6 +343,7 @@ class _ServiceBase:
     ) -> OpGen[ServiceReply]:
         """Add the host `target` to the transaction and call it. Remove the host again if it was unreachable."""
         is_initiator = number < EXECUTION_MIN  # a callee draws its numbers from `new_execution`
+        # The call of the very first participant may queue at the host, because no other participant holds anything yet.
         is_first = is_initiator and not work.participants
         participant = RemoteParticipant(self._name, target, work.gtid, number, work.deadline_ms, is_first=is_first)
         work.services[self._name] = participant
@@ -325,6 +365,7 @@ class _ServiceBase:
         """
         began_ms = self._node.clock()
         step = participant.call(operation, payload, work.expires_ms)
+        # `work.calls` detects calls that may have missed each other's uncommitted writes.
         work.calls.note_sent(participant, current_context.get().independent_calls_id)
         may_have_arrived = False  # whether the host may have received an earlier attempt
         while True:
@@ -342,7 +383,7 @@ class _ServiceBase:
                 raise work.abort_later("doomed", why, self._node.clock()) from error
             except (CallLost, CallTimeout, Overloaded) as error:
                 # Send it again. The host recognizes the sequence number, so the operation does not run twice.
-                if not isinstance(error, Overloaded):
+                if not isinstance(error, Overloaded):  # `Overloaded` means that this attempt was not accepted
                     may_have_arrived = True
                 if self._is_out_of_time(work):
                     problem = "did not answer in time" if may_have_arrived else "was overloaded until the timeout"
@@ -371,6 +412,7 @@ class _ServiceBase:
             # The host has no branch that could vote YES. Asking it to commit would only leave the outcome in doubt.
             work.doom(f"the host refused {self._name}.{operation}")
         elif answer.status == Status.UNSURE:
+            # The service has called a further application, which did not vote and may have committed on its own.
             work.missing_vote = answer.payload
             raise VoteMissing.of(answer.payload, work.gtid)
         elif answer.status == Status.CONFLICT:
@@ -387,7 +429,9 @@ def _send_gen(request: Request) -> OpGen[ServiceReply]:
     try:
         reply = yield request
     except BaseException as error:
-        request.is_cancelled = True  # the node may come to the call before it sees the interruption
+        # Set the flag first, because the thread that sends requests may reach this one before the `Interruption`.
+        request.is_cancelled = True
+        # A request that has failed needs no interruption, and a generator that is being closed must not yield.
         if request.error is None and not isinstance(error, GeneratorExit):
             yield Interruption(request)
         raise

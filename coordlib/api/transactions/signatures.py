@@ -1,8 +1,12 @@
 """
 Converting the arguments and the result of a service's operation according to its annotations.
 
-Values are sent in the form in which a typed map stores them (see `value_types`), without any class names. Each side
-uses its own annotations, so the caller may have a different version of a class, or none at all.
+An *operation* is a method that one process, the caller, runs in another, the host. The caller uses `encode_arguments`
+and `decode_result` of `Operation`, and the host uses `decode_arguments` and `encode_result`.
+
+Values are sent as *plain values*, such as numbers, strings, lists and dicts, without any class names. This is the form
+in which a map with a `value_type` stores them, and the same `TypedCodec` converts them. Each side uses its own
+annotations, so the caller may have a different version of a class, or none at all.
 """
 
 from __future__ import annotations
@@ -33,12 +37,14 @@ class Operation:
     The annotations are only read on the first call, by which time any forward references can be resolved.
 
     Args:
-        function: The method, or None if the caller only has its name.
+        function: The method without its `self` parameter, or None if the caller only has its name. The host passes a
+            bound method. A caller has no instance, and passes a `partial` that fills in `self`.
     """
 
     def __init__(self, name: str, function: Any = None) -> None:
         self.name = name
         self.function = function
+        # A `partial` has the right signature, but the annotations and `@raises` are on the function that it wraps.
         self._method = function.func if isinstance(function, partial) else function
         self.declared_errors = declared_by(self._method)
 
@@ -71,21 +77,23 @@ class Operation:
     ) -> Arguments:
         """Replace each argument with `convert(codec, value)`, keeping its position or keyword."""
         if not self._types:
-            return list(args), kwargs
+            return list(args), kwargs  # there are no annotations to convert by
         try:
             self._signature.bind(*args, **kwargs)
         except TypeError as error:
             raise UsageError(f"{self.name}() was not called: {error}") from None
         parameters = self._signature.parameters.values()
+        # The names of the parameters that can receive an argument by position, and by keyword. `bind` has succeeded, so
+        # an argument without a parameter of its own belongs to `*args` or `**kwargs`, which come last in these lists.
         positional = [parameter.name for parameter in parameters if parameter.kind in _POSITIONAL_KINDS]
         keywords = [parameter.name for parameter in parameters if parameter.kind != Parameter.VAR_POSITIONAL]
         converted_args = []
         for position, value in enumerate(args):
-            name = positional[position] if position < len(positional) else positional[-1]  # the last one is `*args`
+            name = positional[position] if position < len(positional) else positional[-1]
             converted_args.append(convert(self._argument_codecs[name], value))
         converted_kwargs = {}
         for keyword, value in kwargs.items():
-            name = keyword if keyword in keywords else keywords[-1]  # the last one is `**kwargs`
+            name = keyword if keyword in keywords else keywords[-1]
             converted_kwargs[keyword] = convert(self._argument_codecs[name], value)
         return converted_args, converted_kwargs
 
@@ -97,6 +105,7 @@ class Operation:
         """
 
         def to_plain_value(codec: TypedCodec, value: Any) -> Any:
+            # The codec produces bytes. Decoding them without a type gives a value that can go into the list below.
             return decode_value(codec.encode(value))
 
         plain_args, plain_kwargs = self._convert(to_plain_value, args, kwargs)
@@ -115,7 +124,7 @@ class Operation:
                 ) from None
 
         decoded = decode_value(payload)
-        if type(decoded) is not list or len(decoded) != 2:
+        if type(decoded) is not list or len(decoded) != 2:  # it must be [args, kwargs]
             raise RemoteProtocolError("malformed arguments")
         return self._convert(restore, *decoded)
 

@@ -2,11 +2,19 @@
 Finishing transactions while their event loop is blocked, possibly by code that waits for their rows or locks.
 
 A blocking call in an `async def` may wait for a row or a lock that belongs to another task's transaction. That
-transaction needs the same event loop in order to finish, so neither could continue. Three things break such a deadlock:
+transaction needs the same event loop in order to finish, so neither could continue.
+
+The remedy depends on the transaction's *branches*, which are its parts in each database. A branch is *prepared* once it
+has voted in two-phase commit, and from then on it keeps its rows locked even without a connection.
 
 * Branches on blocking connections vote and commit on a thread, which needs no loop (`without_loop_gen`).
-* Branches that are not prepared lose their connection at the deadline (`coordlib.databases.watchdog`).
-* `StallMonitor` takes care of the rest: prepared branches on asynchronous connections, and locks.
+* Branches that are not prepared lose their connection at the deadline, which rolls them back. The *watchdog* does that
+  (`coordlib.databases.watchdog`).
+* `StallMonitor` takes care of the rest. It releases coordlib's locks, and hands the prepared branches on asynchronous
+  connections to *recovery*, the code that normally finishes the branches of a dead process. A branch that recovery
+  cannot finish yet is *in doubt*.
+
+Here, a transaction is represented by its `Work`, which has its id (`gtid`), its deadline and its participants.
 """
 
 from __future__ import annotations
@@ -42,7 +50,11 @@ PROBE_SECONDS: Final = 0.5
 """A loop counts as blocked if it has not run a callback within this time."""
 
 LOCKS_GRACE_MS: Final = 5000
-"""The time after the deadline by which the watchdog has cut every connection, so that no commit can still be sent."""
+"""
+How long after its deadline a stalled transaction keeps its locks.
+
+By then, the watchdog has cut every connection, so the transaction cannot send a commit after it has lost the locks.
+"""
 
 
 def without_loop_gen(
@@ -51,7 +63,8 @@ def without_loop_gen(
     """
     Wrap `operation` to run on a thread if a coroutine is ending the transaction, and all of its databases are blocking.
 
-    See `in_thread` for `blocking_seconds`.
+    Otherwise, return `operation` unchanged. `blocking_seconds` is how long the event loop waits for that thread before
+    it lets other tasks run.
     """
     participants = scope.work.participants
     if scope.loop is None or running_loop() is None:
@@ -67,7 +80,11 @@ def _in_thread_gen(driver: RequestDriver, operation: OpGen[T], blocking_seconds:
 
 
 class StallMonitor:
-    """A thread-safe monitor that probes each event loop, from a thread, for as long as a transaction depends on it."""
+    """
+    A thread-safe monitor that detects blocked event loops, and acts on behalf of their transactions.
+
+    Each loop has one thread, which runs `_probe` for as long as an unfinished transaction depends on that loop.
+    """
 
     def __init__(self, agent: RecoveryAgent) -> None:
         self._agent = agent
@@ -77,7 +94,7 @@ class StallMonitor:
         self._closed = threading.Event()
 
     def watch(self, loop: asyncio.AbstractEventLoop, work: Work, locks: TransactionLocks) -> None:
-        """Watch `loop` on behalf of `work`, which closes its `locks` when it has finished."""
+        """Watch `loop` until the transaction `work` has finished, which is when `locks.is_open` becomes False."""
         with self._lock:
             if loop not in self._threads:
                 thread = DaemonThread(self._probe, loop, name="coordlib-stalls")
@@ -95,9 +112,9 @@ class StallMonitor:
         """Check regularly that `loop` runs a callback, and act for its transactions whenever it does not."""
         answered = threading.Event()
         is_logged = False
-        answered.set()
+        answered.set()  # so that the first round schedules a callback
         while True:
-            if answered.is_set():
+            if answered.is_set():  # otherwise the previous callback is still waiting in the loop
                 answered.clear()
                 is_logged = False
                 with suppress(RuntimeError):  # the loop is closed
@@ -107,6 +124,7 @@ class StallMonitor:
             unfinished = self._unfinished(loop)
             if not unfinished:
                 return
+            # Only a transaction that has a participant or a lock can be blocking other code.
             holders = {work: locks for work, locks in unfinished.items() if work.participants or not locks.is_empty}
             if holders and not answered.is_set():
                 if not is_logged and loop.is_running():
@@ -116,7 +134,12 @@ class StallMonitor:
                     self._take_over(holders)
 
     def _unfinished(self, loop: asyncio.AbstractEventLoop) -> dict[Work, TransactionLocks]:
-        """Return the transactions that still depend on `loop`. If there are none, its thread must exit."""
+        """
+        Forget the finished transactions of `loop`, and return the others.
+
+        If there are none, or the loop is closed, forget the loop too and return an empty dict. The calling thread must
+        then exit, because `watch` will start a new one.
+        """
         with self._lock:
             watched = self._watched.pop(loop)
             unfinished = {work: locks for work, locks in watched.items() if locks.is_open}
@@ -135,11 +158,18 @@ class StallMonitor:
             has_ended = isinstance(work, TransactionRecord) and work.state is State.ENDED
             is_overdue = self._agent.clock() >= work.expires_ms + LOCKS_GRACE_MS
             may_be_in_doubt = work.gtid in deadlines_ms and not is_settled
+            # An ended transaction has nothing left to do but release its locks. An overdue one can no longer begin to
+            # commit, but keeps its locks for as long as one of its prepared branches may be unfinished.
             if has_ended or (is_overdue and not may_be_in_doubt):
                 locks.abandon()
 
     def _recover_branches(self, stalled: Iterable[Work], deadlines_ms: dict[bytes, int]) -> bool:
-        """Search the databases of the transactions in `deadlines_ms`. Return True if no branch remains in doubt."""
+        """
+        Run recovery on the databases of the transactions in `deadlines_ms`. Return True if no branch remains in doubt.
+
+        Recovery normally skips the transactions that are running in this process. `deadlines_ms` has the deadline, by
+        gtid, of each one that it must treat like another process's instead.
+        """
         names: set[str] = set()
         for work in stalled:
             if work.gtid in deadlines_ms:
@@ -157,6 +187,8 @@ def _databases_of(work: Work) -> list[str]:
     for participant in work.participants:
         if isinstance(participant, LocalParticipant):
             resource = participant.branch.resource
+            # Two kinds of resource are not databases: the journal file of a service without a database, and the
+            # placeholder through which a process that has written nothing receives the outcome.
             if not isinstance(resource, JournalResource) and resource is not LISTENERS:
                 names.append(resource.name)
     return names

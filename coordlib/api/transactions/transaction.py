@@ -1,4 +1,15 @@
-"""The public transaction classes, which delegate to a scope and a life cycle. See the package's overview."""
+"""
+The public transaction classes: the `tx` of `with cluster.transaction() as tx`.
+
+They have no logic of their own, and delegate to these objects:
+
+* The `Lifecycle` begins and ends one `with` block, or one pair of `begin()` and `commit()`.
+* The `Scope` is what all blocks and tasks of the transaction share in this process. Its `buffer` holds the reads and
+  pending writes of maps, counters and streams. Its `work` holds the id, the deadline and the participants.
+
+The *initiator* is the process that began the transaction. A *callee* is a process that has joined it, to serve a call
+of a service or an HTTP request.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +68,7 @@ class _TransactionBase:
         if not self._lifecycle.has_begun:
             return b""
         work = self._lifecycle.scope.work
-        return work.gtid or work.local_id
+        return work.gtid or work.local_id  # a transaction that fails without a global id gets a local one
 
     @property
     def state(self) -> TransactionState:
@@ -137,8 +148,8 @@ class _TransactionBase:
                 "initiator-only",
                 "a callee cannot add guards to its caller's transaction: take the lock inside of it instead",
             )
-        fence = fence_of(grant, scope.node)
-        scope.buffer.use(fence.node)
+        fence = fence_of(grant, scope.node)  # the lock's shard, key and fencing token
+        scope.buffer.use(fence.node)  # binds the transaction to that shard
         scope.buffer.guard((fence.key, fence.token))
 
     def savepoint(self) -> AbstractContextManager[None]:
@@ -262,6 +273,7 @@ class Transaction(_TransactionBase):
         """
         if self._lifecycle.is_running:
             self._lifecycle.check_may_end("rollback")
+            # End it like a block that has raised an exception. This error is only the reason, and is not raised.
             self.__exit__(UsageError, UsageError("rollback() was called"), None)
 
     @overload
@@ -411,6 +423,8 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
 
 def new_transaction(kind: type[X], node: Node, options: Options) -> X:
     """Return a transaction object of class `kind` that has not begun yet. This implements `Cluster.transaction`."""
+    # The life cycle calls this when the transaction begins. It joins the enclosing transaction or starts a new one, and
+    # returns a `Finisher`, the object that does whatever is needed at the end of the block.
     open_finisher = partial(join_or_begin, node, options, is_async=issubclass(kind, AsyncTransaction))
     return kind(Lifecycle(open_finisher))
 
@@ -422,7 +436,7 @@ def current_transaction(kind: type[X], node: Node) -> X:
     This implements `Cluster.current_transaction`.
     """
     scope = current_scope(node)
-    if scope is None or scope.is_inherited:
+    if scope is None or scope.is_inherited:  # a forked child cannot use its parent's transaction
         raise UsageError(
             "there is no transaction here: call this inside of one, and on the cluster object that began it"
         )
@@ -430,5 +444,6 @@ def current_transaction(kind: type[X], node: Node) -> X:
     transaction = scope.transaction
     if isinstance(transaction, kind):
         return transaction
-    # The classes differ if, for example, a service's `async def` runs in a block that a thread has begun.
+    # The existing object is not of the class that the caller needs, for example because a service's `async def` runs in
+    # a block that a thread has begun. Return a second object for the same scope, which cannot end the transaction.
     return kind(Lifecycle.observing(scope))
