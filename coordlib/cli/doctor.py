@@ -105,7 +105,7 @@ class _Address(NamedTuple):
     port: int
 
 
-NO_STATES: Final = Finding(FAIL, "state: not compared, because no member was reached")
+STATES_NOT_COMPARED: Final = Finding(FAIL, "state: not compared, because no member was reached")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -139,7 +139,7 @@ def run(arguments: argparse.Namespace) -> int:
             findings.append(Finding(NOTE, "cluster: not checked, because there are no settings for one"))
         elif is_client_mode(arguments.config):
             findings += _check_client(arguments, reason="the mode is 'client'")
-        elif _is_client(arguments):
+        elif _looks_like_client(arguments):
             findings += _check_client(arguments, reason="COORDLIB_NODE is not set")
         else:
             findings += _check_member(member_arguments(arguments), arguments)
@@ -156,7 +156,7 @@ def _asks_about_cluster(arguments: argparse.Namespace) -> bool:
     return any(getattr(arguments, name, None) or os.environ.get(variable_of(name)) for name in names)
 
 
-def _is_client(arguments: argparse.Namespace) -> bool:
+def _looks_like_client(arguments: argparse.Namespace) -> bool:
     """Return True if the environment specifies a cluster, but no setting configures a member on this host."""
     with suppress(ConfigError):  # the check that `run` chooses reports invalid settings
         values = member_arguments(arguments)
@@ -227,7 +227,7 @@ def _check_member_with_etcd(cluster: Cluster, values: dict[str, Any], *, compare
     """Check etcd first, then the address that this member would announce, and then the members that etcd lists."""
     from coordlib.node.etcd_log.driver import own_host  # needs the optional dependencies for etcd
 
-    state_findings = [NO_STATES] if compares_states else []  # replaced below if any member runs
+    state_findings = [STATES_NOT_COMPARED] if compares_states else []  # replaced below if any member runs
     with stored_cluster(values["log"], values["cluster"], values["secret"]) as stored:
         findings = [Finding(OK, f"settings: a member of cluster {values['cluster']!r}, with the log {stored.address}")]
         try:
@@ -322,7 +322,7 @@ def _try_database(url: str) -> Finding:
             # `open` takes the tag that marks a cluster's transactions in the database. No transaction is begun here, so
             # zeros will do.
             resource.open(bytes(TAG_SIZE))
-            resource.prepared()  # fails unless this user can list prepared transactions, as recovery must
+            resource.prepared()  # checks that prepared transactions can be listed, which recovery needs
     except CoordError as error:
         return Finding(FAIL, f"database: {error.message}")
     except Exception as error:  # the driver is missing, or has raised one of its own errors
@@ -445,7 +445,7 @@ def _check_events(observer: MonitoringClient) -> list[Finding]:
 def _check_states(observer: MonitoringClient) -> list[Finding]:
     """Compare the members' states, one shard at a time."""
     if not any(survey.statuses for survey in observer.surveys()):
-        return [NO_STATES]
+        return [STATES_NOT_COMPARED]
     findings = []
     for index, shard in enumerate(observer.shards):
         label = f"state of shard {index}" if len(observer.shards) > 1 else "state"

@@ -69,13 +69,13 @@ FORMS: Final = {
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     action = add_actions(parser)
-    inspect = action(
+    inspecting = action(
         "inspect", "show the time, worker and sequence of an id; with --name, also the node that generated it"
     )
-    inspect.add_argument("id", metavar="ID")
+    inspecting.add_argument("id", metavar="ID")
     mint = action("mint", "generate and print ids")
     mint.add_argument("-n", dest="count", metavar="N", type=int, default=1, help="number of ids; default: 1")
-    for sub in (inspect, mint):
+    for sub in (inspecting, mint):
         sub.add_argument("--name", help="name of an id generator in the cluster")
         sub.add_argument(
             "--layout", choices=LAYOUTS, help="default: the generator's layout, or else the default layout"
@@ -140,11 +140,12 @@ def _skip(arguments: argparse.Namespace) -> int:
         )
     not_before_ms = 0 if arguments.not_before is None else time_ms(arguments.not_before)
     with Client(arguments) as client:
-        date_ms, ahead_ms = _latest_time(client)
-        newest_ms = max(wall_ms(), not_before_ms, date_ms)
-        # The original's last lease may have begun `ahead_ms` after that time, and lasted for the longest window.
-        wanted_ms = newest_ms + ahead_ms + WINDOW_MS_MAX + ROUNDING_MS
-        floor_ms, is_raised = client.command(IdWindows.skip.encode(wanted_ms))
+        clock = _read_cluster_clock(client)
+        # The latest time that the original cluster's clock can have reached.
+        latest_ms = max(wall_ms(), not_before_ms, clock.now_ms)
+        # Its last window may have begun `lead_ms` after that time, and may have had the maximum length.
+        wanted_floor_ms = latest_ms + clock.lead_ms + WINDOW_MS_MAX + ROUNDING_MS
+        floor_ms, is_raised = client.command(IdWindows.skip.encode(wanted_floor_ms))
     floor = datetime.fromtimestamp(floor_ms / 1000, UTC).isoformat(timespec="seconds")
     if not is_raised:
         show(f"nothing to do: all windows before {floor} are already skipped")
@@ -177,24 +178,27 @@ def time_ms(text: str) -> int:
     return (time - _UNIX_EPOCH) // timedelta(milliseconds=1) + 1
 
 
-def _latest_time(client: Client) -> tuple[int, int]:
-    """
-    Return two values in milliseconds that limit the timestamps of the ids issued so far.
+class _ClusterClock(NamedTuple):
+    """The cluster's wall clock, as its id generators see it."""
 
-    The first is the latest clock reading of any id generator, counted from 1970. The second is the maximum amount by
-    which a lease may run ahead of that clock.
-    """
-    latest_ms = 0
+    now_ms: int  # since 1970, or 0 if the cluster has no generator
+    lead_ms: int  # how far the times in new ids can be ahead of `now_ms`, for example because of an earlier floor
+
+
+def _read_cluster_clock(client: Client) -> _ClusterClock:
+    """Ask every generator for the current time, and return the latest answer."""
+    now_ms = 0
     after = None
     while True:
-        page, is_more, ahead_ms = client.query(IdWindows.listing.encode(after, PAGE))
+        page, has_more, lead_ms = client.query(IdWindows.listing.encode(after, PAGE))
         generators = [GeneratorRow.from_fields(row) for row in page]
         for generator in generators:
             report = GeneratorReport.from_fields(client.query(IdWindows.info.encode(generator.name)))
             layout = generator.layout
-            latest_ms = max(latest_ms, layout.epoch_ms + report.now_unit * layout.unit_ms)
-        if not is_more or not generators:
-            return latest_ms, ahead_ms
+            # A generator reports the time as the number of its layout's time units since the layout's epoch.
+            now_ms = max(now_ms, layout.epoch_ms + report.now_unit * layout.unit_ms)
+        if not has_more or not generators:
+            return _ClusterClock(now_ms, lead_ms)
         after = generators[-1].name
 
 

@@ -48,8 +48,10 @@ _UNITS: Final = {"d": "days", "h": "hours", "m": "minutes", "s": "seconds"}
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     action = add_actions(parser)
-    action("new", "print a new secret for all members of a cluster to share", attaches=False)
-    client = action("client", "print a client key, which replaces the secret but has fewer rights", attaches=False)
+    action("new", "print a new secret for all members of a cluster to share", connection_options=False)
+    client = action(
+        "client", "print a client key, which replaces the secret but has fewer rights", connection_options=False
+    )
     client.epilog = ENVIRONMENT_HELP
     client.add_argument("key_name", metavar="NAME", help="identifies the key in errors and logs")
     client.add_argument(
@@ -242,12 +244,12 @@ def _show_next_steps(result: str, last_step: str) -> None:
 
 def _save_secrets(path: str, secrets: Sequence[str]) -> None:
     try:
-        _replace(Path(path).resolve(), secrets)
+        _replace_secret_file(Path(path).resolve(), secrets)
     except OSError as error:
         raise ConfigError(f"cannot replace {path}: {error.strerror}. Use a copy in a directory of your own") from error
 
 
-def _replace(path: Path, secrets: Sequence[str]) -> None:
+def _replace_secret_file(path: Path, secrets: Sequence[str]) -> None:
     """Write `secrets` to the secret file atomically and durably, preserving its comments, owner and mode."""
     before = path.stat()
     comments = [line for line in path.read_text(encoding="utf-8").splitlines() if line.startswith("#")]

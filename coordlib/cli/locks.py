@@ -33,9 +33,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
     for sub in (showing, break_):
         sub.add_argument("lock", metavar="NAME", help="the name of the lock")
-    locks_run.add_arguments(
-        action("run", "run a command while holding a lock, and stop the command if the lock is lost", attaches=False)
+    running = action(
+        "run", "run a command while holding a lock, and stop the command if the lock is lost", connection_options=False
     )
+    locks_run.add_arguments(running)
 
 
 def run(arguments: argparse.Namespace) -> int:

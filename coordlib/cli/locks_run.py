@@ -38,6 +38,7 @@ EXIT_TIMED_OUT: Final = 124
 EXIT_FAILED: Final = 125
 EXIT_NOT_EXECUTABLE: Final = 126
 EXIT_NOT_FOUND: Final = 127
+EXIT_SIGNAL_BASE: Final = 128  # a shell reports death by signal N as 128 + N
 
 POLL_SECONDS: Final = 0.02
 
@@ -83,7 +84,7 @@ def run(arguments: argparse.Namespace) -> int:
         command.forward(signals)
         with closing(StandbyMember(arguments)) as member:
             with member.connect() as cluster:
-                status = _take_turn(cluster, command, arguments)
+                status = _run_and_report(cluster, command, arguments)
             command.stop_forwarding()
             if not command.was_stopped:
                 member.wait_for_others(arguments.lock)
@@ -92,7 +93,7 @@ def run(arguments: argparse.Namespace) -> int:
         return _fail(error, EXIT_FAILED)
 
 
-def _take_turn(cluster: Cluster, command: _Command, arguments: argparse.Namespace) -> int:
+def _run_and_report(cluster: Cluster, command: _Command, arguments: argparse.Namespace) -> int:
     """Run the command under the lock, report any failure, and return the exit status."""
     try:
         return _run_locked(cluster, command, arguments)
@@ -144,7 +145,7 @@ class _Command:
         self._kill_after_seconds = kill_after_seconds
         self.was_stopped = False
         self._is_forwarding = False
-        self._received: list[int] = []  # signals that have not been forwarded yet
+        self._pending_signals: list[int] = []  # signals that have not been forwarded yet
         # Whether any signal has arrived for the command or been sent to it. If so, we wait for the child's descendants
         # too, because they may still be cleaning up when the child itself has exited.
         self._was_signalled = False
@@ -163,14 +164,14 @@ class _Command:
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         if not self._is_forwarding:
-            raise SystemExit(128 + number)  # unwinding the stack withdraws any request for the lock
+            raise SystemExit(EXIT_SIGNAL_BASE + number)  # unwinding the stack withdraws any request for the lock
         self._was_signalled = True
         if _is_stop_signal(number):
             self.was_stopped = True
         # The terminal sends Ctrl-C and Ctrl-\ to the whole group, and a second copy could abort the command's clean-up.
         is_from_terminal = number in (signal.SIGINT, signal.SIGQUIT) and _is_in_foreground()
         if not is_from_terminal:
-            self._received.append(number)
+            self._pending_signals.append(number)
 
     def start(self, grant: Grant) -> None:
         self._is_forwarding = True
@@ -194,10 +195,10 @@ class _Command:
         If the lock is lost first, terminate the command and raise `LockLost`.
         """
         while self._is_running():
-            while self._received:
-                number = self._received.pop(0)
+            while self._pending_signals:
+                number = self._pending_signals.pop(0)
                 if _is_stop_signal(number):
-                    self._stop_with(number)
+                    self._signal_all(number)
                 else:
                     self._process.send_signal(number)
             try:
@@ -207,7 +208,7 @@ class _Command:
                 raise LockLost(f"the command was stopped: {error}") from error
             time.sleep(POLL_SECONDS)
         status = self._process.wait()
-        return status if status >= 0 else 128 - status  # a status of -N means that signal N killed it
+        return status if status >= 0 else EXIT_SIGNAL_BASE - status  # a status of -N means that signal N killed it
 
     def _is_running(self) -> bool:
         self._update_pids()
@@ -219,7 +220,7 @@ class _Command:
         # a signal it still counts as part of the command, because the signal may be what has killed its parent.
         self._pids = system.process_tree(child, self._pids, include_daemons=self._was_signalled)
 
-    def _stop_with(self, number: int) -> None:
+    def _signal_all(self, number: int) -> None:
         """Send a signal to the command and all its descendants, because shell scripts do not forward signals."""
         self._was_signalled = True
         self._update_pids()
@@ -230,7 +231,7 @@ class _Command:
     def _terminate(self) -> None:
         """Send SIGTERM and then SIGKILL, and after each wait up to `--kill-after` for the processes to exit."""
         for number in (signal.SIGTERM, signal.SIGKILL):
-            self._stop_with(number)
+            self._signal_all(number)
             deadline = time.monotonic() + self._kill_after_seconds
             while self._is_running() and time.monotonic() < deadline:
                 time.sleep(POLL_SECONDS)

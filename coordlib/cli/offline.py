@@ -84,7 +84,7 @@ class Survivor:
         cluster_id = self.disk.identity.cluster_uuid.hex()
         self.alive = {name: status for name, status in statuses.items() if status["cluster_uuid"] == cluster_id}
 
-    def loss(self) -> str:
+    def describe_loss(self) -> str:
         """
         Describe what a repair would lose.
 
@@ -106,7 +106,7 @@ class Survivor:
         lost = sorted(names - self.alive.keys() - {node})
         return (
             f"{len(lost)} of {len(names)} members are missing: {', '.join(lost)}. The log of {node} ends with "
-            f"entry {end.index} of term {end.term}, at {_time(self.machine.date_ms)}."
+            f"entry {end.index} of term {end.term}, at {_format_time(self.machine.date_ms)}."
         )
 
 
@@ -194,5 +194,5 @@ def print_next_steps(values: dict[str, Any], machine: Machine) -> None:
     show("3. Restart all applications. If they use transactions, look at `coordlib tx in-doubt`.")
 
 
-def _time(time_ms: int) -> str:
-    return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="seconds")
+def _format_time(unix_ms: int) -> str:
+    return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="seconds")

@@ -23,19 +23,21 @@ ENVIRONMENT_HELP: Final = (
     "so on. The secret cannot be an argument, because other users of the machine can read the command line."
 )
 
+_COUNT_LIMIT: Final = 1 << 62  # keeps `-n`, and the count of one more row, within a signed 64-bit integer
+
 
 def add_actions(parser: argparse.ArgumentParser) -> Callable[..., argparse.ArgumentParser]:
     """
     Return a function that adds an action to `parser`, such as the "list" in `coordlib locks list`.
 
-    Each action gets the options for connecting to a cluster, unless it is added with `attaches=False`.
+    Each action gets the options for connecting to a cluster, unless it is added with `connection_options=False`.
     """
     actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
 
-    def action(name: str, text: str, *, attaches: bool = True) -> argparse.ArgumentParser:
+    def action(name: str, text: str, *, connection_options: bool = True) -> argparse.ArgumentParser:
         description = text[0].upper() + text[1:] + "."
         sub = actions.add_parser(name, help=text, description=description)
-        if attaches:
+        if connection_options:
             sub.epilog = ENVIRONMENT_HELP
             add_connection_options(sub)
         return sub
@@ -65,7 +67,7 @@ def add_list_options(parser: argparse.ArgumentParser) -> None:
     """Add `-n` and `--json`, for an action that prints rows."""
 
     def count(text: str) -> int:
-        if not 1 <= int(text) < 1 << 62:
+        if not 1 <= int(text) < _COUNT_LIMIT:
             raise argparse.ArgumentTypeError("must be a positive number")
         return int(text)
 

@@ -65,7 +65,7 @@ def run(arguments: argparse.Namespace) -> int:
                 f"no repair is needed: {', '.join([node, *shards[0].alive])} can elect a leader. Nothing was changed. "
                 f"Start {node}, and use `coordlib members replace` for lost members"
             )
-        for text in by_shard([[shard.loss()] for shard in shards]):
+        for text in by_shard([[shard.describe_loss()] for shard in shards]):
             show(f"WARNING: {text}")
         show(
             "A repair LOSES all acknowledged writes that only the missing members have. It cannot be undone.",

@@ -85,9 +85,9 @@ def run(arguments: argparse.Namespace) -> int:
             # Run the member directly in this process if possible. That rules out a sharded member, which needs a
             # process for each shard, and a member without a directory. The cluster object runs those instead.
             runs_here = values.get("shards", 1) == 1 and settings.directory is not None
-            driver = stack.enter_context(_serving(settings)) if runs_here else None
+            driver = stack.enter_context(_running_member(settings)) if runs_here else None
             stack.callback(cluster.close)
-            # Start the web server before waiting for the member, so that probes are answered until its peers arrive.
+            # Start the web server first, so that health probes are answered while the member waits for its peers.
             if arguments.http is not None:
                 with fork.importing_extra("http"):
                     from coordlib.cli.http import serving
@@ -106,7 +106,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 @contextmanager
-def _serving(settings: MemberSettings) -> Iterator[ServerDriver]:
+def _running_member(settings: MemberSettings) -> Iterator[ServerDriver]:
     """Run the member in this process during the `with` block, taking over from any member started by an application."""
     settings = settings.with_directory()
     directory = MemberDirectory(settings)
@@ -114,7 +114,7 @@ def _serving(settings: MemberSettings) -> Iterator[ServerDriver]:
         try:
             directory.make()
             version = directory.version_for(monotonic_ms(), is_pinned=True)
-            attachment, _ = directory.attach(version)
+            attachment, _is_first = directory.attach(version)
             stack.callback(attachment.release)
             lock = _wait_for_lock(directory)
         except OSError as error:
@@ -124,7 +124,7 @@ def _serving(settings: MemberSettings) -> Iterator[ServerDriver]:
         # The callbacks run in reverse order: stop the member, detach, and only then release the directory's lock, which
         # is needed for removing a temporary directory.
         stack.callback(server.release)
-        stack.callback(_leave, directory, version, attachment)
+        stack.callback(_detach, directory, version, attachment)
         stack.callback(server.finish)
         server.driver.begin()
         yield server.driver
@@ -143,7 +143,7 @@ def _wait_for_lock(directory: MemberDirectory) -> PosixLock:
     return lock
 
 
-def _leave(directory: MemberDirectory, version: MemberVersion, attachment: PosixLock) -> None:
+def _detach(directory: MemberDirectory, version: MemberVersion, attachment: PosixLock) -> None:
     """Detach from the directory, and remove it if it is a temporary one that no other process is using."""
     with suppress(OSError):  # the directory may have been removed
         directory.detach(version, attachment)

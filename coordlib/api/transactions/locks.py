@@ -66,8 +66,8 @@ def holds_lock(node: Node) -> bool:
     """
     Return True if the caller or its transaction has a lock.
 
-    `admission`, which limits how many transactions run at once, needs to know, because the running transactions may be
-    waiting for that lock.
+    This raises the caller's precedence where only a limited number of transactions may run at once, because the running
+    transactions may be waiting for that lock.
     """
     if context_holds():
         return True
@@ -201,7 +201,7 @@ class TransactionLocks:
             else:
                 granted.reuse_for(acquisition)
             self._unclaimed.discard(granted)
-            scope.buffer.lock_taken()
+            scope.buffer.lock_taken()  # values that were read before now are checked again if they are reread
             hold.begin(granted)
         except TransactionConflict:
             self._history.remember(template)
@@ -231,7 +231,7 @@ class TransactionLocks:
         for acquisition in self._unclaimed.copy():
             if acquisition.lost:
                 self._unclaimed.discard(acquisition)
-                self._let_go(acquisition)
+                self._stop_retaining(acquisition)
 
     def _check_overlaps(self, spec: LockSpec) -> None:
         """Refuse a lock that shares a name with a different lock of this transaction, unless that one is unclaimed."""
@@ -244,7 +244,7 @@ class TransactionLocks:
                     f"this transaction already holds lock {other.spec.name!r}, so it cannot take {spec.name!r} in "
                     "another mode or as part of another multilock. Take the strongest lock that you need at the start"
                 )
-            self._let_go(other)  # this run needs other locks than the previous one
+            self._stop_retaining(other)  # this run needs other locks than the previous one
 
     def _wait_for_other_tasks_gen(self, acquisition: Acquisition) -> OpGen[Acquisition | None]:
         """
@@ -301,7 +301,7 @@ class TransactionLocks:
                 f"lock {spec.name!r} was not granted within {acquisition.timeout:g} s", lock=spec.name
             )
             yield from explain_gen(spec, timeout)
-            raise self._stopped_waiting(timeout) from None
+            raise self._error_at_wait_limit(timeout) from None
         self._work.note_wait(f"lock {spec.name!r}", self._node.clock() - began_ms)
         if not self.is_open:
             return  # the transaction has ended, so the caller holds the lock independently
@@ -350,7 +350,7 @@ class TransactionLocks:
                 self._work.doom(why)
                 raise self._conflict(why)
 
-    def _stopped_waiting(self, timeout: LockTimeout) -> TransactionAborted:
+    def _error_at_wait_limit(self, timeout: LockTimeout) -> TransactionAborted:
         """
         Return the error for a wait that has reached its `_deadlock_limit_ms`.
 
@@ -447,9 +447,9 @@ class TransactionLocks:
         """
         self.is_open = False
         for acquisition in self._kept.copy():
-            self._let_go(acquisition)
+            self._stop_retaining(acquisition)
 
-    def _let_go(self, acquisition: Acquisition) -> None:
+    def _stop_retaining(self, acquisition: Acquisition) -> None:
         """Stop retaining a lock, and release it in the background unless the application is still using it."""
         acquisition.drop(self)
         acquisition.abandon()

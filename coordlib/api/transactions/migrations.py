@@ -9,7 +9,7 @@ outcome and finishes it. A branch is *live* if the process that began its transa
 The adapters for Alembic and Django call `finish_abandoned` before they migrate. Only the branches that are prepared at
 that moment count, so that continuous traffic cannot prolong the wait. Live branches normally finish within
 milliseconds. If a branch is still prepared after `GRACE_MS`, the cluster object is started, and its ordinary recovery
-does the work. The database is polled throughout, so if another process finishes the branch, the wait ends even though
+does the work. The database is polled throughout, so if another process finishes the branch, the wait ends even if
 this process cannot reach the cluster.
 """
 

@@ -165,7 +165,7 @@ class _HostDirectory:
     def fetch_gen(self, service: str) -> OpGen[list[int]]:
         """Ask the cluster for the sessions of the hosts, and return them in the order in which to try them."""
         expires_ms = self._node.clock() + HOSTS_MAX_AGE_MS
-        rows, _ = yield from ask_gen(self._node, RequestKind.QUERY, Services.listing.encode(service))
+        rows, _has_more = yield from ask_gen(self._node, RequestKind.QUERY, Services.listing.encode(service))
         if not rows:
             return []
         hosts = [ServiceRow.from_fields(row).session for row in rows]
@@ -364,13 +364,13 @@ class _ServiceBase:
         If no reply ever arrives, the transaction can no longer commit.
         """
         began_ms = self._node.clock()
-        step = participant.call(operation, payload, work.expires_ms)
+        request = participant.call(operation, payload, work.expires_ms)
         # `work.calls` detects calls that may have missed each other's uncommitted writes.
         work.calls.note_sent(participant, current_context.get().independent_calls_id)
         may_have_arrived = False  # whether the host may have received an earlier attempt
         while True:
             try:
-                answer = yield from _send_gen(step)
+                answer = yield from _send_gen(request)
                 if answer.status != Status.BUSY:
                     break
                 may_have_arrived = True  # the host is still running the first attempt
@@ -397,7 +397,7 @@ class _ServiceBase:
             except BaseException:
                 work.doom(f"the call of {self._name}.{operation} was given up")
                 raise
-            step = participant.call_again(operation, payload, work.expires_ms)
+            request = participant.call_again(operation, payload, work.expires_ms)
         work.calls.note_answered(participant, work.participants)
         self._check_answer(work, participant, operation, answer, began_ms)
         return answer

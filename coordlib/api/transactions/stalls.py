@@ -111,12 +111,12 @@ class StallMonitor:
     def _probe(self, loop: asyncio.AbstractEventLoop) -> None:
         """Check regularly that `loop` runs a callback, and act for its transactions whenever it does not."""
         answered = threading.Event()
-        is_logged = False
+        is_stall_logged = False
         answered.set()  # so that the first round schedules a callback
         while True:
             if answered.is_set():  # otherwise the previous callback is still waiting in the loop
                 answered.clear()
-                is_logged = False
+                is_stall_logged = False
                 with suppress(RuntimeError):  # the loop is closed
                     loop.call_soon_threadsafe(answered.set)
             if self._closed.wait(PROBE_SECONDS):
@@ -127,9 +127,9 @@ class StallMonitor:
             # Only a transaction that has a participant or a lock can be blocking other code.
             holders = {work: locks for work, locks in unfinished.items() if work.participants or not locks.is_empty}
             if holders and not answered.is_set():
-                if not is_logged and loop.is_running():
+                if not is_stall_logged and loop.is_running():
                     _log_stall(list(holders))
-                    is_logged = True
+                    is_stall_logged = True
                 with suppress(CoordError):  # the cluster object is closing
                     self._take_over(holders)
 

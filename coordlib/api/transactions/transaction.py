@@ -1,7 +1,7 @@
 """
 The public transaction classes: the `tx` of `with cluster.transaction() as tx`.
 
-They have no logic of their own, and delegate to these objects:
+They delegate nearly everything to two objects:
 
 * The `Lifecycle` begins and ends one `with` block, or one pair of `begin()` and `commit()`.
 * The `Scope` is what all blocks and tasks of the transaction share in this process. Its `buffer` holds the reads and
