@@ -77,7 +77,8 @@ _MODULES: Final = {
     "locking_rows": "row_locks",
 }
 
-if not TYPE_CHECKING:  # a type checker would accept any name
+# Type checkers must not see `__getattr__`, or they would accept any name from this module, even a misspelt one.
+if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> Any:
         module = _MODULES.get(name)

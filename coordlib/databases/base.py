@@ -1,12 +1,20 @@
 """
-The parts that the database adapters share: resources, branches, idle connections and flows.
+The base classes and helpers that the adapters for PostgreSQL, MariaDB, SQLite and the ORMs share.
 
 A *resource* is a database that can take part in transactions, and a *branch* is one transaction's work in it. A branch
-is named by the id of its transaction (`gtid`) and an id of its own (`bqual`). `coordlib.txn.branches` defines the
-interfaces, and this module adds what most implementations need: a pool of connections, timeouts and a life cycle.
+is named by the id of its transaction (`gtid`) and an id of its own (`bqual`). In a two-phase commit, each branch first
+*prepares*, and is then *finished*, which means committed or rolled back. If its own process cannot finish it, a
+background task called *recovery* does. `coordlib.txn.branches` defines the interfaces, and this module adds what most
+implementations need. It has four parts:
 
-A *flow* is code that is written once for both the blocking and the asynchronous flavour of a driver. It is a generator
-that yields whatever the driver's methods return, and `PostgreSQLBase.run` or `arun` runs it.
+* Flows. A *flow* is code that is written once for both the blocking and the asynchronous version of a driver. It is a
+  generator that yields whatever the driver's methods return, and `PostgreSQLBase.run` or `arun` runs it.
+* Errors: helpers that inspect or explain them, and `Failures`, which remembers a failed statement.
+* Resources and branches. `ResourceBase` and `BranchBase` are the roots. `AdapterBranch` adds what an ORM needs from the
+  branch of a blocking driver, and `LoopBranch` lets other threads finish the branch of an asynchronous driver.
+* Pools. `IdleConnections` keeps connections for reuse, and `PooledResource` opens and limits them for a server.
+
+The *watchdog* is a timer thread that shuts down the socket of a server that has not answered in time.
 """
 
 from __future__ import annotations
@@ -78,7 +86,7 @@ _FINISHING_MAX: Final = 8
 """
 The limit on the additional connections that finish or list prepared branches.
 
-That work never waits for a transaction.
+It is separate from `CONNECTIONS_MAX`, so that this work never waits for a transaction to return its connection.
 """
 
 CONNECT_S: Final = 5
@@ -108,9 +116,10 @@ Rows = list[list[str]]
 
 def stages_of(flow: Flow[Any]) -> Stages:
     """
-    Wrap a generator of blocking database operations so that it can be advanced one operation at a time.
+    Wrap a flow on a blocking driver so that it can be advanced one operation, or *stage*, at a time.
 
-    This lets one thread interleave the work of several databases. The wrapper returns the result of `flow`.
+    This lets one thread interleave the work of several databases. A blocking call has already completed when the flow
+    yields its result, so that result is simply sent back. The wrapper returns the result of `flow`.
     """
     value = None
     while True:
@@ -134,7 +143,8 @@ async def arun(flow: Flow[T]) -> T:
         try:
             value = await awaitable
             resume = flow.send
-        except BaseException as error:  # the flow handles cancellation, too
+        except BaseException as error:
+            # Pass on every error, including a cancellation, so that the flow can clean up.
             resume = flow.throw
             value = error
 
@@ -263,11 +273,12 @@ class ResourceBase(Resource[C]):
     """The base class of coordlib's own database resources."""
 
     def is_mine(self, bqual: bytes) -> bool:
-        """Return True if the branch named `bqual` belongs to this resource."""
+        """Return True if the branch named `bqual` belongs to this resource, whose `tag` is a hash of its name."""
         name = BranchName.unpack(bqual)
         return name is not None and name.resource_tag == self.tag
 
     def check_bqual(self, bqual: bytes) -> bytes:
+        """Check that `bqual` was made for this resource, and return it."""
         invariant(bqual.startswith(self.tag), "the bqual %r is not of resource %r", bqual, self.name)
         return bqual
 
@@ -303,8 +314,9 @@ class BranchBase(Branch[C], Generic[R, C]):
         self.gtid = gtid
         self.phase = Phase.ACTIVE
         self._remaining_s = remaining_s  # the number of seconds until the transaction's timeout
-        self._watched = 0  # the id of the branch's watchdog timer
-        self._release_permit: Release = lambda: None
+        # The number of the branch's timer in the watchdog. No timer has the number 0, so cancelling that is harmless.
+        self._watched = 0
+        self._release_permit: Release = lambda: None  # see `hold_permit`
         self._options = {name: getattr(connection, name) for name in self.OPTIONS if hasattr(connection, name)}
 
     def __repr__(self) -> str:
@@ -338,11 +350,13 @@ class BranchBase(Branch[C], Generic[R, C]):
         """Make the connection ready for its next user."""
 
     def _end(self) -> None:
+        """Mark the branch as ended, and release its connection and its permit."""
         self.phase = Phase.ENDED
         with cleaning_up(self.resource.name):
             self._release()
         self._release_permit()
-        # `_remaining_s` refers to the transaction, and that cycle would leave all of it to the garbage collector.
+        # `_remaining_s` refers to the transaction, which refers to this branch. Break that cycle, so that both are
+        # freed without waiting for the garbage collector.
         self._remaining_s = lambda: 0.0
 
     def _end_as(self, finish: Finish, commit: bool) -> None:
@@ -351,7 +365,8 @@ class BranchBase(Branch[C], Generic[R, C]):
 
         Raise `BranchHeuristic` if the actual result, `finish`, contradicts the decision `commit` or is unknown.
         """
-        # If the answer to PREPARE was lost, a branch that has left no trace was simply never prepared.
+        # HAZARD means that the server has no trace of the branch. That is normally alarming, but if the answer to
+        # PREPARE was lost, it only shows that the branch was never prepared.
         was_never_prepared = self.phase is Phase.PREPARING and finish is Finish.HAZARD
         self._end()
         if finish not in (Finish.DONE, Finish.ALREADY) and not was_never_prepared:
@@ -371,7 +386,11 @@ class AdapterBranch(BranchBase[R, C], StagedBranch[C]):
 
     @abstractmethod
     def keep_advisory_locks(self) -> bool:
-        """Hold the connection's advisory locks until the branch has finished. Return False if that is impossible."""
+        """
+        Hold the connection's advisory locks until the branch has finished. Return False if that is impossible.
+
+        This is called when the application unlocks before the commit, which would let the next holder read stale rows.
+        """
 
     def can_drop_row_locks(self) -> bool:
         """
@@ -386,7 +405,11 @@ class AdapterBranch(BranchBase[R, C], StagedBranch[C]):
 
     @abstractmethod
     def detach(self) -> bool:
-        """Stop sharing the connection of this prepared branch. Return True if the application can still use it."""
+        """
+        Stop sharing the connection of this prepared branch. Return True if the application can still use it.
+
+        A service calls this after it has voted, so that it can serve other requests while it waits for the decision.
+        """
 
 
 class LoopBranch(AsyncBranch[Any]):
@@ -420,6 +443,9 @@ class LoopBranch(AsyncBranch[Any]):
             raise FlavourError(f"the connection of {self!r} is asynchronous: await {method.__name__}()")
         # The wait needs a limit, because a loop may stop running without being closed.
         return wait_in_loop(method(), self._loop, self._remaining_s() + _LOOP_S)
+
+
+# --- pools ------------------------------------------------------------------------------------------------
 
 
 _IdleList = list[tuple[AbstractEventLoop | None, C]]
@@ -474,8 +500,15 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
     """
     The base class of resources that connect to a database server and keep their own pool of idle connections.
 
-    A transaction waits while `connections_max` others have a connection. Finishing and recovery have a separate limit,
-    because those transactions may be waiting for the rows of a prepared branch.
+    A transaction waits while `connections_max` others have a connection. The connections that list and finish prepared
+    branches have a separate limit. With a shared limit, transactions that are waiting for the rows of a prepared branch
+    could take all the connections, and leave none with which to finish that branch.
+
+    Work gets a connection in one of three ways:
+
+    * `begin` starts a branch on a pooled connection, within the first limit.
+    * `enlist` starts a branch on the application's own connection, to which no limit applies.
+    * `_with_connection` lends a pooled connection for work outside a transaction, within the second limit.
 
     Args:
         lost: The exception class that the driver raises when a connection is lost or cannot be opened.
@@ -572,12 +605,15 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
             try:
                 return self._use(idle, use)
             except self._lost:
-                # The others are older, so they are probably broken too. Trying each one could take a long time.
+                # The other idle connections are older, so they are probably broken too. Trying each one in turn could
+                # take a long time.
                 self._idle.clear()
                 if remaining_s() <= 0:
                     raise
             except UsageError:
-                pass  # the application used the connection after its transaction had ended
+                # The connection was not really idle, because the application used it after its transaction had ended.
+                # `_use` has closed it, so continue with a new one.
+                pass
         with fork.connecting():
             connection = self._connect()
         return self._use(connection, use)
@@ -587,7 +623,9 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         try:
             return use(connection)
         except ResourceBusy:
-            self._idle.give(connection)  # recovery may find many busy branches, and reconnecting is slow
+            # The branch cannot be finished yet, but the connection is healthy. Keep it, because recovery may find many
+            # such branches, and reconnecting for each would be slow.
+            self._idle.give(connection)
             raise
         except BaseException:
             self._close(connection)
@@ -607,6 +645,6 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         """Call the application's `connect` function, enforcing `connect_timeout` in case it has none of its own."""
         seconds = parameters.get("connect_timeout", CONNECT_S)
         try:
-            return connect_in_time(connect, self._close, seconds or None)
+            return connect_in_time(connect, self._close, seconds or None)  # 0 means no timeout
         except TimeoutError as error:
             raise self._lost(f"connecting to {self.name!r} timed out (connect_timeout={seconds})") from error

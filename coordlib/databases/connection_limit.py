@@ -1,4 +1,10 @@
-"""A limit on the number of connections that are in use, shared by the threads and event loops of one process."""
+"""
+Limits on the number of database connections in use, shared by the threads and event loops of one process.
+
+`ConnectionLimit` makes work wait for its turn. It limits the connections of coordlib's own pools, and the number of
+transactions that run at once. `ExtraConnections` does the opposite for SQLAlchemy's pool: it lets that pool exceed its
+size in the few cases where waiting for a connection could freeze the process.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +27,23 @@ Release = Callable[[], None]
 
 class ConnectionLimit:
     """
-    A first-in-first-out semaphore whose permits expire.
+    A semaphore whose permits expire, and whose requests have priorities, called *ranks*.
 
-    A branch that is left to recovery never returns its connection. The watchdog shuts that connection down shortly
-    after the transaction's deadline, so the permit expires at the same time.
+    A permit expires shortly after the deadline of the work that has acquired it. Otherwise it could be lost for ever,
+    because a transaction that leaves its outcome to background recovery never returns its connection. The *watchdog*,
+    which is the process's timer thread, shuts that connection down at the same time.
 
-    Ranks prevent a deadlock in which every holder of a permit is waiting for work that needs another permit. Such work
-    must have a higher rank than any holder that is waiting for it (see `coordlib.api.context.ranks`). Higher ranks are
-    served first. A request may also exceed the limit, as long as the holders of its own and higher ranks have less
-    than half of the permits. So the highest rank never waits for a lower one, and each rank adds at most half of the
-    limit.
+    Ranks prevent a deadlock in which every holder of a permit is waiting for work that needs another permit, such as a
+    nested transaction. Callers give such work a higher rank than the holder that waits for it (see
+    `coordlib.api.context.ranks`). Two rules then apply:
+
+    * Higher ranks are served first. Requests of the same rank are served in the order of their arrival.
+    * When all permits are taken, a request is still granted if the holders of its own and higher ranks number less than
+      half of the limit.
+
+    For example, suppose that the limit is 8, and that 8 holders have rank 0. Another request of rank 0 waits, but four
+    requests of rank 1 are granted at once. A fifth waits for one of those four. So the highest rank never depends on a
+    lower one to finish, and each rank exceeds the limit by at most half.
 
     Args:
         permits: The limit. Use `resize` to change it.
@@ -99,18 +112,22 @@ class ConnectionLimit:
                 self._holders[ticket] = rank
                 return None
             granted: Future[None] = Future()
-            granted.set_running_or_notify_cancel()  # so that cancelling a task cannot race with granting its permit
+            # A running future cannot be cancelled. Otherwise, cancelling a task in `aacquire` would cancel this future
+            # too, and `set_result` in `_admit` could fail.
+            granted.set_running_or_notify_cancel()
             self._waiters.setdefault(rank, {})[ticket] = granted
-            self._admit()
+            self._admit()  # the request's rank may entitle it to a permit right away
             return None if granted.done() else granted
 
     def _give_up(self, release: Release, error: BaseException) -> NoReturn:
+        """Withdraw a request whose wait has ended with `error`, and raise that error or `WaitTimeout`."""
         release()
         if isinstance(error, TimeoutError):
             raise WaitTimeout(self._message) from None
         raise error
 
     def _remove(self, ticket: object, rank: int) -> None:
+        """Remove a request, whether it holds a permit or is still waiting. Repeated calls have no effect."""
         with self._lock:
             self._waiters.get(rank, {}).pop(ticket, None)
             self._holders.pop(ticket, None)
@@ -138,16 +155,20 @@ class ConnectionLimit:
 
 class ExtraConnections:
     """
-    The connections that an ORM's pool may open beyond its limit, where waiting for one could freeze the worker.
+    The connections that an ORM's pool may open beyond its limit, where waiting for one could freeze the process.
 
-    That happens when blocking code checks out a connection in an event loop. All of the pool's connections may be
-    waiting for the rows of one transaction, which cannot finish while the loop is blocked. Up to `capacity` such
-    checkouts therefore get an extra connection instead of waiting.
+    An extra connection is allowed in two cases:
+
+    * Blocking code checks out a connection in an event loop. All of the pool's connections may be waiting for the rows
+      of one transaction, which cannot finish while the loop is blocked. Up to `capacity` such checkouts therefore get
+      an extra connection instead of waiting.
+    * `extend` has been called. Transactions keep their connections until they finish, so they must leave the pool's
+      last one to other code. A transaction that would need that last connection extends the pool while it runs.
 
     Args:
         capacity: The maximum number of the pool's own connections.
         count_in_use: Returns the number of the pool's own connections that are checked out.
-        connect: Opens a connection that is closed after use. Its `is_valid` is true until then.
+        connect: Opens an extra connection. That connection is closed after use, and its `is_valid` is true until then.
         is_blocking: Whether a checkout from the pool blocks its thread while it waits.
     """
 
@@ -158,12 +179,14 @@ class ExtraConnections:
         self._count_in_use = count_in_use
         self._connect = connect
         self._is_blocking = is_blocking
-        self._extensions: list[None] = []  # a counter that needs no lock: `append` and `pop` are atomic
+        # The length of this list is the number of calls of `extend` that are in effect. Unlike an integer, it needs no
+        # lock, because `append` and `pop` are atomic.
+        self._extensions: list[None] = []
         self._opened: WeakSet[Any] = WeakSet()
         self._lock = threading.RLock()
 
     def extend(self) -> Callable[[], None]:
-        """Allow one more connection for any caller, and return a function that withdraws it again."""
+        """Allow one more extra connection, in an event loop or not, and return a function that undoes this."""
         self._extensions.append(None)
         return self._extensions.pop
 

@@ -1,4 +1,10 @@
-"""A wrapper for DB-API cursors that lets coordlib check each statement before the driver runs it."""
+"""
+A wrapper for DB-API cursors that lets coordlib check each statement before the driver runs it.
+
+The SQLAlchemy adapter hands out these cursors in place of the driver's, together with a *guard*. That is a function
+which receives the description of a statement. It either refuses the statement by raising an error, or returns a context
+manager to run it in. A *guarded connection* is the ORM's connection object whose `cursor()` returns such a wrapper.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +29,10 @@ class GuardedCursor:
     """
     A DB-API cursor that runs each statement inside `guard(statement)`.
 
-    The driver's cursor is opened on first use, because SQLAlchemy would turn an earlier refusal into a
-    `StatementError`.
-
     Args:
         connection: The guarded connection that has created the cursor.
+        open_cursor: Returns the driver's cursor, or raises an error to refuse it. It is not called until the cursor is
+            first used, because SQLAlchemy would wrap an error from `connection.cursor()` in a `StatementError`.
         before_fetch: Called before rows are fetched.
     """
 
@@ -55,7 +60,7 @@ class GuardedCursor:
 
     def _run(self, method: str, /, *arguments: Any, **options: Any) -> Any:
         cursor = self._driver_cursor
-        statement = OPAQUE
+        statement = OPAQUE  # without its text, we must assume that the statement may write
         if arguments and method in STATEMENT_METHODS:
             sql = arguments[0]
             has_parameters = method == "execute" and len(arguments) > 1
@@ -66,7 +71,8 @@ class GuardedCursor:
         return self if result is cursor else result  # chained calls must stay guarded
 
     def close(self) -> None:
-        if "_driver_cursor" in vars(self):  # it has been opened
+        # The cached property is only in `vars` once the driver's cursor is open. Do not open one just to close it.
+        if "_driver_cursor" in vars(self):
             self._driver_cursor.close()
 
     def __getattr__(self, name: str) -> Any:
@@ -78,6 +84,9 @@ class GuardedCursor:
         return attribute
 
     def __setattr__(self, name: str, value: object) -> None:
+        """
+        Set a private attribute on this wrapper, and a public one, such as `arraysize`, on the driver's cursor.
+        """
         if name.startswith("_"):
             super().__setattr__(name, value)
         else:

@@ -1,8 +1,12 @@
 """
 Listing prepared branches on the application's own connection, for example before a migration that they could block.
 
-Unlike `Resource.prepared`, this needs no cluster, creates no table, and accepts a server that is unfit for
-transactions.
+A *branch* is one transaction's work in one database. Once prepared, it keeps its locks until it is committed or rolled
+back. Its name in the database encodes a short *tag* of its cluster, the id of its transaction (`gtid`) and an id of its
+own (`bqual`). Prepared transactions with any other kind of name belong to other programs, and are left out.
+
+`Resource.prepared` lists branches too. Unlike that method, this module needs no cluster, creates no table, and accepts
+a server whose settings are unfit for distributed transactions.
 """
 
 from __future__ import annotations
@@ -19,7 +23,11 @@ __all__ = ["CANNOT_RECOVER", "ListedBranch", "list_branches"]
 log = logging.getLogger("coordlib")
 
 CANNOT_RECOVER: Final = (1227, 1401)
-"""MySQL's error codes for a user who may not run XA RECOVER. It reports the missing privilege as XAER_RMERR."""
+"""
+MySQL's error codes for a user who may not run XA RECOVER, the statement that lists prepared transactions.
+
+1227 is "access denied". 1401 is the general error XAER_RMERR, as which MySQL also reports the missing privilege.
+"""
 
 Query = Callable[[str], Sequence[Sequence[Any]]]
 
@@ -59,7 +67,8 @@ def _xa_names(query: Query) -> list[str]:
     """Return the names of the prepared XA transactions in coordlib's format, or none if the user may not list them."""
     ((version,),) = query("SELECT VERSION()")
     is_mariadb = "MariaDB" in version
-    recover_sql = "XA RECOVER" if is_mariadb else "XA RECOVER CONVERT XID"  # the latter returns hexadecimal names
+    # With CONVERT XID, MySQL returns each name in hexadecimal, which is decoded below.
+    recover_sql = "XA RECOVER" if is_mariadb else "XA RECOVER CONVERT XID"
     try:
         rows = query(recover_sql)
     except Exception as error:

@@ -1,13 +1,16 @@
 """
-Code shared by the Django and SQLAlchemy resources.
+The base classes with which Django and SQLAlchemy take part in two-phase commit on their own connections.
 
-A *branch* is one transaction's work in one database. An ORM's branch runs on the connection that the ORM would have
-used anyway, and begins when the ORM takes that connection. From then on it forwards to a branch of an *adapter*, which
-is the PostgreSQL or MariaDB resource for the ORM's driver.
+A *branch* is one transaction's work in one database. It first *votes*, by preparing or by reporting that it has only
+read, and is then committed or rolled back. An ORM's branch runs on the connection that the ORM would have used anyway,
+and begins when the ORM takes that connection. The SQL for all of this comes from an *adapter*, which is the PostgreSQL
+or MariaDB resource for the ORM's driver. So `OrmResource` forwards to an adapter, and `OrmBranch` to a branch of that
+adapter. The functions at the end of the module create the adapter and its connections.
 
-The *initiator*, which began the transaction, keeps the connection until the commit has finished, as it would without
-coordlib. A *callee*, which has joined another process's transaction, must serve other requests while it waits for the
-decision. It therefore gives the connection back when it votes.
+What `OrmBranch` adds is giving the connection back to the ORM at the right time. The *initiator*, which began the
+transaction, keeps the connection until the commit has finished, as it would without coordlib. A *callee*, which has
+joined another process's transaction, must serve other requests while it waits for the decision. It therefore gives the
+connection back when it votes.
 """
 
 from __future__ import annotations
@@ -42,7 +45,8 @@ __all__ = [
 Adapter: TypeAlias = PooledResource[Any, AdapterBranch[Any, Any]]
 """The resource of a database driver, to which an ORM's resource forwards its work."""
 
-_INTEGRITY_VIOLATION: Final = "23"  # a class of SQLSTATE
+# The first two characters of every SQLSTATE that reports a violated constraint.
+_INTEGRITY_VIOLATION: Final = "23"
 
 C = TypeVar("C")
 R = TypeVar("R", bound=ResourceBase[Any])
@@ -75,7 +79,7 @@ class Ending(Enum):
     """The state that a branch is in when it returns its connection to the ORM."""
 
     COMMITTED = auto()
-    ROLLED_BACK = auto()  # or left to recovery
+    ROLLED_BACK = auto()  # or abandoned, so that background recovery finishes it
     PREPARED = auto()
 
 
@@ -90,8 +94,9 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
         super().__init__(resource, resource.check_bqual(bqual), connection)
         self.gtid = gtid
         self._remaining_s = remaining_s
-        self._branch: AdapterBranch[Any, Any] | None = None  # None until the ORM has a connection
-        self._is_released = False
+        # The adapter's branch, which does the work. It is None until the ORM has a connection.
+        self._branch: AdapterBranch[Any, Any] | None = None
+        self._is_released = False  # whether the connection has been given back to the ORM
         self._has_used_advisory_locks = False
 
     def __repr__(self) -> str:
@@ -120,7 +125,7 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
         If `is_usable` is false, make the ORM discard it.
         """
 
-    # -- advisory locks
+    # -- advisory locks: the database's named locks, which belong to a connection and can outlive its transaction
 
     def has_written(self) -> bool:
         return self._branch is not None and self._branch.has_written()
@@ -165,6 +170,9 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
             if self._branch is not None:
                 self._branch.rollback()
 
+    # The next two methods return `prepare` and `commit` as generators that pause after each message to the server,
+    # so that one thread can drive several branches at once. None means that the plain method must be called instead.
+
     def prepare_stages(self) -> Stages | None:
         if self._branch is None or self._has_failed_with_only_locks:
             return None  # `prepare` handles these cases
@@ -183,7 +191,7 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
 
     @property
     def _has_failed_with_only_locks(self) -> bool:
-        """Whether the request has failed after it locked rows, and the text of its statements shows no change."""
+        """Whether the HTTP request has failed, and the text of its statements shows row locks but no changes."""
         return self.has_request_failed and Impact.LOCKS_ROWS in self._history and self.has_only_read
 
     def _prepare_stages(self, prepare: Stages) -> Stages:
@@ -201,13 +209,15 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
         try:
             self._check()
             if self.is_callee and self._has_used_advisory_locks:
-                # If the session still holds a lock, the application would only release it after its response. This
-                # call makes PostgreSQL refuse to prepare in that case.
+                # A callee is about to give its connection back, so it must not prepare while that connection still has
+                # an advisory lock. This call takes any such lock at transaction level too, and PostgreSQL refuses to
+                # prepare a transaction that holds a lock at both levels.
                 self.keep_advisory_locks()
             yield
         except BaseException as error:
             cause = error.__cause__
             if isinstance(error, BranchFailed) and cause and sqlstate_of(cause).startswith(_INTEGRITY_VIOLATION):
+                # A deferred constraint has failed. Let the application catch the ORM's usual exception for that.
                 error.for_caller = self._integrity_error(cause)
                 error.for_caller.__cause__ = cause
             if self._branch is not None and self._branch.phase is Phase.ACTIVE:
@@ -216,7 +226,8 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
             raise
         finally:
             if self._branch is not None:
-                self.bqual = self._branch.bqual  # preparing may have added evidence
+                # Preparing may have extended the branch's id with data from which recovery can tell how it ended.
+                self.bqual = self._branch.bqual
 
     def _voted(self, vote: Vote) -> Vote:
         """Give the connection back if the branch no longer needs it after this vote, and return the vote."""
@@ -232,7 +243,8 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
         try:
             yield
         finally:
-            # After an error the branch is finished later, and keeps the connection until then or until it is abandoned.
+            # If an error has kept the branch from ending, the commit or rollback is tried again later. The branch keeps
+            # the connection until then, or until it is abandoned.
             if self._branch is None or self._branch.phase is Phase.ENDED:
                 self._release(ending)
 
@@ -250,13 +262,19 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
             branch.abandon()  # this closes the connection of a branch that has not ended
             is_usable = branch.is_connected
         if ending is Ending.ROLLED_BACK and self.is_callee and self._has_used_advisory_locks:
-            is_usable = False  # the unlock may have been left to an on-commit hook, which will never run
+            # The application may have left the unlock to an on-commit hook, which will now never run. Closing the
+            # connection frees its advisory locks.
+            is_usable = False
         with cleaning_up(self.resource.name):
             self._give_back(ending, is_usable=is_usable)
 
 
 def check_driver(driver: str) -> None:
-    """Record any patch that does not fit the package named `driver`, without connecting. See `coordlib.patches`."""
+    """
+    Check, without connecting, that the methods which coordlib replaces exist in the installed version of `driver`.
+
+    A mismatch is only recorded here. `coordlib.patches.check` raises the error.
+    """
     with fork.importing:
         if driver == "psycopg":
             from coordlib.databases.postgresql import psycopg_internals
@@ -280,7 +298,7 @@ def make_adapter(driver: str, name: str, connect: Callable[[], Any], isolation_r
     Args:
         driver: "psycopg", "psycopg2", or a driver for MySQL and MariaDB.
         connect: Opens a connection outside the ORM's pool. It must have a timeout of its own.
-        isolation_remedy: See `OrmMariaDB`.
+        isolation_remedy: A sentence for error messages that says how to select READ COMMITTED in this ORM.
     """
     with fork.importing:
         if driver == "psycopg":

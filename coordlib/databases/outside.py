@@ -3,9 +3,18 @@ Checks for statements that a transaction's code runs on a connection that is not
 
 That happens with a SQLAlchemy engine or a Django database alias that is not registered, in a job of a thread pool, and
 in a task that outlives its transaction. An abort would not undo such a statement, so anything but a read is refused.
+To *refuse* a statement is to raise `UsageError` instead of running it, and to prevent the transaction from committing.
 
 Invariant: such a statement neither writes nor takes a lock that would end before the real commit. It may read, unless
 it would miss what the transaction has written through the same engine or alias.
+
+The Django and SQLAlchemy adapters describe each statement by its `Impact`, which is what its text shows that it does,
+and then call one of these:
+
+* `OutsideConnection.running` applies the rule above.
+* `note_statement` is for a statement inside the transaction, which could miss the writes of a second engine.
+* `beside_batch` applies a similar rule to a *projection*, which writes events to a database in batches, each of which
+  is one database transaction. A write on another connection would be repeated whenever its batch is retried.
 """
 
 from __future__ import annotations
@@ -28,6 +37,7 @@ __all__ = ["OutsideConnection", "beside_batch", "note_statement", "refusal"]
 log = logging.getLogger("coordlib")
 
 _FORBIDDEN: Final = Impact.WRITES | Impact.UNOBSERVED | Impact.LOCKS
+"""What is always refused: writes, unchecked use of the driver's connection, and locks that end with a transaction."""
 
 # SQLSTATE codes
 _IN_FAILED_TRANSACTION: Final = "25P02"
@@ -52,7 +62,7 @@ def note_statement(transaction: CurrentTransaction, engine: object, address: obj
     """
     written = transaction.written_databases
     others = [other_address for writer, other_address in written.copy().items() if writer is not engine]
-    misses_writes = address and address in others
+    misses_writes = address and address in others  # an unknown address is empty, and matches nothing
     if misses_writes and not transaction.has_independent_calls:
         raise transaction.refuse(
             "missed-write",
@@ -91,22 +101,30 @@ class OutsideConnection(NamedTuple):
         misses_writes = transaction.is_open and self.database in transaction.written_databases
         if impact & _FORBIDDEN:
             raise refuse()
+        # Releasing an advisory lock (one of the database's named locks) reads no rows, so it cannot miss a write.
         if misses_writes and Impact.RELEASES_ADVISORY not in impact:
             raise refuse()
         if impact & Impact.ADVISORY_LOCK:
+            # The transaction tracks these locks, because releasing one before the commit may be unsafe.
             transaction.before_lock_statement(statement, self.dbapi_connection)
         if Impact.MAY_WRITE not in impact:
             return nullcontext()
-        # Only the server can tell whether the statement writes, and only PostgreSQL is asked to.
+        # Only the server can tell whether the statement writes. On PostgreSQL we find out by running it in read-only
+        # mode, unless it contains a COMMIT or the like, which would end that mode.
         if self.dialect is not Dialect.POSTGRESQL or Impact.ENDS_TRANSACTION in impact:
             raise refuse()
         return _read_only(self.dbapi_connection, refuse)
 
     def commit(self, transaction: CurrentTransaction | None) -> None:
-        """Commit, unless PostgreSQL reports writes that have bypassed `running`. Those are rolled back and refused."""
+        """
+        Commit the connection, unless it has written in a way that `running` did not see and would have refused.
+
+        Such writes are rolled back and refused. Only PostgreSQL is asked whether there are any.
+        """
         try:
             if self.dialect is Dialect.POSTGRESQL and self._has_written():
-                self.running(DRIVER_ACCESS, transaction)  # called only for the refusal that it may raise
+                # Judge the writes like any unchecked use of the driver. This raises if they are not allowed.
+                self.running(DRIVER_ACCESS, transaction)
         except UsageError:
             self.dbapi_connection.rollback()
             raise
@@ -123,15 +141,19 @@ class OutsideConnection(NamedTuple):
             return cursor.fetchone() is not None
 
     def _check_job(self, job: PoolJob, impact: Impact) -> None:
-        """Unless the statement is harmless, allow it only once the transaction that submitted `job` has committed."""
-        # A statement that may write counts as a write, because the server's answer could come too late to prevent the
-        # commit.
+        """
+        Check a statement of a thread pool's job, which has no transaction of its own but was submitted by one.
+
+        A plain read may run at any time. Anything else is allowed only after the submitting transaction has committed.
+        """
         misses_writes = self.database in job.submitter.written_databases and Impact.RELEASES_ADVISORY not in impact
+        # MAY_WRITE counts as a write here. If we asked the server, as `running` does, the transaction could commit on
+        # its own thread before the answer arrived.
         if misses_writes or impact & (_FORBIDDEN | Impact.MAY_WRITE | Impact.ACQUIRES_ADVISORY):
             job.check("a statement")
 
     def _refuse(self, transaction: CurrentTransaction) -> Exception:
-        transaction.check_open()
+        transaction.check_open()  # if the transaction has ended, that is the error to report
         return transaction.refuse(
             "unregistered",
             f"{self.problem}, so this statement would run outside the transaction. {self.remedy}. For a single piece "
@@ -155,6 +177,8 @@ def beside_batch(dbapi_connection: Any, dialect: Dialect, statement: Statement) 
     if Impact.MAY_WRITE in impact:
         if dialect is Dialect.POSTGRESQL and Impact.ENDS_TRANSACTION not in impact:
             return _read_only(dbapi_connection, batch.refuse)
+        # The server cannot be asked. A query that applies a function to a table's rows rarely writes, so it is allowed,
+        # whereas a bare call such as `SELECT f()` is not.
         if not statement.is_table_query:
             raise batch.refuse()
     return nullcontext()

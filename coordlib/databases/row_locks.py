@@ -1,21 +1,27 @@
 """
-Locking the rows of named tables before they are read by key. See docs/reference/row-locks.md and ADR 62.
+Preventing lost updates in code that reads a row, changes it and saves it, by locking the row before it is read.
 
-This prevents lost updates in code that reads a row, changes it and saves it. The application names the tables that need
-such protection. In a *locking block*, which is a request that may write or a `locking_rows` block, an ORM's hook passes
-each statement to `LockedTables.before`. That finds the statement's *lookups*, which are the rows that it selects by
-key, and locks them first.
+The application lists the tables that need this protection, which are called *locked tables*. The protection applies in
+a *locking block*, which is an HTTP request that may write, or a `locking_rows` block. There, the Django and SQLAlchemy
+adapters pass each statement to `LockedTables.before`. That method finds the statement's *lookups*, which are the rows
+that it selects by a primary or unique key, and locks them first. For example, `SELECT * FROM item WHERE id = 7` is
+preceded by a query like `SELECT ... FROM item WHERE id IN (7) FOR UPDATE`.
 
-Invariant: in a locking block, a query that selects rows of a named table by key starts only once its database
+Invariant: in a locking block, a query that selects rows of a locked table by key starts only once its database
 transaction holds their locks. At READ COMMITTED it therefore sees their latest versions, which no other transaction
-can change until this one ends. A read in autocommit mode or from a replica cannot keep a lock, so a write that may
-depend on it is refused.
-
-An UPDATE or DELETE that reads other rows is locked in the same way, so that it takes its snapshot after any wait. In
-autocommit mode it runs unchanged. The row of a parent model is always locked before that of its child.
+can change until this one ends. A read in autocommit mode or from a replica cannot keep a lock. It is recorded as an
+*unlocked read*, and a later write that may depend on it is refused.
 
 The lock is a statement of its own, because FOR UPDATE cannot be added to a query with aggregates or outer joins. It is
 repeated for every read, because a rollback to a savepoint may have released it.
+
+Two cases are less common:
+
+* An UPDATE or DELETE with a subquery or a join has its rows locked first too, except in autocommit mode. If it waited
+  for a row by itself, it would afterwards read the other rows as they were before the wait.
+* If a model inherits from another, the parent's row is always locked before the child's.
+
+See also docs/reference/row-locks.md and ADR 62.
 """
 
 from __future__ import annotations
@@ -57,20 +63,23 @@ __all__ = [
 ]
 
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})  # RFC 9110, section 9.2.1
-_WAIT_POLICIES: Final = frozenset({"skip", "nowait", "wait"})  # our lock would wait although the query must not
+# A query with SKIP LOCKED, NOWAIT or WAIT limits its own wait. It gets no lock from us, which would ignore that limit.
+_WAIT_POLICIES: Final = frozenset({"skip", "nowait", "wait"})
 _CACHED_LENGTH_MAX: Final = 32 * 1024  # the plans of longer statements are not cached
 _TARGET_SEARCH_LENGTH: Final = 500  # how many characters of a write are searched for the table that it writes to
-_MARK: Final = "/* coordlib: locked table */"  # ends our own locking queries, which also pass through the ORM's hook
+# This ends each of our own locking queries. They pass through `LockedTables.before` too, which must skip them.
+_MARK: Final = "/* coordlib: locked table */"
 
 # By default, PostgreSQL would wait for a lock forever. So a locking query also sets these timeouts until the end of the
 # transaction, except for those that the application has already set.
 _TIMEOUTS: Final = {
     "lock_timeout": "20s",  # web servers commonly kill a worker after 30 seconds
-    # The request may wait for its own lock on a connection that we cannot see, so the holder needs a limit too. This is
-    # the longer one, so that a waiter that has a limit fails first.
+    # A request may lock a row, and then wait for that row on a second connection that we cannot see. Only a limit on
+    # the idle holder ends such a wait. It is longer than `lock_timeout`, so that an ordinary waiter fails first.
     "idle_in_transaction_session_timeout": "60s",
 }
-# A condition that is always true, and sets the timeouts as a side effect.
+# An SQL condition that is always true, and sets the timeouts as a side effect, which saves a round trip. Each timeout
+# keeps its current value unless that is '0', which means no limit.
 _SET_TIMEOUTS: Final = " AND ".join(
     f"(SELECT set_config('{name}', coalesce(nullif(current_setting('{name}'), '0'), '{limit}'), true)) <> ''"
     for name, limit in _TIMEOUTS.items()
@@ -79,16 +88,19 @@ _SET_TIMEOUTS: Final = " AND ".join(
 
 class LockingBlock:
     """
-    A context manager for a request or a `locking_rows` block.
+    A context manager for a request or a `locking_rows` block, which also records the reads that happen in it.
 
     Attributes:
         name: A description such as "POST /orders".
-        is_locking: False for a request with a safe method, and once a response has started.
+        is_locking: Whether reads take locks. It is False for a request with a safe method such as GET, and once a
+            response has started.
         parent: The request or block around a `locking_rows` block, if any.
-        unlocked: The tables whose latest read by key could not keep a lock.
-        last_unlocked: Those of them that the latest statement has read.
-        unlocked_objects: The Django objects that such reads have loaded, by their `id()`.
-        holders: SQLAlchemy's transactions that have taken locks, and their tables. Nested blocks share it.
+        unlocked: The tables whose latest read by key was an unlocked read.
+        last_unlocked: The tables of the latest statement, if that was an unlocked read. Django's adapter uses this to
+            recognise the objects that are built from its rows.
+        unlocked_objects: The Django objects that unlocked reads have loaded, by their `id()`.
+        holders: For each of SQLAlchemy's transactions that has taken locks, the tables of those locks. Nested blocks
+            share one dictionary.
     """
 
     def __init__(self, name: str, *, is_locking: bool, is_request: bool = False) -> None:
@@ -107,7 +119,7 @@ class LockingBlock:
 
     @property
     def holds_rows(self) -> bool:
-        """Whether one of its SQLAlchemy sessions still has the locks that were taken for it."""
+        """Whether a SQLAlchemy transaction that has locked rows in this block is still open."""
         return any(transaction.is_active for transaction in self.holders.copy())
 
     def __enter__(self) -> Self:
@@ -115,8 +127,9 @@ class LockingBlock:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.is_locking = False  # for tasks that have inherited the context
-        with suppress(ValueError):  # a destroyed task unwinds in another context
+        self.is_locking = False  # a task that was started in the block still sees it, and must stop locking
+        # `reset` raises if it runs in another context, as happens when the garbage collector destroys a pending task.
+        with suppress(ValueError):
             current_block.reset(self._token)
 
 
@@ -150,7 +163,11 @@ current_block: Final[ContextVar[LockingBlock | None]] = ContextVar("coordlib_row
 
 _Observer = Callable[[LockingBlock, "LockedTables", OrmConnection, str, Any, frozenset[str]], None]
 statement_observers: Final[list[_Observer]] = []
-"""The functions that see each statement in a block, its parameters, and the tables that were locked for it."""
+"""
+The functions through which `coordlib.testing` sees each statement in a block.
+
+Their last three arguments are the statement's SQL, its parameters, and the tables whose rows were locked for it.
+"""
 
 
 def locking_rows() -> AbstractContextManager[object]:
@@ -190,7 +207,7 @@ class Parent(NamedTuple):
     The table of a model that another inherits from, in the same schema.
 
     Attributes:
-        links: For each column of its key, the child's column that refers to it.
+        links: Maps each column of the parent's key to the child's column for it, as in {"id": "item_ptr_id"}.
     """
 
     table: str
@@ -202,19 +219,20 @@ class _Plan(NamedTuple):
 
     lookups: tuple[Lookup, ...] = ()  # in the order in which they are locked
     read: frozenset[str] = frozenset()  # the locked tables that a query reads by key
-    written: str = ""  # the locked table that the statement writes to
+    written: str = ""  # the locked table that the statement writes to, or "" if there is none
 
 
 class LockedTables:
     """
-    The named tables of one database, which an ORM's hook consults before each statement.
+    The locked tables of one database, which an ORM's adapter consults before each statement.
 
     Args:
-        keys: The keys of each named table.
-        parents: The direct parents of each named table and of its ancestors, which need not be named themselves.
+        keys: The columns of the primary and unique keys of each locked table.
+        parents: The direct parents of each locked table and of its ancestors, which need not be locked tables
+            themselves.
 
     Attributes:
-        exist: Whether this process has named any tables.
+        exist: Whether this process has any locked tables.
     """
 
     exist = False
@@ -223,6 +241,7 @@ class LockedTables:
         LockedTables.exist = True
         self.keys = keys
         self._parents = parents
+        # A quick test for the name of any locked table, which saves analysing most statements.
         self._mention = re.compile("|".join(map(re.escape, keys)), re.IGNORECASE)
         self._cached_plan = lru_cache(maxsize=512)(self._plan)
 
@@ -266,7 +285,7 @@ class LockedTables:
         return _Plan(self._in_order(lookups, dialect), written=written)
 
     def _in_order(self, lookups: Iterable[Lookup], dialect: Dialect) -> tuple[Lookup, ...]:
-        """Return each lookup once, after those of its parents' rows in the named tables."""
+        """Return each lookup once, after those of its parents' rows in the locked tables."""
         ordered: list[Lookup] = []
         for lookup in lookups:
             for candidate in self._with_parents(lookup, dialect):
@@ -275,7 +294,11 @@ class LockedTables:
         return tuple(ordered)
 
     def _with_parents(self, child: Lookup, dialect: Dialect) -> Iterator[Lookup]:
-        """Yield the lookups of a row's ancestors, which a query need not mention, and then its own without an alias."""
+        """
+        Yield the lookups of the rows that `child` inherits from, the remotest ancestor first, and then `child` itself.
+
+        A query need not mention the ancestors. Aliases are dropped, so that two lookups of the same rows compare equal.
+        """
         for parent in self._parents.get(child.source.table, ()):
             parent_key = {}
             for column, link in parent.links.items():
@@ -301,6 +324,8 @@ def _carry_out(plan: _Plan, block: LockingBlock, connection: OrmConnection, para
     Raise `UsageError` for a write that may depend on such an unlocked read.
     """
     if plan.written and block.unlocked:
+        # A write to the table that was read is always suspect. A write to another locked table is only suspect if it
+        # runs outside a database transaction too.
         may_depend_on_read = plan.written in block.unlocked or connection.transaction is None
         if may_depend_on_read:
             raise UsageError(
@@ -309,6 +334,7 @@ def _carry_out(plan: _Plan, block: LockingBlock, connection: OrmConnection, para
                 "database transaction that writes, such as an atomic() block on the primary, or inside "
                 "cluster.transaction() if you use that. This is required for locked tables"
             )
+    # Either there is nothing to lock, and `plan.read` is empty, or a lock would not last, and the read is unlocked.
     if not plan.lookups or connection.transaction is None:
         block.unlocked |= plan.read
         block.last_unlocked = plan.read
@@ -322,7 +348,11 @@ def _carry_out(plan: _Plan, block: LockingBlock, connection: OrmConnection, para
 
 
 def _lock(connection: OrmConnection, lookup: Lookup, parameters: Any) -> None:
-    """Lock the rows of `lookup`. The query selects the isolation level, so that checking it costs no round trip."""
+    """
+    Lock the rows of `lookup`, and raise `ConfigError` if the isolation level is not READ COMMITTED.
+
+    The locking query needs no column of the rows. It selects the isolation level instead, which saves a round trip.
+    """
     bound: list[object] = []  # the statement's parameters that the locking query uses, in its own order
 
     def bind(placeholder: re.Match[str]) -> str:
@@ -332,14 +362,15 @@ def _lock(connection: OrmConnection, lookup: Lookup, parameters: Any) -> None:
     dialect = connection.dialect
     if dialect is Dialect.POSTGRESQL:
         isolation = "current_setting('transaction_isolation')"
-        mode = "NO KEY UPDATE"  # others can refer to the rows
+        mode = "NO KEY UPDATE"  # unlike UPDATE, this lets others insert rows with foreign keys to the locked ones
     else:
         isolation = "@@tx_isolation" if connection.is_mariadb else "@@transaction_isolation"
         mode = "UPDATE"
     query = PLACEHOLDER.sub(bind, _select(isolation, lookup, dialect))
     if dialect is Dialect.POSTGRESQL and not connection.is_distributed:
         query += f" AND {_SET_TIMEOUTS}"
-    order = ", ".join(_quote(column, dialect) for column in lookup.key)  # so that two such queries cannot deadlock
+    # Lock the rows in the order of their keys, so that two such queries cannot deadlock.
+    order = ", ".join(_quote(column, dialect) for column in lookup.key)
     rows = connection.lock(lookup.source.table, f"{query} ORDER BY {order} FOR {mode} {_MARK}", bound)
     if rows:
         (level,) = rows[0]

@@ -1,20 +1,23 @@
 """
 The resource for SQLite databases, which uses the standard library's driver.
 
-SQLite has no two-phase commit, so it must be alone in its transaction. Each transaction borrows one of the resource's
-connections, and the application receives a proxy that stops working when the transaction ends.
+SQLite has no two-phase commit, so it must be alone in its transaction. `SQLite` is the object that the application
+registers, and `SQLiteBranch` is one transaction's work in the database, which is called a *branch*. Each branch borrows
+one of the resource's connections, and the application receives a `_Proxy` that stops working when the branch ends.
 
 The pitfalls, and how this adapter avoids them:
 
-* A commit must survive a power failure. So `synchronous` is set to FULL, or to EXTRA with journal mode DELETE, whose
-  last commit could be undone otherwise. Lower settings are refused, and so are journals or databases in memory, and
-  attached files, over which a commit is not atomic in WAL mode.
-* Python's driver commits implicitly: `with connection:`, `executescript()`, `commit()`. An authorizer refuses
-  statements that would begin, end or weaken the transaction. A connection has only one authorizer, and there is no way
-  to ask whether it has one. So the resource uses only its own connections.
-* A transaction continues after a failed statement, whereas we treat an ignored error as a vote of NO. So the adapter
-  watches the cursors. A rollback to an earlier savepoint clears the error.
-* SQLite has no statement timeout, so the `watchdog` interrupts statements that run past the transaction's timeout.
+* A commit must survive a power failure, so `synchronous` is set to FULL. Journal mode DELETE needs EXTRA, or a power
+  failure could undo the last commit. Lower settings are refused, and so are journals or databases in memory. Attached
+  files are refused too, because in WAL mode a commit is not atomic over several files.
+* The application could commit too early, through `with connection:`, `executescript()` or `commit()`. So we install an
+  *authorizer*, a callback with which SQLite checks each statement. It refuses those that would begin or end the
+  transaction, or make it less durable. A connection has only one authorizer, and there is no way to ask whether the
+  application has set one. The resource therefore uses only its own connections.
+* SQLite continues a transaction after a failed statement, but coordlib must not commit one whose error was ignored. So
+  the cursors record failures. A rollback to an earlier savepoint clears the failure.
+* SQLite has no statement timeout, so the `watchdog`, a timer thread, interrupts statements that run past the
+  transaction's timeout.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ _FULL: Final = 2
 _EXTRA: Final = 3
 
 _PRIMARY_CODE_MASK: Final = 0xFF  # the other bits of an extended result code only add detail
-_NOT_AUTHORIZED: Final = "not authorized"
+_NOT_AUTHORIZED: Final = "not authorized"  # SQLite's whole message when the authorizer refuses a statement
 _NOT_AUTHORIZED_WHY: Final = (
     "in a transaction of coordlib: leave BEGIN, COMMIT and ROLLBACK to the block that enlisted the connection, and do "
     "not attach files or change how durable it is"
@@ -64,12 +67,16 @@ class _Connection(sqlite3.Connection):
     """A SQLite connection that records failed statements, and prevents the application from ending the transaction."""
 
     failures: Failures
-    allows_all = True  # true while the resource runs its own statements
+    allows_all = True  # true until the connection is set up, and while the resource runs its own statements
     lent_as: _Proxy | None = None  # the proxy of the branch that is using this connection
-    _writable_blobs = 0  # how many have been opened
+    _writable_blobs = 0  # the number of blobs that have ever been opened for writing
 
     def authorize(self, action: int, argument: str | None, value: str | None, *_: str | None) -> int:
-        """Decide whether a statement may perform `action`. SQLite calls this when it compiles the statement."""
+        """
+        Decide whether a statement may perform `action`. SQLite calls this when it compiles the statement.
+
+        For a PRAGMA, `argument` is its name, and `value` is its new value or None if it is only being read.
+        """
         if self.allows_all:
             return sqlite3.SQLITE_OK
         if action in (sqlite3.SQLITE_TRANSACTION, sqlite3.SQLITE_ATTACH, sqlite3.SQLITE_DETACH):
@@ -84,6 +91,8 @@ class _Connection(sqlite3.Connection):
         if isinstance(cursor, _Cursor):
             cursor.lent_as = self.lent_as
         return cursor
+
+    # The inherited shortcuts would bypass `cursor` above, and with it the checks of `_Cursor`.
 
     def execute(self, *arguments: Any) -> Any:
         return self.cursor().execute(*arguments)
@@ -100,7 +109,12 @@ class _Connection(sqlite3.Connection):
         return super().blobopen(*arguments, readonly=readonly, **options)
 
     def write_marks(self) -> tuple[int, ...]:
-        """Return numbers that change with a write. `total_changes` alone misses blobs, the schema and the header."""
+        """
+        Return counters that change with every write, so that two results differ if there was a write between them.
+
+        `total_changes` only counts rows. The others cover blobs, the schema, and the two fields of the file's header
+        that an application can set.
+        """
         with self.own_statements():
             header = [
                 _select_value(self, f"PRAGMA {name}") for name in ("schema_version", "user_version", "application_id")
@@ -125,7 +139,9 @@ class _Proxy(sqlite3.Connection):
     """The connection object given to the application. It stops working when its transaction ends, as do its cursors."""
 
     def __init__(self, connection: _Connection) -> None:
-        # The base class only makes `isinstance` true, and is never opened. `vars` bypasses the forwarding below.
+        # The base class is only there to make `isinstance` true, so its `__init__` is not called. Ordinary attributes
+        # are forwarded to the real connection, so this class uses `vars(self)` and `_Proxy._target(self)` to reach its
+        # own.
         vars(self)["connection"] = connection
 
     def __getattribute__(self, name: str) -> Any:
@@ -244,7 +260,8 @@ class SQLite(ResourceBase[sqlite3.Connection]):
             return SQLiteBranch(self, connection, gtid, bqual, remaining_s, self._idle.give)
         except BaseException:
             with contextlib.suppress(sqlite3.Error), connection.own_statements():
-                connection.rollback()  # closing keeps the lock while a traceback refers to a cursor
+                # Closing alone would not release the write lock while a traceback still refers to a cursor.
+                connection.rollback()
             connection.close()
             raise
 
@@ -276,7 +293,7 @@ class SQLite(ResourceBase[sqlite3.Connection]):
             raise
         try:
             connection.failures = Failures()
-            connection.execute("PRAGMA fullfsync = ON")  # see `system.sync`
+            connection.execute("PRAGMA fullfsync = ON")  # on macOS, a plain fsync does not flush the drive's cache
             journal = _select_value(connection, "PRAGMA journal_mode")
             connection.execute(f"PRAGMA synchronous = {_durable_synchronous(journal)}")
             if self._configure is not None:
@@ -345,9 +362,10 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
 
     def _interrupt(self) -> float:
         """
-        Interrupt the running statement.
+        Interrupt the running statement, because the transaction has timed out.
 
-        The watchdog repeats this until the branch ends, to catch later statements too.
+        The result is the delay after which the watchdog calls this again. It keeps doing so until the branch ends,
+        which catches later statements too.
         """
         with contextlib.suppress(sqlite3.ProgrammingError):  # the application has closed the connection
             self._connection.interrupt()
@@ -407,6 +425,7 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
         self._end()
 
     def _limit_waiting(self) -> None:
+        """Limit the wait for other connections' locks to the time that the transaction has left."""
         self._connection.execute(f"PRAGMA busy_timeout = {self._remaining_ms()}")
 
     def _release(self) -> None:

@@ -4,7 +4,8 @@ Time limits for a database that has stopped answering.
 A healthy server ends statements and idle sessions at their timeouts. A frozen server, or one behind a network that
 drops all packets, does not, and the operating system would wait for hours. Drivers have no common timeout for an
 answer, but every driver stops waiting when its socket is shut down. So the watchdog's thread shuts down each socket
-that is watched for too long.
+that is watched for too long. The database adapters use `watching` around a single exchange with the server, and
+`Watchdog.watch` for a whole transaction. `Watchdog.call_after` runs any other timer on the same thread.
 
 While a driver is still connecting, its socket is not accessible. `connect_in_time` covers that for drivers whose own
 timeout we cannot set.
@@ -36,7 +37,7 @@ GRACE_SECONDS: Final = 2.0
 """The time after a transaction's deadline in which a healthy server can still answer."""
 
 _CHECK_EVERY_SECONDS: Final = 0.25
-_IDLE_CHECKS_MAX: Final = 20
+_IDLE_CHECKS_MAX: Final = 20  # the thread exits after this many checks in a row have found no timer
 
 Action = Callable[[], float | None]
 """A callback for an expired timer. It returns the number of seconds after which to call it again, or None to stop."""
@@ -59,8 +60,8 @@ class Watchdog:
         """
         Shut down a socket after `seconds`. Return a number that can be passed to `unwatch` to cancel this.
 
-        A socket with an unread reply gets an extra `GRACE_SECONDS`, because its thread may be waiting for another
-        server.
+        If a reply is waiting in the socket by then, the socket gets another `GRACE_SECONDS`, once. Its server has
+        answered, and the thread that should read the reply may only be busy waiting for another server.
 
         Raises:
             OSError: The socket is closed.
@@ -88,7 +89,7 @@ class Watchdog:
             self._watched.pop(number, None)
 
     def _run(self) -> None:
-        pause = threading.Event()
+        pause = threading.Event()  # never set, so waiting for it just sleeps
         idle_checks = 0
         while True:
             pause.wait(_CHECK_EVERY_SECONDS)
@@ -99,7 +100,8 @@ class Watchdog:
                     return
                 now = monotonic()
                 expired = {number: action for number, (due, action) in self._watched.items() if due <= now}
-            delays = {number: action() for number, action in expired.items()}  # called without the lock
+            # The actions run without the lock, so another thread may cancel one of these timers in the meantime.
+            delays = {number: action() for number, action in expired.items()}
             with self._lock:
                 for number, delay in delays.items():
                     was_cancelled = self._watched.pop(number, None) is None
@@ -116,7 +118,8 @@ class _Socket:
         self._is_extended = False
 
     def expire(self) -> float | None:
-        # Another thread may close the descriptor at any time, and it may then be reused. So work with a duplicate.
+        # Another thread may close the descriptor at any time, and its number may then be reused for another socket. A
+        # duplicate cannot change, so we check that it is still the watched socket, and then shut it down.
         with suppress(OSError), system.duplicate_socket(self._descriptor) as duplicate:
             if system.identify_socket(duplicate.fileno()) != self._identity:
                 return None

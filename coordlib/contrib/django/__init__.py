@@ -1,4 +1,9 @@
-"""Django integration: locks, ids and transactions over HTTP, using the cluster in the setting `COORDLIB_HANDLE`."""
+"""
+Django integration: locks, ids and transactions over HTTP, using the cluster in the setting `COORDLIB_HANDLE`.
+
+A request *joins* a distributed transaction if its caller names one in the headers. The view's database work is then a
+*branch* of that transaction, and the response carries a *vote*, which tells the caller whether the branch can commit.
+"""
 
 from __future__ import annotations
 
@@ -199,9 +204,12 @@ class TransactionMiddleware:
         if "rest_framework" in settings.INSTALLED_APPS:
             import_module("rest_framework.views")  # Django would leave that to the first request
         prepare_callee()
-        self._cluster.is_ready()  # start now, so that a dead worker's branches are recovered without delay
+        # This call starts the cluster object, so that a dead worker's branches are recovered without delay.
+        self._cluster.is_ready()
 
     def __call__(self, request: Any) -> Any:
+        """Serve a request. Joined or not, it runs in a `LockingBlock`, which applies `COORDLIB_LOCKED_TABLES`."""
+        # The server may reuse a thread or a context, which can still refer to an earlier request's transaction.
         leave_finished_transactions()
         if self._is_async:
             return self._acall(request)
@@ -214,13 +222,15 @@ class TransactionMiddleware:
         with LockingBlock.for_request(request.method, request.path):
             if ENVIRON_KEY not in request.META:
                 return await self._get_response(request)
-            # Django's connections belong to the request's thread, so we have to vote in that thread.
+            # The vote prepares the branch on Django's connection, which belongs to the thread that runs the request's
+            # synchronous code. So `_serve` runs on that thread, and calls back into the event loop for the response.
             return await sync_to_async(self._serve)(request, async_to_sync(self._get_response))
 
     def _serve(self, request: Any, get_response: Callable[[Any], Any]) -> Any:
         """Join the request's transaction, get the response inside it, and add the vote to that response."""
-        vars(request).pop("headers", None)  # a cached copy of META, which is about to change
-        refusal = self._paths.explain_refusal(request.method, request.path_info)
+        # `join_request` marks the transaction's header in META as used, so discard Django's cached copy of the headers.
+        vars(request).pop("headers", None)
+        refusal = self._paths.explain_refusal(request.method, request.path_info)  # empty if the path may join
         try:
             transaction = join_request(self._cluster, request.META, refusal)
         except (AuthenticationError, TransactionAborted) as error:
@@ -234,6 +244,7 @@ class TransactionMiddleware:
                 cookies = [("Set-Cookie", cookie.OutputString()) for cookie in response.cookies.values()]
                 note_response(transaction, response.status_code, [*response.items(), *cookies])
         except Exception as error:
+            # Build Django's error response here, so that it carries the vote too.
             response = response_for_exception(request, error)
         response[VOTE_HEADER] = transaction.vote
         return response
@@ -243,8 +254,8 @@ def _report_rollbacks(view: View, atomic_aliases: list[str]) -> View:
     """
     Wrap `view` so that the request's transaction fails if `ATOMIC_REQUESTS` is about to roll the view's work back.
 
-    In a request that has joined a transaction, that block is only a savepoint, so the branch could otherwise still vote
-    yes.
+    In a request that has joined a transaction, the `atomic()` block of `ATOMIC_REQUESTS` is only a savepoint. After a
+    rollback to that savepoint the branch could still vote yes, and the caller would commit without the view's work.
     """
     scope = request_scope()
     if scope is None or not atomic_aliases or iscoroutinefunction(view):

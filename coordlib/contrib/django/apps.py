@@ -1,8 +1,12 @@
 """
 The Django app, which makes `migrate` finish abandoned branches before it changes any table.
 
-A branch is one database's part of a distributed transaction. If its process dies after preparing it, the branch keeps
-its locks, and `ALTER TABLE` would wait for them. See "Migrations" in docs/reference/databases.md.
+A *branch* is one database's part of a distributed transaction. If its process dies after preparing it, the branch keeps
+its locks, and `ALTER TABLE` would wait for them. *Recovery* is the background task that commits or rolls back such
+branches. It runs for each *resource*, the object that represents a database, once that is registered with a cluster.
+
+This module selects the resources whose branches could block the migration. `finish_abandoned` then waits for those
+branches, and registers a resource only if one of them stays. See "Migrations" in docs/reference/databases.md.
 """
 
 from __future__ import annotations
@@ -51,11 +55,14 @@ def _before_migrate(using: str, **_: object) -> None:
 
 
 def _may_block(resource: Django, alias: str) -> bool:
-    """Return True if the branches of `resource` that `alias` can list may have locked its tables."""
+    """
+    Return True if a branch of `resource` could block a migration of `alias`, given that `alias` lists that branch.
+    """
     connection = connections[alias]
     if connection.vendor != "mysql":
-        return True
-    # MySQL lists the branches of the whole server, and a test database has the same resource name as the real one.
+        return True  # PostgreSQL's list is limited to the database of `alias`, and other vendors have no branches
+    # MySQL lists the branches of the whole server, so compare the names of the databases. A test database is never
+    # blocked: it shares its resource name with the real database, whose branches would be mistaken for its own.
     is_same_database = connections.settings[resource.alias]["NAME"] == connection.settings_dict["NAME"]
     return is_same_database and not resource.is_test_database
 

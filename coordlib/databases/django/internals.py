@@ -1,9 +1,16 @@
 """
-Everything that depends on the internals of Django.
+Everything that depends on the internals of Django, so that `resource` can use its connections in transactions.
 
-`Connection` wraps one of Django's connections. It passes each statement to a *guard*, which may refuse it, and it can
-make Django behave as in an `atomic()` block while a distributed transaction uses the connection. The functions after it
-install the patches that `catalogue` declares. What the guard allows, and when a block begins, is decided in `resource`.
+A *branch* is a distributed transaction's work in one database. It runs on one of Django's own connections, and Django
+must neither commit it nor run a statement that coordlib has not seen. `Connection` arranges both. It makes Django
+behave as in an `atomic()` block while the branch lasts, and it passes each statement to a *guard*, which is a function
+that may refuse the statement. What the guard allows, and when a branch begins, is decided in `resource`.
+
+The functions after that class install the *patches*, which are the replacements of Django's methods that `catalogue`
+declares. A patch *fits* if the installed version of Django has everything that the patch relies on.
+
+Three objects could be called a connection here. `Connection` is ours, `wrapper` is Django's `DatabaseWrapper`, and the
+*driver's connection* is the one that Django has opened, such as that of psycopg.
 """
 
 from __future__ import annotations
@@ -68,14 +75,24 @@ class Connection:
     """
     A wrapper around one of Django's connections that holds coordlib's state for it.
 
+    To get one, use `of_thread` for an alias, or `of` for a wrapper that you already have. Both route the connection's
+    statements through the guard from then on. Use `peek` if you only need to read its state.
+
+    Three operations temporarily replace Django's record of its `atomic()` blocks:
+
+    * `enter_block` and `leave_block` add a pretended block for as long as a branch lasts.
+    * `internal_use` hides all blocks while coordlib runs statements of its own.
+    * `suspending_request` hides the block of `ATOMIC_REQUESTS` while the application's code runs in autocommit mode.
+
     Attributes:
         wrapper: Django's own object, as returned by `connections[alias]`.
         owner: The branch that is using the connection, if any.
-        guard: Returns a context manager for each of the application's statements, given its SQL or else None.
-        is_internal: Whether coordlib itself is using the connection, in which case blocks and the guard are suspended.
+        guard: Returns a context manager for each of the application's statements. It is given the statement's SQL, or
+            None if that is not available.
+        is_internal: Whether the connection is in an `internal_use` block, in which statements bypass the guard.
         is_in_view: Whether the outermost `atomic()` block was opened by `ATOMIC_REQUESTS`.
-        has_changes: Whether that block may have done anything other than read.
-        locked_table: A table whose rows coordlib has locked in that block, or "".
+        has_changes: Whether the block of `ATOMIC_REQUESTS` may have done anything other than read.
+        locked_table: A table whose rows coordlib has locked in that block for `COORDLIB_LOCKED_TABLES`, or "" if none.
         parameters: The parameters of the statement that is being executed, if any.
     """
 
@@ -89,8 +106,9 @@ class Connection:
         self.locked_table = ""
         self.parameters: Any = None
         self._outer: _Transaction | None = None  # Django's state from before `enter_block`
-        # The context in which each `on_commit` hook was registered. Django stores a hook as (savepoint ids, function,
-        # robust), and the key is the `id()` of that set of ids, which is the only part that is unique and is kept.
+        # The context, such as the tenant, in which each `on_commit` hook was registered. Django stores a hook as the
+        # tuple (set of savepoint ids, function, robust). The same function can be registered twice, and Django rebuilds
+        # the tuples after a rollback to a savepoint, so the key is the `id()` of the set.
         self._origins: dict[int, Origin] = {}
 
     @classmethod
@@ -114,7 +132,7 @@ class Connection:
         wrapper = self.wrapper
         wrapper.coordlib = self
         if catalogue.DJANGO_CURSOR.fits(wrapper):
-            # The application removes its own wrappers from the end of the list.
+            # Insert at the front, because Django's `execute_wrapper()` block removes the last wrapper when it ends.
             wrapper.execute_wrappers.insert(0, self._execute)
             catalogue.DJANGO_CURSOR.apply(wrapper, partial(self._prepare_cursor, wrapper._prepare_cursor))
         return self
@@ -134,7 +152,8 @@ class Connection:
 
     def _prepare_cursor(self, wrap: Callable[..., T], driver_cursor: object, *arguments: Any, **options: Any) -> T:
         """Wrap a driver's cursor as Django does, and also guard the methods that bypass `execute_wrappers`."""
-        # The guarded methods call those of a second wrapper, which avoids a reference cycle.
+        # The guarded methods are stored on `cursor`. If they also referred to `cursor`, that cycle would delay freeing
+        # it, so they call a second wrapper of the same driver's cursor.
         cursor = wrap(driver_cursor, *arguments, **options)
         unguarded = wrap(driver_cursor, *arguments, **options)
         vars(cursor)["callproc"] = partial(self._call_procedure, unguarded)
@@ -183,7 +202,7 @@ class Connection:
                 outermost: object = block
                 return outermost
         if owner := self.owner:
-            return owner
+            return owner  # a branch in a `TestCase` is a savepoint, and has no block of its own
         if self.is_autocommit or self.is_in_test_case:
             return None
         return self  # the application has turned autocommit off
@@ -218,8 +237,11 @@ class Connection:
         """
         Make Django behave as if a new outermost `atomic()` block had begun, without connecting to the database.
 
-        Django then turns inner blocks into savepoints, refuses commits, and collects `on_commit` hooks. `before_use` is
-        called whenever Django needs the connection to be open.
+        Django then turns inner blocks into savepoints, refuses commits, and collects `on_commit` hooks.
+
+        Args:
+            before_use: Called whenever Django needs the connection to be open.
+            capture_origin: Called when a hook is registered. `take_hooks` returns its result along with the hook.
         """
         wrapper = self.wrapper
 
@@ -229,7 +251,8 @@ class Connection:
             type(wrapper).ensure_connection(wrapper, *arguments, **options)
 
         def on_commit(*arguments: Any, **options: Any) -> None:
-            # The hook is not wrapped, because applications search Django's list to avoid adding it twice.
+            # Store the hook itself, and keep its origin separately. Applications search Django's list for a hook to
+            # avoid adding it twice, and would not recognise a wrapped one.
             type(wrapper).on_commit(wrapper, *arguments, **options)
             if wrapper.run_on_commit:
                 origin = capture_origin()
@@ -240,9 +263,10 @@ class Connection:
         in_block = _Transaction(in_atomic_block=True, atomic_blocks=[block], savepoint_ids=[], run_on_commit=[])
         self._outer = self._swap(in_block)
         catalogue.DJANGO_ENSURE_CONNECTION.apply(wrapper, ensure_connection)
+        # Django's own `temporary_connection` closes a connection that it had to open, which would end the branch.
         catalogue.DJANGO_TEMPORARY_CONNECTION.apply(wrapper, wrapper.cursor)
         catalogue.DJANGO_ON_COMMIT.apply(wrapper, on_commit)
-        wrapper.inc_thread_sharing()
+        wrapper.inc_thread_sharing()  # another thread may commit or roll back the branch
 
     def leave_block(self) -> None:
         """Undo `enter_block`. An enclosing block continues, unless the connection was discarded."""
@@ -250,6 +274,7 @@ class Connection:
         assert self._outer is not None
         self._swap(self._outer)
         if wrapper.in_atomic_block and wrapper.connection is None:
+            # Leave the state that Django's own `close()` leaves inside a block, so that the enclosing block fails.
             wrapper.closed_in_transaction = True
             wrapper.needs_rollback = True
         catalogue.DJANGO_ENSURE_CONNECTION.remove(wrapper)
@@ -339,7 +364,7 @@ class Connection:
                 connection.
         """
         wrapper = self.wrapper
-        watches = ExitStack()
+        watches = ExitStack()  # keeps the timeout on a newly opened connection until this method returns
 
         def get_new_connection(conn_params: dict[str, Any], *arguments: Any, **options: Any) -> Any:
             def open_connection(**parameters: Any) -> Any:
@@ -354,6 +379,8 @@ class Connection:
                 return check
             return _WatchedCheck(check, watch)
 
+        # `set_autocommit` below connects if necessary. First put a timeout on each step of that which could hang: the
+        # health check of a pooled connection, connecting, and the statements that set a connection up.
         if (pool := getattr(wrapper, "pool", None)) is not None:
             catalogue.DJANGO_POOL_CHECK.wrap(pool, watch_check)
         catalogue.DJANGO_NEW_CONNECTION.apply(wrapper, get_new_connection)
@@ -420,7 +447,12 @@ def connect_driver(alias: str, connect: Callable[..., T]) -> T:
 
 
 def guard_durable_blocks(is_allowed: Callable[[Connection], bool]) -> None:
-    """Patch Django so that `atomic(durable=True)` overlooks the block of a branch if `is_allowed` returns True."""
+    """
+    Patch Django so that `atomic(durable=True)` can begin inside a branch, if `is_allowed` returns True.
+
+    Django refuses a durable block inside any other block, so the branch's own block is hidden while the durable one
+    begins.
+    """
 
     def wrap(enter: Callable[[Any], None]) -> Callable[[Any], None]:
         def enter_in_branch(block: Any) -> None:
@@ -490,6 +522,7 @@ def wrap_views(decorate: ViewDecorator, *, is_inside: bool = False) -> None:
         return make_view
 
     patch = catalogue.DJANGO_ATOMIC_VIEW
+    # The patch relies on two private attributes. Create a sample view and a sample block to check that they exist.
     exempt_view = transaction.non_atomic_requests(lambda: None)
     if patch.require(exempt_view, "_non_atomic_requests") and patch.require(transaction.atomic(), "_from_testcase"):
         patch.install(wrap)

@@ -1,4 +1,11 @@
-"""How Django writes an id generator into a migration. This module does not import Django."""
+"""
+How Django writes an id generator into a migration.
+
+A model's field may have `default=ids.mint`, but a migration cannot refer to a method of a live object. Django therefore
+asks the default for a function call that recreates it, and this module answers with a call of `id_default`.
+
+Every id generator uses this module, so it must not import Django.
+"""
 
 from __future__ import annotations
 

@@ -1,17 +1,33 @@
 """
 Django's ORM, on PostgreSQL (psycopg 3 or psycopg2) and on MySQL and MariaDB (mysqlclient or PyMySQL).
 
-Django has no extension point for the beginning of a transaction, so this module replaces the lookup
-`connections[alias]`. Inside a transaction, the first lookup claims the current thread's connection, which then behaves
-as in an `atomic()` block. It runs a *branch*, which is the distributed transaction's part in that database.
-
-`Django` is the resource that the application registers, and it begins a `DjangoBranch` for each transaction. The
-functions at the end of the module implement the lookup, and the *guard* that checks each statement before it runs.
+This module makes the ORM take part in a distributed transaction without any change to the application's queries. Django
+has no extension point for the beginning of a transaction, so we replace the lookup `connections[alias]`. Inside a
+transaction, the first lookup *enlists* the current thread's connection, which then behaves as in an `atomic()` block.
 
 Invariant: a statement runs on the connection that Django would have used without coordlib, because only that one has
 the request's search path, role and other state. If that connection cannot be the branch's, the statement is refused.
 Hosted services are the exception: their calls run on any of coordlib's threads, so each of their branches gets a new
 connection.
+
+The module has three parts:
+
+1. `Django` is the *resource*, the object that the application registers for one database alias.
+2. `DjangoBranch` is a *branch*, which is one transaction's work in that database. While it lasts, it is the `owner` of
+   its connection. `SavepointBranch` takes its place in Django's `TestCase`.
+3. The functions at the end implement the lookup, and the *guard*, which checks each statement before it runs.
+
+Other terms:
+
+* The *adapter* is the `PostgreSQL` or `MariaDB` resource that runs the statements of two-phase commit for us.
+* A *hosted service* is an object of the application whose methods other processes call through the cluster.
+* A *hook* is a function that runs after a transaction's outcome. A *callback* is one that coordlib calls outside a web
+  request, such as the handler of an event.
+* A *tenant* is the customer whose data a connection is set to use, for example through its search path.
+* An *independent* alias is one that the application has exempted from transactions with `coordlib.independent`.
+
+With `ATOMIC_REQUESTS`, a view is already inside a database transaction when it begins a distributed one. If the former
+has only read, we commit it, and the branch *takes over* the connection. Otherwise the ORM cannot join.
 """
 
 from __future__ import annotations
@@ -89,6 +105,7 @@ _MUST_CONTINUE: Final = (
 """A query for whether an open transaction in PostgreSQL has writes, a snapshot or a cursor to preserve."""
 
 _IDENTITY: Final = "SELECT current_setting('search_path'), current_user::text, session_user::text"
+"""A query for the search path and the roles, which an application may have changed to select a tenant."""
 
 _LOST_TENANT: Final = (
     "this request can no longer use the database, because its local search path or role ended when coordlib tried to "
@@ -110,8 +127,13 @@ _QUERY_CACHES: Final = frozenset({"cachalot", "cacheops"})
 """Apps that cache query results, and detect commits and rollbacks by patching `atomic()`."""
 
 _attached: Final[list[Django]] = []
+"""The resources that are registered with any cluster object in this process."""
 _last_used: ContextVar[dict[str, Connection]] = ContextVar("coordlib_django_connections")
-"""The connections on which a coroutine's `sync_to_async` calls last ran, by alias."""
+"""
+The connections on which a coroutine's `sync_to_async` calls last ran, by alias.
+
+The lookup sets this on the worker thread, and asgiref copies the change back to the coroutine when the call returns.
+"""
 _used_by_callback: ContextVar[set[Connection] | None] = ContextVar("coordlib_django_callback", default=None)
 """The connections that the running callback has looked up, or None outside a callback."""
 
@@ -148,12 +170,14 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         self.alias = alias
         super().__init__(name or _default_name(alias, self._settings))
         self.driver = internals.driver_of(alias)
+        # Returns the caller's transaction. `attach` replaces it when the resource is registered.
         self.find_transaction: FindTransaction = lambda: None
         self._guard: Guard | None = None
         self._is_durable = is_durable
         self._has_markers = has_markers
         self._adapter_lock = fork.PerProcess(threading.RLock)
-        self._adapted: tuple[bytes, str] | None = None  # the cluster and the database that the adapter is for
+        # The cluster's tag and the database's name for which `_adapter` was made.
+        self._adapted: tuple[bytes, str] | None = None
 
     @property
     def _settings(self) -> dict[str, Any]:
@@ -181,8 +205,9 @@ class Django(OrmResource[BaseDatabaseWrapper]):
             UsageError: The cluster object has another resource for this alias.
             ConfigError: The settings select REPEATABLE READ on MySQL or MariaDB.
         """
-        # Each branch checks its connection too, because the level can also come from the server or an init_command.
         level = str(self._settings["OPTIONS"].get("isolation_level")).lower()
+        # Fail early if the settings show the level. Each branch checks its connection too, because the level can also
+        # come from the server or from an init_command.
         is_unsupported_level = _SERVERS.get(self.driver) == "mysql" and level == "repeatable read"
         if is_unsupported_level and self.alias not in independent_aliases:
             raise ConfigError(explain_repeatable_read(self.name, self._isolation_remedy))
@@ -206,6 +231,8 @@ class Django(OrmResource[BaseDatabaseWrapper]):
             frameworks.remove(self)
         super().close()
 
+    # -- the methods of `coordlib.frameworks.Framework`, which the core calls around locks, hooks and callbacks
+
     def explain_early_release(self) -> str:
         """Return an error message if releasing a lock is unsafe because an `atomic()` block is open, or else ""."""
         return explain_early_release([self.alias])
@@ -214,8 +241,8 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         """
         Return an error message if the request is marked for rollback but its connection is not enlisted, or else "".
 
-        This can happen with Django REST framework, which sets the mark without looking up a connection. No branch is
-        created in that case, so there is none to vote against the commit.
+        This can happen with Django REST framework, which calls `set_rollback(True)` on each of `connections.all()`.
+        That bypasses the lookup, so no branch is created that could prevent the commit.
         """
         connection = Connection.of_thread(self.alias)
         if connection.is_in_view and connection.owner is None and connection.needs_rollback:
@@ -243,6 +270,7 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         If the request has uncommitted work, its transaction cannot be suspended, and the hook runs inside it.
         """
         connection = Connection.of_thread(self.alias)
+        # The block of ATOMIC_REQUESTS must be the only open one, and no branch may have taken its place.
         is_in_request = connection.is_in_view and connection.depth == 1 and connection.owner is None
         # The hook must run even if the connection is broken.
         with suppress(db.Error):
@@ -253,10 +281,10 @@ class Django(OrmResource[BaseDatabaseWrapper]):
     @contextmanager
     def around_callback(self) -> Iterator[None]:
         """
-        Replace broken connections when the block first uses them, and apply `CONN_MAX_AGE` to them afterwards.
+        Replace broken connections when a callback first uses them, and apply `CONN_MAX_AGE` to them afterwards.
 
-        The check waits for the first use because a coroutine's statements run on another thread. Other tasks share that
-        thread's connection, so it stays open for as long as it works.
+        `_look_up` does the first check, because only then is the connection known: a coroutine's statements run on
+        another thread. The connection of that thread is not closed afterwards, because other tasks share it.
         """
         outer = _used_by_callback.get()
         used = set[Connection]()
@@ -281,7 +309,7 @@ class Django(OrmResource[BaseDatabaseWrapper]):
     @property
     def adapter(self) -> Adapter:
         """The `PostgreSQL` or `MariaDB` resource that does the work. Raises `ConfigError` for any other database."""
-        # Django's test runner changes the name of the database.
+        # Django's test runner changes the name of the database, after which a new adapter is needed.
         wanted = self.cluster, self._settings["NAME"]
         # Without the lock, simultaneous first requests would replace each other's adapter, whose connections then leak.
         with self._adapter_lock.get():
@@ -316,7 +344,8 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         The pool cannot be used, because it may be exhausted by requests that are waiting for a branch to finish.
         """
         connection = internals.connect_driver(self.alias, partial(connect_within, CONNECT_S, self.driver))
-        if role := self._settings["OPTIONS"].get("assume_role"):  # this role owns the prepared transactions
+        # Use the same role as Django's own connections, because only the owner of a prepared transaction may finish it.
+        if role := self._settings["OPTIONS"].get("assume_role"):
             with connection.cursor() as cursor:
                 cursor.execute("SELECT set_config('role', %s, false)", [role])
         return connection
@@ -395,6 +424,7 @@ class Django(OrmResource[BaseDatabaseWrapper]):
             f"@transaction.non_atomic_requests(using={self.alias!r})"
         )
         if connection.needs_rollback:
+            # The request's own work will be rolled back, so prevent the commit even if the application catches this.
             raise transaction.refuse("cannot-join", why) from connection.rollback_cause
         if connection.locked_table:
             raise UsageError(explain_earlier_lock(connection.locked_table))
@@ -402,12 +432,14 @@ class Django(OrmResource[BaseDatabaseWrapper]):
 
     def _end_empty_request(self, connection: Connection) -> bool:
         """
-        Try to end the database transaction that `ATOMIC_REQUESTS` has opened, and return True on success.
+        Try to commit the database transaction that `ATOMIC_REQUESTS` has opened, and return True on success.
 
-        Return False if the transaction has made changes, holds a snapshot or a cursor, or is marked for rollback.
+        Return False, and leave it open, if it has made changes, holds a snapshot or a cursor, or is marked for
+        rollback.
 
-        Also return False if the commit turns out to have reset a local search path or role. Other local variables may
-        have been lost too, and we cannot list them, so in that case the request is marked for rollback.
+        Also return False if the commit turns out to have reset the search path or the role, which a stored function may
+        have set for that transaction only. The request has then lost its tenant. We cannot restore it, because other
+        variables may have been lost too and cannot be listed, so the request is marked for rollback.
         """
         if connection.has_changes or connection.needs_rollback:
             return False
@@ -417,7 +449,7 @@ class Django(OrmResource[BaseDatabaseWrapper]):
             if _SERVERS[self.driver] == "mysql":
                 must_continue = cast("MariaDB", adapter).may_have_snapshot(driver)
             elif driver.info.transaction_status == TransactionStatus.IDLE:
-                return True
+                return True  # no statement has run yet, so PostgreSQL has nothing to commit
             else:
                 with driver.cursor() as cursor:
                     cursor.execute(_MUST_CONTINUE)
@@ -429,12 +461,13 @@ class Django(OrmResource[BaseDatabaseWrapper]):
             if self._read_identity(driver) == identity:
                 return True
             with driver.cursor() as cursor:
-                cursor.execute("SET TRANSACTION READ ONLY")  # copy() and the driver's cursors ignore Django's mark
+                # The mark for rollback below does not stop `copy()` or the driver's own cursors from writing.
+                cursor.execute("SET TRANSACTION READ ONLY")
         connection.mark_for_rollback(UsageError(_LOST_TENANT))
         return False
 
     def _read_identity(self, driver: Any) -> object:
-        """Return the search path and role of a PostgreSQL connection. MariaDB has no local settings."""
+        """Return the search path and roles on PostgreSQL. Return None on MariaDB, where a commit resets no settings."""
         adapter = self.adapter
         return adapter.run(adapter.wrap(driver).execute(_IDENTITY)) if isinstance(adapter, PostgreSQLBase) else None
 
@@ -466,7 +499,8 @@ class DjangoBranch(OrmBranch[Django]):
         connection.enter_block(self._ensure_begun, self._capture_origin)
         connection.owner = self
         try:
-            # If the connection is already open, begin now, or the application could use it without Django noticing.
+            # The database transaction normally begins when Django first needs the connection. But if that is already
+            # open, the application could use the driver's connection without Django noticing, so begin now.
             if connection.driver_connection is not None:
                 self._begin()
         except BaseException:
@@ -508,7 +542,8 @@ class DjangoBranch(OrmBranch[Django]):
         try:
             self._begin()
         except UsageError as error:
-            # Django would mark the connection for rollback after some statements, and not after others.
+            # Prevent the commit even if the application catches this error. We cannot leave that to Django, which marks
+            # the connection for rollback after some failed statements, but not after others.
             self._transaction.refuse("cannot-join", str(error))
             raise as_refusal("cannot-join", error) from error.__cause__
 
@@ -533,14 +568,18 @@ class DjangoBranch(OrmBranch[Django]):
             )
 
     def flush_step(self) -> Do | None:
+        """
+        Return a step that collects the hooks and their settings before the commit, or None if there are none.
+        """
         has_work = self._connection.has_hooks or self.settings.is_pending
         return Do(self._move_hooks) if has_work and not self._is_released else None
 
     def _move_hooks(self) -> None:
         """
-        Move Django's `on_commit` hooks to the coordlib transaction.
+        Move Django's `on_commit` hooks to the coordlib transaction, and complete the record of their settings.
 
-        In async code, they run on the connection's thread.
+        An asynchronous transaction will run each hook through `sync_to_async`, and so on the thread that owns the
+        connection.
         """
         for hook, origin in self._connection.take_hooks():
             self._transaction.on_commit(hook, lambda call: sync_to_async(call)(), origin)
@@ -560,6 +599,7 @@ class DjangoBranch(OrmBranch[Django]):
         return self._impact
 
     def _check(self) -> None:
+        # The branch's own block counts as one, so any other depth means that the application's blocks are unbalanced.
         if self._connection.needs_rollback or self._connection.depth != 1:
             cause = self._connection.rollback_cause
             why = f"set_rollback(True) or close() was called, or an atomic() block has not ended. {_DECORATOR_ORDER}"
@@ -608,6 +648,7 @@ class SavepointBranch(FrameworkBranch):
 
     def before(self, statement: Statement) -> None:
         """Judge a statement by its text, because the server cannot tell this branch's writes from the test's."""
+        # A query that only applies an unknown function to a table's rows rarely writes, so it counts as a read.
         if statement.impact & Impact.CHANGES and not statement.is_table_query:
             self._may_have_written = True
 
@@ -646,6 +687,7 @@ def _default_name(alias: str, settings: dict[str, Any]) -> str:
 
 def _check_durable_block(connection: Connection) -> bool:
     """Return True if a durable block may begin although a branch surrounds it, and False if Django should decide."""
+    # At a depth of 1, the only open block is the branch's own.
     if not isinstance(connection.owner, DjangoBranch) or connection.depth != 1:
         return False
     connection.owner.check_durable_block()
@@ -696,7 +738,8 @@ def _look_up(guard: Guard, alias: str) -> Connection:
     """Return the connection for `connections[alias]`."""
     own = Connection.of_thread(alias)
     own.guard = guard
-    # In an event loop Django runs no statements, and only looks at the features of a connection.
+    # coordlib's own statements must not enlist anything. Nor must a lookup in an event loop, where Django runs no
+    # statements, and only looks at the features of a connection.
     if own.is_internal or asyncio._get_running_loop() is not None:
         return own
     last_used = _last_used.get({})
@@ -721,6 +764,9 @@ def _connection_for(own: Connection) -> Connection:
     Return the connection that the caller should use, enlisting it in the current transaction if there is one.
 
     This is normally `own`, the current thread's connection. In a hosted service, each branch has a separate connection.
+
+    Raises:
+        UsageError: The transaction uses the database on another thread, or another transaction is using `own`.
     """
     alias = own.wrapper.alias
     resources = () if alias in independent_aliases else _attached
@@ -768,13 +814,15 @@ def _guard_outside(
     """Return a context manager for running `sql` on a connection that no branch is using. See `databases.outside`."""
     transaction = find_any_transaction()
     alias = connection.wrapper.alias
+    # A job in a thread pool has no transaction, but is checked on behalf of the transaction that submitted it.
     is_plain = transaction is None and current_job.get() is None
     if (is_plain and running_batch() is None) or alias in independent_aliases:
         return nullcontext()
     dialect = Dialect.named(connection.wrapper.vendor)
     statement = describe(sql, dialect)
     resources = [resource for resource in _attached if resource.alias == alias]
-    is_beside_batch = transaction is None and running_batch() is not None  # a projection is applying its events
+    # A batch is a database transaction in which a projection applies events. Its handlers must not write elsewhere.
+    is_beside_batch = transaction is None and running_batch() is not None
     if is_beside_batch and (resources or alias in configured_aliases()):
         return beside_batch(connection.driver_connection, dialect, statement)
     if not resources:
@@ -802,11 +850,14 @@ def _is_harmless(connection: Connection, sql: object) -> bool:
     statement = _describe(connection, sql)
     if statement is PLAIN_READ:
         return True
-    # PostgreSQL reports a function's writes, but not its variables, and a bare call is likely to set one.
+    # An unknown function may write, but PostgreSQL will report that when `_end_empty_request` asks. It would not report
+    # a variable that the function has set. A bare call such as `SELECT set_tenant(7)` is likely to set one, so only a
+    # query on a table gets the benefit of the doubt.
     can_ask_server = statement.is_table_query and connection.wrapper.vendor == "postgresql"
     allowed = _HARMLESS
     if can_ask_server:
         allowed |= Impact.MAY_WRITE
+    # A setting has no name if the text does not reveal what it is or how long it lasts, so it may end at a commit.
     return statement.impact in allowed and all(setting.name for setting in statement.settings)
 
 

@@ -1,9 +1,15 @@
 """
 The setting `COORDLIB_LOCKED_TABLES`, which makes Django lock rows before the application reads them by key.
 
-The rules are in `coordlib.databases.row_locks`. This module reads the tables' keys from the models' `_meta`, and
-applies the rules from an execute wrapper on each connection. Two signal handlers also refuse to save an object that was
-loaded where its row could not be locked.
+That prevents lost updates in code that reads a row, changes it and saves it. It applies in a *locking block*, which is
+a request that may write, or a `locking_rows()` block. A read in autocommit mode or from a replica cannot keep a lock.
+The block records it as an *unlocked read*, so that a write which may depend on it can be refused.
+
+`coordlib.databases.row_locks` implements those rules for any ORM, and this module connects it to Django:
+
+* `lock_tables`, which `register_databases` calls, reads the tables' keys from the models' `_meta`.
+* `_lock_and_execute` is an execute wrapper on each connection, which applies the rules to every statement.
+* The signal handlers `_note_object` and `_check_object` refuse to save an object that an unlocked read has loaded.
 """
 
 from __future__ import annotations
@@ -25,7 +31,8 @@ from django.db.models.signals import post_init, pre_save
 
 __all__ = ["lock_tables"]
 
-_tables: dict[str, LockedTables] = {}  # by alias
+# The locked tables by alias. Every alias has an entry, so that reads from a replica are noticed too.
+_tables: dict[str, LockedTables] = {}
 _lockable: set[str] = set()  # the aliases in which rows are locked; any other may be a replica
 
 
@@ -64,7 +71,8 @@ def _lockable_aliases(aliases: Sequence[str]) -> list[str]:
     for alias in lockable:
         level = db.connections.settings[alias]["OPTIONS"].get("isolation_level")
         level_name = getattr(level, "name", level)  # it is an enum for PostgreSQL, and a string for MySQL
-        if isinstance(level_name, str):  # otherwise the first lock asks the server
+        # If the settings name no level, the server's default applies, and each locking query checks that instead.
+        if isinstance(level_name, str):
             check_isolation(level_name)
     return lockable
 
@@ -130,7 +138,8 @@ def _keys_of(meta: Any) -> list[tuple[str, ...]]:
 
 def _add_wrapper(connection: Any, **_: object) -> None:
     if _lock_and_execute not in connection.execute_wrappers:
-        connection.execute_wrappers.insert(0, _lock_and_execute)  # the application removes its own from the end
+        # Insert at the front, because Django's `execute_wrapper()` block removes the last wrapper when it ends.
+        connection.execute_wrappers.insert(0, _lock_and_execute)
 
 
 def _lock_and_execute(execute: Callable[..., Any], sql: object, parameters: Any, many: bool, context: Any) -> Any:
@@ -153,17 +162,20 @@ def _note_object(sender: Any, instance: Any, **_: object) -> None:
 
 def _check_object(sender: Any, instance: Any, using: str, **_: object) -> None:
     """
-    Refuse to save an object that a view without `atomic()` has loaded.
+    Refuse to save an object that an unlocked read has loaded, as happens in a view without `atomic()`.
 
-    The check of statements is not enough, because a model's own `save()` may open a transaction and read the row again
+    Checking the statements is not enough, because a model's own `save()` may open a transaction and read the row again
     to validate it. Those statements look like a correct update, although the object keeps its old values.
     """
     block = current_block.get()
     if block is None or not block.is_locking or id(instance) not in block.unlocked_objects:
         return
     if instance._state.adding or instance.pk is None:
-        del block.unlocked_objects[id(instance)]
+        del block.unlocked_objects[id(instance)]  # saving it inserts a new row, which erases nothing
     elif block.unlocked.isdisjoint(_tables_of(sender)) and not db.connections.settings[using]["ATOMIC_REQUESTS"]:
+        # While the table is still in `block.unlocked`, the check of statements refuses the write, so this is only
+        # needed once the table has been read again. With ATOMIC_REQUESTS, that second read is accepted, so that a view
+        # can refresh and save an object that a middleware has loaded.
         raise UsageError(
             f"this {sender.__name__} was read in autocommit mode or from a replica, where a row cannot stay locked, so "
             "saving it could erase another request's change. Load it in the atomic() block or the transaction that "
@@ -197,5 +209,5 @@ class _OrmConnection(NamedTuple):
         with self.connection.wrapper.cursor() as cursor:
             cursor.execute(sql, parameters)
             if not self.is_distributed:
-                self.connection.locked_table = table
+                self.connection.locked_table = table  # explains why a later transaction cannot use this connection
             return list(cursor.fetchall())

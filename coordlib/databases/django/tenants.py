@@ -1,11 +1,14 @@
 """
 Giving a hook the tenant that was selected on Django's connection when the hook was registered.
 
-A *hook* is a function that runs after a transaction has committed or aborted. In a *callee*, which is a service that
-has joined its caller's transaction, hooks run on another thread, and therefore on another connection.
+A *tenant* is the customer whose data a request works on, and a *hook* is a function that runs after a transaction has
+committed or aborted. The *initiator*, which began the transaction, runs its hooks on the same connection. A *callee*,
+which is a service that has joined its caller's transaction, runs them on another thread, and therefore on another
+connection. Without this module, such a hook could work on the wrong tenant's data.
 
-The tenant may be an attribute of Django's connection, as in django-tenants, or PostgreSQL's search path, its role, or a
-variable for row-level security. `SettingsRecorder` reads such settings, and `capture_tenant` applies them to the hook.
+The tenant may be an attribute of Django's connection, as in django-tenants. It may also be one of PostgreSQL's
+*settings*: the search path, the role, or a variable for row-level security. `SettingsRecorder` reads those settings
+during the transaction, and `capture_tenant` applies both kinds to the hook. The `Django` resource calls both.
 """
 
 from __future__ import annotations
@@ -39,14 +42,18 @@ _MAY_SET: Final = Impact.SETS | Impact.UNDOES | Impact.MAY_WRITE  # the kinds of
 
 class SettingsRecorder:
     """
-    The record of a branch's PostgreSQL settings at the moments when hooks were registered.
+    The record of a connection's PostgreSQL settings at the moments when one transaction registered its hooks.
 
-    They are read just before they may change, or at the end, so that any number of hooks usually cost one query.
+    Reading them for each hook would cost a query each time. So `snapshot` returns an empty dictionary, which all hooks
+    share until it is filled in. `before` fills it in just before a statement that may change a setting, and `finish`
+    does so at the end of the transaction's work. Either way, the settings are still those that the hooks were
+    registered with.
     """
 
     def __init__(self, connection: Connection, *, is_callee: bool) -> None:
         self._connection = connection
-        # An initiator's hooks get the same connection, so they need a record only once a session setting has changed.
+        # An initiator's hooks run on this same connection, so their snapshots can stay empty unless a statement changes
+        # a setting for the rest of the session.
         self._is_needed = is_callee
         # The settings to read. The server cannot list custom variables, so `before` adds them as they are set.
         self._names = {"search_path", "role", "timezone"}
@@ -58,7 +65,7 @@ class SettingsRecorder:
         return self._unread is not None and self._is_needed
 
     def snapshot(self) -> Settings:
-        """Return a dictionary that will contain the present settings by the time of the vote."""
+        """Return a dictionary that will contain the present settings, if they are needed, once `finish` has run."""
         if self._unread is None:
             self._unread = {}
         return self._unread
@@ -71,8 +78,8 @@ class SettingsRecorder:
             self._fill_snapshot()
         for setting in statement.settings:
             if setting.is_local:
-                continue
-            # If the text does not reveal the name, it may be any of the parameters.
+                continue  # it ends with the transaction, so a hook would not see it anyway
+            # In `set_config(%s, %s, false)`, for example, the text does not reveal the name, so try every parameter.
             names = [setting.name] if setting.name else self._parameters()
             self._names.update(name for name in names if isinstance(name, str) and _CUSTOM_NAME.fullmatch(name))
 
@@ -95,7 +102,7 @@ class SettingsRecorder:
         if connection.wrapper.vendor != "postgresql" or driver is None:
             return
         if driver.info.transaction_status != TransactionStatus.INTRANS:
-            return
+            return  # the query needs a transaction that is open and has not failed
         self._unread = None
         with connection.internal_use():
             for name, value in _read_settings(driver, self._names).items():
@@ -104,7 +111,11 @@ class SettingsRecorder:
 
 
 def capture_tenant(connection: Connection, settings: Settings) -> HookContext:
-    """Return a function for a `with` block that has the present tenant of `connection`, and also `settings`."""
+    """
+    Record the present tenant of `connection`, and return a function that makes a context manager for the hook.
+
+    That context manager selects the tenant and `settings`. The dictionary `settings` may be filled in after this call.
+    """
     return partial(_selected, connection.wrapper, _tenant_of(connection.wrapper), settings)
 
 
@@ -123,6 +134,7 @@ def _selected(original: Any, tenant: tuple[object, bool] | None, settings: Setti
     previous: Settings = {}  # the earlier values of the settings that `apply` has changed
 
     def apply(connection: Any, **_: object) -> None:
+        """Apply `settings` once `wrapper` is open. As a signal handler, this is also called for other connections."""
         if connection is wrapper:
             current = _read_settings(wrapper.connection, settings)
             previous.update({name: value for name, value in current.items() if value != settings[name]})
@@ -136,9 +148,11 @@ def _selected(original: Any, tenant: tuple[object, bool] | None, settings: Setti
             stack.callback(wrapper.set_tenant, *previous_tenant)
             wrapper.set_tenant(*tenant)
         if settings:
-            stack.callback(_write_settings, wrapper, previous)  # a request may get the connection next
+            # Restore the previous settings afterwards, because a request may get the connection next.
+            stack.callback(_write_settings, wrapper, previous)
             stack.callback(connection_created.disconnect, apply)
-            connection_created.connect(apply)  # most hooks never connect
+            # Most hooks never use the database, so do not connect just to apply the settings. Wait until the hook does.
+            connection_created.connect(apply)
             if wrapper.connection is not None:
                 apply(wrapper)
         yield

@@ -1,8 +1,13 @@
 """
 Giving a hook the thread-locals that the setting `COORDLIB_THREAD_LOCALS` lists.
 
-Django's middleware traditionally keeps the current tenant or user in a module's `threading.local`, as
-django-multitenant and django-crum do. Without that value, a hook's queries would silently cover every tenant.
+A *hook* is a function that runs after a transaction has committed or aborted, possibly on another thread. Django's
+middleware traditionally keeps the current customer (*tenant*) or user in a module's `threading.local`, as
+django-multitenant and django-crum do. Without that value, a hook's queries would silently cover every tenant. So a
+transaction calls `THREAD_LOCALS.capture` when a hook is registered, and restores the values while the hook runs.
+
+Version 0.3 copied thread-locals without being told which. So that an upgrade cannot lose a tenant silently, a project
+that lacks the setting is searched for thread-locals in use, and gets an error that lists them.
 """
 
 from __future__ import annotations
@@ -55,13 +60,15 @@ def _import_thread_local(path: str) -> threading.local:
 
 
 class _ThreadLocals:
-    """The `HookState` of the application's thread-locals."""
+    """The application's thread-locals, in the form that transactions expect. See `txn.frameworks.HookState`."""
 
     def capture(self) -> HookContext:
+        """Record this thread's values, and return a function that makes a context manager which restores them."""
         captured = [(local, _values_of(local)) for local in declared_thread_locals()]
         return partial(_restored, captured, threading.current_thread())
 
     def explain_undeclared(self) -> str:
+        """Return an error message if the setting is missing although a thread-local is in use, or else ""."""
         if hasattr(settings, "COORDLIB_THREAD_LOCALS"):
             return ""
         candidates = _search(_application_packages(), module_count=len(sys.modules))
@@ -93,7 +100,8 @@ def _values_of(local: threading.local) -> dict[str, Any]:
 @contextmanager
 def _restored(captured: _Values, origin: threading.Thread) -> Iterator[None]:
     """Give the current thread the values that were captured on the thread `origin`, until the block ends."""
-    # The original thread has its own values, and those of an event loop's thread are shared by all of its tasks.
+    # Change nothing on the original thread, which still has its own values. Change nothing on an event loop's thread
+    # either, because all of its other tasks would see the values too.
     if threading.current_thread() is origin or running_loop() is not None:
         yield
         return
@@ -108,10 +116,11 @@ def _restored(captured: _Values, origin: threading.Thread) -> Iterator[None]:
             vars(local).update(values)
 
 
-# --- what version 0.3 copied without a declaration; see `HookState.explain_undeclared` --------------------
+# --- the search for thread-locals that the setting should list --------------------------------------------
 
 
 def _application_packages() -> frozenset[str]:
+    """Return the top-level packages to search: those that the settings mention, and always django-multitenant."""
     paths = [*settings.INSTALLED_APPS, *settings.MIDDLEWARE, *settings.DATABASE_ROUTERS, "django_multitenant"]
     return frozenset(path.partition(".")[0] for path in paths if isinstance(path, str)) - {"coordlib", "django"}
 
@@ -133,5 +142,9 @@ def _search(packages: frozenset[str], module_count: int) -> dict[str, threading.
 
 
 def _used_to_be_copied(value: object) -> bool:
-    """Return True for a request, a model instance, or anything that cannot be closed like a connection."""
+    """
+    Return True if version 0.3 would have copied `value` to a hook.
+
+    It left out anything with a `close` method, which is probably a connection, except for requests and model instances.
+    """
     return issubclass(type(value), HttpRequest | Model) or not hasattr(type(value), "close")

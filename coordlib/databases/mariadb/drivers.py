@@ -1,4 +1,10 @@
-"""Choosing between PyMySQL and mysqlclient, either of which may be missing."""
+"""
+One interface to the two drivers for MySQL and MariaDB, either of which may be missing.
+
+A driver is identified by the name of its module: "pymysql" for PyMySQL, and "MySQLdb" for mysqlclient. An application
+can also make PyMySQL answer to the second name, with `pymysql.install_as_MySQLdb()`, so the functions here check the
+`__name__` of the module that they get. A `ServerSession` wraps an open connection, and hides which driver it is from.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +38,16 @@ def import_driver() -> ModuleType:
 
 
 def check_patches(driver: str) -> None:
-    """Record any patch that does not fit the module named `driver`."""
+    """
+    Check, without connecting, that the methods which coordlib replaces exist in the installed version of `driver`.
+
+    A mismatch is only recorded here. `coordlib.patches.check` raises the error.
+    """
     with fork.importing:
         module = import_module(driver)
         if module.__name__ == "pymysql":  # it may have been installed as MySQLdb
             for patch in pymysql_internals.PyMySQLSession.PATCHES:
+                # Some of the attributes only exist on an instance, so create one that does not connect.
                 patch.fits(module.Connection(defer_connect=True))
         else:
             for patch in MysqlclientSession.PATCHES:
@@ -44,7 +55,11 @@ def check_patches(driver: str) -> None:
 
 
 def connect(driver: str, dial: Callable[..., Any], /, **parameters: Any) -> Any:
-    """Call `dial`, which is or wraps `connect` in the module named `driver`. `connect_timeout` defaults to 5 s."""
+    """
+    Open a connection by calling `dial`, which is or wraps the `connect` function of the module named `driver`.
+
+    The parameter `connect_timeout` defaults to `CONNECT_S`.
+    """
     parameters.setdefault("connect_timeout", CONNECT_S)
     if import_module(driver).__name__ == "pymysql":  # it may have been installed as MySQLdb
         return pymysql_internals.connect(dial, **parameters)
