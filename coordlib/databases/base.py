@@ -95,8 +95,11 @@ CONNECT_S: Final = 5
 ANSWER_S: Final = 5.0
 """The timeout for work outside a transaction, such as listing or finishing prepared branches."""
 
-_LOOP_S: Final = 10.0
+_LOOP_GRACE_S: Final = 10.0
 """How long past the transaction's timeout another thread waits for the event loop of an asynchronous branch."""
+
+_SERVER_TIMEOUT_MS_MAX: Final = 2**31 - 1
+"""The longest timeout that we pass to a database, because PostgreSQL and SQLite store it as a 32-bit integer."""
 
 T = TypeVar("T")
 C = TypeVar("C")
@@ -332,7 +335,7 @@ class BranchBase(Branch[C], Generic[R, C]):
 
         The result is at least 1, because databases treat a timeout of 0 as unlimited.
         """
-        return max(1, min(math.ceil(self._remaining_s() * 1000), 2**31 - 1))
+        return max(1, min(math.ceil(self._remaining_s() * 1000), _SERVER_TIMEOUT_MS_MAX))
 
     def _watch_socket(self, descriptor: int) -> None:
         """Make the watchdog shut the socket down if the branch is still open shortly after the timeout."""
@@ -442,7 +445,7 @@ class LoopBranch(AsyncBranch[Any]):
         if asyncio._get_running_loop() is not None:
             raise FlavourError(f"the connection of {self!r} is asynchronous: await {method.__name__}()")
         # The wait needs a limit, because a loop may stop running without being closed.
-        return wait_in_loop(method(), self._loop, self._remaining_s() + _LOOP_S)
+        return wait_in_loop(method(), self._loop, self._remaining_s() + _LOOP_GRACE_S)
 
 
 # --- pools ------------------------------------------------------------------------------------------------

@@ -43,7 +43,7 @@ class ConnectionLimit:
 
     For example, suppose that the limit is 8, and that 8 holders have rank 0. Another request of rank 0 waits, but four
     requests of rank 1 are granted at once. A fifth waits for one of those four. So the highest rank never depends on a
-    lower one to finish, and each rank exceeds the limit by at most half.
+    lower one to finish, and each rank adds at most half of the limit.
 
     Args:
         permits: The limit. Use `resize` to change it.

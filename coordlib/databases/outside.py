@@ -144,7 +144,7 @@ class OutsideConnection(NamedTuple):
         """
         Check a statement of a thread pool's job, which has no transaction of its own but was submitted by one.
 
-        A plain read may run at any time. Anything else is allowed only after the submitting transaction has committed.
+        A statement that writes, locks, or would miss that transaction's writes is allowed only after it has committed.
         """
         misses_writes = self.database in job.submitter.written_databases and Impact.RELEASES_ADVISORY not in impact
         # MAY_WRITE counts as a write here. If we asked the server, as `running` does, the transaction could commit on

@@ -68,7 +68,7 @@ _WAIT_POLICIES: Final = frozenset({"skip", "nowait", "wait"})
 _CACHED_LENGTH_MAX: Final = 32 * 1024  # the plans of longer statements are not cached
 _TARGET_SEARCH_LENGTH: Final = 500  # how many characters of a write are searched for the table that it writes to
 # This ends each of our own locking queries. They pass through `LockedTables.before` too, which must skip them.
-_MARK: Final = "/* coordlib: locked table */"
+_OWN_QUERY_MARK: Final = "/* coordlib: locked table */"
 
 # By default, PostgreSQL would wait for a lock forever. So a locking query also sets these timeouts until the end of the
 # transaction, except for those that the application has already set.
@@ -242,14 +242,14 @@ class LockedTables:
         self.keys = keys
         self._parents = parents
         # A quick test for the name of any locked table, which saves analysing most statements.
-        self._mention = re.compile("|".join(map(re.escape, keys)), re.IGNORECASE)
+        self._any_table_name = re.compile("|".join(map(re.escape, keys)), re.IGNORECASE)
         self._cached_plan = lru_cache(maxsize=512)(self._plan)
 
     def before(
         self, block: LockingBlock, connection: OrmConnection, sql: str, parameters: Any, *, is_many: bool
     ) -> frozenset[str]:
         """Lock the rows that `sql` is about to read by key, and return their tables. `is_many` means `executemany`."""
-        if sql.endswith(_MARK):
+        if sql.endswith(_OWN_QUERY_MARK):
             return frozenset()
         locked: frozenset[str] = frozenset()
         if block.is_locking:
@@ -262,7 +262,7 @@ class LockedTables:
         return locked
 
     def _plan(self, sql: str, dialect: Dialect) -> _Plan:
-        if not self._mention.search(sql):
+        if not self._any_table_name.search(sql):
             return _Plan()
         statement = describe(sql, dialect)
         if statement.impact & Impact.WRITES:
@@ -371,7 +371,7 @@ def _lock(connection: OrmConnection, lookup: Lookup, parameters: Any) -> None:
         query += f" AND {_SET_TIMEOUTS}"
     # Lock the rows in the order of their keys, so that two such queries cannot deadlock.
     order = ", ".join(_quote(column, dialect) for column in lookup.key)
-    rows = connection.lock(lookup.source.table, f"{query} ORDER BY {order} FOR {mode} {_MARK}", bound)
+    rows = connection.lock(lookup.source.table, f"{query} ORDER BY {order} FOR {mode} {_OWN_QUERY_MARK}", bound)
     if rows:
         (level,) = rows[0]
         check_isolation(level)

@@ -25,7 +25,7 @@ from coordlib.api.transactions.enlisting import AutoEnlisterFinder
 from coordlib.api.transactions.migrations import finish_abandoned
 from coordlib.contrib.django import _cluster, _databases
 from coordlib.databases.django.resource import Django, attached_resources
-from coordlib.databases.listing import list_branches
+from coordlib.databases.listing import ListedBranch, list_branches
 from coordlib.errors import WaitTimeout
 
 __all__ = ["CoordlibConfig"]
@@ -47,9 +47,16 @@ def _before_migrate(using: str, **_: object) -> None:
     # A resource that the application has already registered takes precedence over one from the settings.
     by_alias = {resource.alias: resource for resource in (*configured, *attached_resources())}
     resources = {resource.name: resource for resource in by_alias.values() if _may_block(resource, using)}
-    listing = partial(list_branches, connections[using].vendor, partial(_query, using))
+    vendor = connections[using].vendor
+
+    def list_prepared() -> list[ListedBranch]:
+        return list_branches(vendor, partial(_query, using))
+
+    def register(name: str) -> Node:
+        return _register(resources[name])
+
     try:
-        finish_abandoned(resources, listing, lambda name: _register(resources[name]))
+        finish_abandoned(resources.keys(), list_prepared, register)
     except WaitTimeout as error:
         raise CommandError(str(error)) from error
 
@@ -75,8 +82,10 @@ def _query(alias: str, sql: str) -> Sequence[Sequence[Any]]:
 
 def _register(resource: Django) -> Node:
     """Register `resource` unless the application has done so, and return the node that recovers its branches."""
-    if isinstance(resource.find_transaction, AutoEnlisterFinder):
-        return resource.find_transaction.node
+    # Registering a resource replaces its `find_transaction` with an object that knows the cluster object's node.
+    finder = resource.find_transaction
+    if isinstance(finder, AutoEnlisterFinder):  # so it is registered already
+        return finder.node
     cluster = _cluster()
     cluster.resource(resource)
     return cluster._node

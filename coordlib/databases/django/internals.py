@@ -56,7 +56,7 @@ Guard = Callable[["Connection", object], AbstractContextManager[None]]
 """A function that is given a connection and a statement's SQL, and returns a context manager to run it in."""
 
 
-class _Transaction(NamedTuple):
+class _TransactionState(NamedTuple):
     """A snapshot of the attributes in which a Django connection keeps its transaction state."""
 
     in_atomic_block: bool
@@ -68,7 +68,7 @@ class _Transaction(NamedTuple):
     rollback_exc: Exception | None = None
 
 
-_read_transaction: Final = attrgetter(*_Transaction._fields)
+_read_state: Final = attrgetter(*_TransactionState._fields)
 
 
 class Connection:
@@ -105,7 +105,7 @@ class Connection:
         self.has_changes = False
         self.locked_table = ""
         self.parameters: Any = None
-        self._outer: _Transaction | None = None  # Django's state from before `enter_block`
+        self._outer: _TransactionState | None = None  # Django's state from before `enter_block`
         # The context, such as the tenant, in which each `on_commit` hook was registered. Django stores a hook as the
         # tuple (set of savepoint ids, function, robust). The same function can be registered twice, and Django rebuilds
         # the tuples after a rollback to a savepoint, so the key is the `id()` of the set.
@@ -260,7 +260,7 @@ class Connection:
                 self._origins[id(savepoint_ids)] = origin
 
         block = transaction.atomic(wrapper.alias)
-        in_block = _Transaction(in_atomic_block=True, atomic_blocks=[block], savepoint_ids=[], run_on_commit=[])
+        in_block = _TransactionState(in_atomic_block=True, atomic_blocks=[block], savepoint_ids=[], run_on_commit=[])
         self._outer = self._swap(in_block)
         catalogue.DJANGO_ENSURE_CONNECTION.apply(wrapper, ensure_connection)
         # Django's own `temporary_connection` closes a connection that it had to open, which would end the branch.
@@ -290,7 +290,8 @@ class Connection:
 
         Otherwise Django's `connect()` would discard the blocks, and `set_autocommit()` would fail.
         """
-        blocks = self._swap(_Transaction(in_atomic_block=False, atomic_blocks=[], savepoint_ids=[], run_on_commit=[]))
+        no_blocks = _TransactionState(in_atomic_block=False, atomic_blocks=[], savepoint_ids=[], run_on_commit=[])
+        blocks = self._swap(no_blocks)
         self.is_internal = True
         try:
             with self.wrapper.wrap_database_errors:
@@ -307,7 +308,8 @@ class Connection:
         The caller must have ended the request's database transaction first.
         """
         wrapper = self.wrapper
-        request = self._swap(_Transaction(in_atomic_block=False, atomic_blocks=[], savepoint_ids=[], run_on_commit=[]))
+        no_blocks = _TransactionState(in_atomic_block=False, atomic_blocks=[], savepoint_ids=[], run_on_commit=[])
+        request = self._swap(no_blocks)
         self.is_in_view = False
         try:
             wrapper.set_autocommit(True)
@@ -323,9 +325,9 @@ class Connection:
                 self.is_in_view = True
                 self._swap(request)
 
-    def _swap(self, new: _Transaction) -> _Transaction:
+    def _swap(self, new: _TransactionState) -> _TransactionState:
         """Replace the transaction state of Django's connection, and return the old one."""
-        old = _Transaction(*_read_transaction(self.wrapper))
+        old = _TransactionState(*_read_state(self.wrapper))
         vars(self.wrapper).update(zip(new._fields, new, strict=True))
         return old
 
@@ -419,7 +421,7 @@ class _WatchedCheck:
 def check_patches(alias: str) -> None:
     """Record any patch that does not fit the connections of the database `alias`, without connecting."""
     wrapper = db.connections.create_connection(alias)
-    catalogue.DJANGO_ENSURE_CONNECTION.require(wrapper, *_Transaction._fields)
+    catalogue.DJANGO_ENSURE_CONNECTION.require(wrapper, *_TransactionState._fields)
     for patch in (
         catalogue.DJANGO_CURSOR,
         catalogue.DJANGO_ENSURE_CONNECTION,

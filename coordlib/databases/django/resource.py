@@ -104,7 +104,7 @@ _MUST_CONTINUE: Final = (
 )
 """A query for whether an open transaction in PostgreSQL has writes, a snapshot or a cursor to preserve."""
 
-_IDENTITY: Final = "SELECT current_setting('search_path'), current_user::text, session_user::text"
+_SELECT_IDENTITY: Final = "SELECT current_setting('search_path'), current_user::text, session_user::text"
 """A query for the search path and the roles, which an application may have changed to select a tenant."""
 
 _LOST_TENANT: Final = (
@@ -117,7 +117,7 @@ _DECORATOR_ORDER: Final = (
     "exception ends the transaction before it becomes a response"
 )
 
-_TAKEN: Final = (
+_CONNECTION_IN_USE: Final = (
     "this thread's connection to {!r} is in use by another transaction, and Django has only one for each thread. For "
     "independent work, add a second alias for the same database to DATABASES, and mark it with "
     "coordlib.independent(alias) or use it in a transaction with propagation='requires_new'"
@@ -394,7 +394,7 @@ class Django(OrmResource[BaseDatabaseWrapper]):
             connection = Connection.of_thread(self.alias)
         connection.guard = self._guard
         if connection.owner is not None:
-            raise transaction.refuse("connection-in-use", _TAKEN.format(self.alias))
+            raise transaction.refuse("connection-in-use", _CONNECTION_IN_USE.format(self.alias))
         if connection.is_in_test_case:
             return SavepointBranch(self, connection, bqual)
         if connection.depth:
@@ -469,7 +469,9 @@ class Django(OrmResource[BaseDatabaseWrapper]):
     def _read_identity(self, driver: Any) -> object:
         """Return the search path and roles on PostgreSQL. Return None on MariaDB, where a commit resets no settings."""
         adapter = self.adapter
-        return adapter.run(adapter.wrap(driver).execute(_IDENTITY)) if isinstance(adapter, PostgreSQLBase) else None
+        if not isinstance(adapter, PostgreSQLBase):
+            return None
+        return adapter.run(adapter.wrap(driver).execute(_SELECT_IDENTITY))
 
 
 class DjangoBranch(OrmBranch[Django]):
@@ -568,9 +570,7 @@ class DjangoBranch(OrmBranch[Django]):
             )
 
     def flush_step(self) -> Do | None:
-        """
-        Return a step that collects the hooks and their settings before the commit, or None if there are none.
-        """
+        """Return a step that collects the hooks and their settings before the commit, if there are any."""
         has_work = self._connection.has_hooks or self.settings.is_pending
         return Do(self._move_hooks) if has_work and not self._is_released else None
 
@@ -786,7 +786,7 @@ def _connection_for(own: Connection) -> Connection:
             "use the ORM's async methods or sync_to_async()",
         )
     if own.owner is not None:
-        raise refusal(None, _TAKEN.format(alias))
+        raise refusal(None, _CONNECTION_IN_USE.format(alias))
     return own
 
 
@@ -815,8 +815,8 @@ def _guard_outside(
     transaction = find_any_transaction()
     alias = connection.wrapper.alias
     # A job in a thread pool has no transaction, but is checked on behalf of the transaction that submitted it.
-    is_plain = transaction is None and current_job.get() is None
-    if (is_plain and running_batch() is None) or alias in independent_aliases:
+    is_unrelated = transaction is None and current_job.get() is None
+    if (is_unrelated and running_batch() is None) or alias in independent_aliases:
         return nullcontext()
     dialect = Dialect.named(connection.wrapper.vendor)
     statement = describe(sql, dialect)

@@ -57,18 +57,18 @@ class SettingsRecorder:
         self._is_needed = is_callee
         # The settings to read. The server cannot list custom variables, so `before` adds them as they are set.
         self._names = {"search_path", "role", "timezone"}
-        self._unread: Settings | None = None  # the result of `snapshot`, until it has been filled in
+        self._unfilled: Settings | None = None  # the result of `snapshot`, until it has been filled in
 
     @property
     def is_pending(self) -> bool:
         """Whether a snapshot still has to be filled in."""
-        return self._unread is not None and self._is_needed
+        return self._unfilled is not None and self._is_needed
 
     def snapshot(self) -> Settings:
         """Return a dictionary that will contain the present settings, if they are needed, once `finish` has run."""
-        if self._unread is None:
-            self._unread = {}
-        return self._unread
+        if self._unfilled is None:
+            self._unfilled = {}
+        return self._unfilled
 
     def before(self, statement: Statement) -> None:
         """Fill in the snapshot if `statement` may change a setting, and note the custom variables that it sets."""
@@ -91,19 +91,19 @@ class SettingsRecorder:
 
     def finish(self) -> None:
         self._fill_snapshot()
-        self._unread = None
+        self._unfilled = None
 
     def _fill_snapshot(self) -> None:
         connection = self._connection
         driver = connection.driver_connection
-        snapshot = self._unread
+        snapshot = self._unfilled
         if snapshot is None or not self._is_needed:
             return
         if connection.wrapper.vendor != "postgresql" or driver is None:
             return
         if driver.info.transaction_status != TransactionStatus.INTRANS:
             return  # the query needs a transaction that is open and has not failed
-        self._unread = None
+        self._unfilled = None
         with connection.internal_use():
             for name, value in _read_settings(driver, self._names).items():
                 if value is not None:
@@ -116,7 +116,7 @@ def capture_tenant(connection: Connection, settings: Settings) -> HookContext:
 
     That context manager selects the tenant and `settings`. The dictionary `settings` may be filled in after this call.
     """
-    return partial(_selected, connection.wrapper, _tenant_of(connection.wrapper), settings)
+    return partial(_selecting_tenant, connection.wrapper, _tenant_of(connection.wrapper), settings)
 
 
 def _tenant_of(wrapper: Any) -> tuple[object, bool] | None:
@@ -125,7 +125,7 @@ def _tenant_of(wrapper: Any) -> tuple[object, bool] | None:
 
 
 @contextmanager
-def _selected(original: Any, tenant: tuple[object, bool] | None, settings: Settings) -> Iterator[None]:
+def _selecting_tenant(original: Any, tenant: tuple[object, bool] | None, settings: Settings) -> Iterator[None]:
     """Select `tenant` and `settings` on the current thread's counterpart of the connection `original`, for a block."""
     if asyncio._get_running_loop() is not None:  # a coroutine has no connection of its own
         yield
