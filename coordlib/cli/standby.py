@@ -1,16 +1,22 @@
 """
 The member that `coordlib locks run` starts on a host whose application is not running.
 
-An entrypoint script may take a lock before it starts the application, for example to migrate a database. If all hosts
-do that at once, no member is running yet, so nothing could grant the lock. The command therefore connects as a client,
-but also starts this host's member if no application keeps it running. There are two cases:
+An entrypoint script may take a lock before it starts the application, for example to migrate a database. Members
+normally run inside the application, so if all hosts do that at once, nothing could grant the lock. The command
+therefore connects as a client, but also starts this host's member if no application keeps it running. There are two
+cases:
 
 * A *cold start*: the cluster has not answered within `PROBE_SECONDS`. The command starts the member, and waits until
   the other hosts have started enough members for a quorum.
 * A *spare*: the cluster has answered. The command starts the member in the background, and does not depend on it.
 
+A member runs for as long as some started `Cluster` object on its host uses it. The *keeper* is the object that this
+module holds for that purpose. It is separate from the object that takes the lock, so that the member can outlive that
+one.
+
 The member stops when the command exits, and the application may be slow to start it again. The command therefore does
-not exit while other users of its lock depend on the member for a quorum. See ADRs 58 and 73.
+not exit while other users of its lock depend on the member for a quorum. It waits for one *turn* of each, which lasts
+until that process has acquired the lock once and released it. See ADRs 58 and 73.
 """
 
 from __future__ import annotations
@@ -41,13 +47,17 @@ PROBE_SECONDS: Final = 2.0
 """How long the cluster has to answer before this host's member is presumed to be needed for a quorum."""
 
 QUIET_SECONDS: Final = 3.0
-"""How long the lock must stay free after a cold start. A waiting client can take 2 s to notice a new member."""
+"""
+How long the lock must stay free before the command stops a member that other hosts may need.
+
+A client on another host can take 2 s to notice a new member, and can only ask for the lock after that.
+"""
 
 BOOT_SECONDS: Final = 10.0
 """How long to wait for absent members after a cold start, and the shortest wait for a quorum under `--timeout`."""
 
 LEAVE_SECONDS: Final = 12.0
-"""The interval between two members that leave while a lock is in use. A member gets 11 s to stop."""
+"""The interval between members that leave while a lock is in use. It exceeds the 11 s allowed for stopping."""
 
 REQUEST_SECONDS: Final = 1.0
 """The timeout of requests after the command has finished, when the other members may be gone at any moment."""
@@ -56,20 +66,28 @@ CLOSE_SECONDS: Final = 2.0
 """How long closing the lock's session may take. It is short, because all members may be stopping at the same time."""
 
 CHECK_SECONDS: Final = 0.25
+"""The interval at which the command polls the member or the lock while it waits."""
+
 REPORT_SECONDS: Final = 30.0
+"""The interval between the messages that explain a long wait."""
 
 
 class StandbyMember:
-    """This host's member, if the settings describe one, for as long as a command needs it. Call `close` to stop it."""
+    """
+    This host's member, if the settings describe one, for as long as a command needs it.
+
+    Take the lock inside `connect`, then call `wait_for_others`, and finally call `close` to stop the member.
+    """
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self._arguments = arguments
         self._values: dict[str, Any] = {}  # the member's settings, as keyword arguments for `Cluster`
-        self._keeper: Cluster | None = None  # once started, this cluster object keeps the member running
-        self._problem = ""  # why the member cannot be started
+        self._keeper: Cluster | None = None  # None if this command does not manage a member
+        self._problem = ""  # why the member cannot be started, or "" if no reason is known
         self._needed_since: float | None = None  # when a cold start found its quorum; None for a spare
-        self._stack = ExitStack()
-        self._is_shared = False  # another command was already keeping the member, and waits for those who need it
+        self._stack = ExitStack()  # removes the marks of `_mark_directory`
+        # True if another `locks run` was already keeping the member. That command then does the waiting for others.
+        self._is_shared = False
         if arguments.endpoints or is_client_mode(arguments.config):
             return  # this host is only a client
         if local_member_arguments(arguments):
@@ -77,7 +95,8 @@ class StandbyMember:
         try:
             self._values = member_arguments(arguments)
             values: dict[str, Any] = self._values | {"request_timeout": REQUEST_SECONDS}
-            # Create it now, so that an application that starts later is newer, and its settings take precedence.
+            # If cluster objects on one host disagree on the member's settings, the newer one wins. Create the keeper
+            # now, so that an application that starts later takes precedence over it.
             self._keeper = Cluster(**values)
         except ConfigError as error:
             self._problem = error.message  # not fatal, because a client needs none of these settings
@@ -108,6 +127,7 @@ class StandbyMember:
     # -- starting
 
     def _directory(self) -> MemberDirectory:
+        """Return the member's directory. With several shards, it is that of shard 0."""
         with fork.importing:  # only a member's host needs the storage modules
             from coordlib.node.process.directory import MemberDirectory
 
@@ -123,7 +143,7 @@ class StandbyMember:
             directory = self._directory()
             self._problem = directory.owner_problem()
             return not self._problem and directory.is_vacant()
-        except FileNotFoundError:
+        except FileNotFoundError:  # the directory does not exist yet, so nothing is using it
             return True
         except OSError as error:
             self._problem = str(error)
@@ -153,12 +173,13 @@ class StandbyMember:
         return cluster
 
     def _start_spare(self) -> None:
+        """Start the member in the background, provided that it has run in its directory before."""
         assert self._keeper is not None
         directory = self._directory()
         if not directory.has_identity():
             return  # an empty directory may belong to a one-off container, which must not join the cluster
         with suppress(StartError, OSError):  # the command does not depend on a spare
-            self._is_shared = bool(directory.attached())
+            self._is_shared = bool(directory.attached())  # `_is_vacant` has ruled out applications
             self._mark_directory()
             self._keeper.start(wait=False)
 
@@ -166,7 +187,8 @@ class StandbyMember:
         """Start the member, wait for a quorum, and return a cluster object that uses this member."""
         assert self._keeper is not None
         timeout = START_SECONDS
-        if self._arguments.wait is not None:  # the option --timeout
+        # The option --timeout also limits the wait for a quorum, but the other hosts always get time to boot.
+        if self._arguments.wait is not None:
             timeout = min(max(BOOT_SECONDS, self._arguments.wait), START_SECONDS)
         self._values.setdefault("start_timeout", timeout)
         cluster = Cluster(**self._values)
@@ -174,7 +196,7 @@ class StandbyMember:
         progress = _Progress()
 
         def report() -> None:
-            # Ask the driver, because the cluster object would start again if its start had just failed.
+            # Ask the node's driver directly. If the start has just failed, `cluster.stats()` would begin another.
             driver = cluster._node.current_driver
             if not driver:
                 return
@@ -184,15 +206,20 @@ class StandbyMember:
         self._mark_directory()
         with _repeating(report):
             cluster.start()
-        self._keeper.start(wait=False)
+        self._keeper.start(wait=False)  # so that the member keeps running after `cluster` is closed
         self._needed_since = time.monotonic()
         return cluster
 
     def _mark_directory(self) -> None:
-        """Let other commands on this host share the member, so that it does not stop when this one exits."""
+        """
+        Mark the data directory as being used by a command rather than by an application.
+
+        Other commands on this host then still find it vacant and share the member, so it does not stop when this
+        command exits.
+        """
         if "data_dir" in self._values:
             directory = self._directory()
-            with suppress(OSError):  # starting the member reports it
+            with suppress(OSError):  # starting the member will report the same problem
                 directory.make()
                 self._stack.callback(directory.mark_standby().release)
 
@@ -210,7 +237,8 @@ class StandbyMember:
         voters = _voters(keeper)
         is_spare = self._needed_since is None
         if is_spare and not voters:
-            return
+            return  # the spare does not answer, so no other host can be relying on it
+        # With the log in etcd (the setting "log"), there is no fixed list of members, so more may still arrive.
         if len(voters) == 1 and "log" not in self._values:
             quiet_seconds = 0.0  # there is no other member that could be about to ask for the lock
         elif is_spare and self._others_have_quorum(voters):
@@ -228,14 +256,17 @@ class StandbyMember:
         stay_until = time.monotonic() + quiet_seconds  # while the lock is in use, do not leave before this time
         ttl_seconds = max(keeper._member_settings.timing.session_ttl_ms / 1000, QUIET_SECONDS)
         progress = _Progress()
-        first_tokens: dict[str, int] = {}
-        # While the lock is in use, each answer moves the deadline, so that it only passes if the cluster is silent.
+        first_tokens: dict[str, int] = {}  # see `_in_first_turn`
+        # The loop ends once both of the following deadlines have passed. While the lock is in use, each answer moves
+        # `deadline` forward, so that it only passes if the cluster is silent. Once the lock is free, `deadline` is the
+        # end of the quiet period.
         deadline = time.monotonic() + ttl_seconds
+        # `boot_deadline` ends the wait for absent members. It is 0 if there is no such wait.
         boot_deadline = 0 if self._needed_since is None else self._needed_since + BOOT_SECONDS
-        was_busy = True
+        was_busy = True  # so that the quiet period also begins if the first poll finds the lock free
         while time.monotonic() < max(deadline, boot_deadline):
             if boot_deadline and all(_voters(keeper)):
-                boot_deadline = 0  # every member has arrived
+                boot_deadline = 0  # no member is known to be absent
             with suppress(CoordError):
                 others = _in_first_turn(keeper.lock(name).contenders(), first_tokens)
                 if others:
@@ -254,6 +285,7 @@ class StandbyMember:
         Return True if this member may stop now, although the lock is in use.
 
         Members leave one at a time, because otherwise two of them could each rely on the other for the quorum.
+        `once_per` ensures that, by returning True to only one command in the cluster every `LEAVE_SECONDS`.
         """
         return self._others_have_quorum(_voters(keeper)) and keeper.once_per("coordlib.standby", LEAVE_SECONDS)
 
@@ -285,9 +317,13 @@ def _voters(cluster: Cluster) -> list[bool]:
 
 def _in_first_turn(contenders: list[Contender], first_tokens: dict[str, int]) -> list[Contender]:
     """
-    Return the live contenders that have not held the lock before, and record the holders' tokens in `first_tokens`.
+    Return the live holders and waiters of a lock that have not finished their first turn.
 
-    Otherwise, a process that takes the lock in a loop would keep the command waiting for ever.
+    The command waits only for these, because a process that takes the lock in a loop would keep it waiting for ever.
+
+    Args:
+        first_tokens: For each process, the fencing token with which it was first seen holding the lock. This function
+            adds the new holders.
     """
     for contender in contenders:
         if contender.token:

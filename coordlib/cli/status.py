@@ -1,4 +1,8 @@
-"""`coordlib status`: show the status that each member reports. It works without a quorum and opens no session."""
+"""
+`coordlib status`: show the status that each member reports. It works without a quorum and opens no session.
+
+A *survey* is the set of statuses that the members reported for one shard. A cluster without shards has one survey.
+"""
 
 from __future__ import annotations
 
@@ -48,12 +52,14 @@ def run(arguments: argparse.Namespace) -> int:
             return watch(settings)
     try:
         with local_member(arguments), MonitoringClient(settings) as observer:
+            # Ask each endpoint which cluster it belongs to, so that the surveys can report hosts of other clusters.
             observer.check_hosts()
             surveys = observer.surveys()
             names_by_endpoint = observer.driver.names
     except StartError as error:
         if not arguments.json:
             raise
+        # The message is a heading followed by a bulleted list. Report each line as a problem, without its bullet.
         reasons = [line.removeprefix("  - ") for line in error.message.splitlines()]
         show(json.dumps({"cluster": settings.cluster, "members": {}, "problems": reasons}))
         return 2
@@ -79,11 +85,12 @@ def _is_healthy(surveys: list[Survey], requested: list[str | None]) -> bool:
     `requested` has the name of the member at each endpoint of the settings, or None if none was reached there.
     """
     if surveys[0].strangers:
-        return False
+        return False  # a host answers, but is not a member of this cluster
     if not all(survey.leader for survey in surveys):
         return False
     if not any(survey.silent for survey in surveys):
         return True  # every member answers, so any other endpoint in the settings belongs to a former member
+    # Some member does not answer. That is only a failure if the settings or `--endpoints` name it.
     return all(name in survey.statuses for name in requested for survey in surveys)
 
 
@@ -119,6 +126,7 @@ def _member_table(surveys: Sequence[Survey]) -> list[str]:
 
 
 def _numbers(survey: Survey, name: str) -> list[object]:
+    """Return the cells from "term" to "clients" for the member `name`, with "-" for those that it did not report."""
     status = dict(survey.statuses.get(name, {}))
     if "applied_index" in status:
         status["lag"] = survey.lag(name)

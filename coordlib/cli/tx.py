@@ -1,17 +1,27 @@
 """
-`coordlib tx`: list transactions, show unfinished ones, and record manual decisions.
+`coordlib tx`: list transactions, show unfinished ones, and record an operator's manual decisions.
 
-A transaction has a *branch* in each database or service that it used. The transaction is identified by its *gtid*, and
-a branch within it by a *bqual*. After a commit, each branch is *pending* until it has been committed too. A *heuristic*
-record says that a branch did not simply follow the decision: an operator finished it, or a database failover has made
-its fate uncertain. See `coordlib.machine.transactions`.
+Transactions use two-phase commit, and the cluster's log records their decisions. This module uses these terms:
+
+* A *branch* is a transaction's work in one database or service. A *gtid* identifies the transaction, and a *bqual*
+  identifies a branch within it. A *prepared* branch keeps its locks until it is committed or rolled back.
+* The *initiator* is the process that began the transaction. A *callee* is a service that joined it.
+* *Recovery* is the background work that finishes prepared branches if their initiator does not.
+* After a commit, each branch is *pending* until it has been committed too.
+* A *heuristic note* records that a branch did not simply follow the decision: an operator finished it, or a database
+  failover has made its fate uncertain. A branch that is still prepared after such a failover is *in doubt*.
+* *Transaction time* is the cluster's own clock, which is independent of the date. A gtid begins with the transaction
+  time at which it was created ("minted").
 
 The command asks the leader for the state in the log. A prepared branch in a database that no process is watching does
 not appear in the log. Look up its name in the database, and pass that to `tx show`.
 
 The command cannot change a decision. `resolve --abort` aborts an undecided transaction that has a prepared branch. In
-all other cases, `resolve` only records that an operator has finished a branch manually, or is about to. Recovery
-follows that record if the log no longer knows the branch, as after a database failover.
+all other cases, `resolve` only writes a heuristic note, which says that an operator has finished a branch manually, or
+is about to. Recovery follows that note if the log no longer knows the branch, as after a database failover.
+
+The file has four parts: the client and the parser, the actions that only show, those that record manual decisions, and
+the helpers that produce texts.
 """
 
 from __future__ import annotations
@@ -61,7 +71,9 @@ READ_MAX: Final = 2 * PAGE
 WINDOW_MS: Final = 1000
 """The first time span that `tx list` reads."""
 
+# This command's own reason for an unknown outcome. The cluster never sends it. See `_TxClient.state`.
 _NO_RECORD: Final = "no-record"
+# The explanation of each reason for an abort that the log can record.
 _REASONS: Final = {
     "resolved": (
         "it had no decision when its initiator gave up on a call, timed out or died, so a process recorded the abort. "
@@ -72,6 +84,7 @@ _REASONS: Final = {
     "lock-lost": "it no longer held one of its locks",
     "quota": "its writes would have exceeded one of the cluster's limits",
 }
+# The labels for the outcomes of heuristic notes that follow a failover. Other notes are labelled as manual.
 _FAILOVER_LABELS: Final = {
     IN_DOUBT: "still prepared, and unverified after a failover",
     Finish.UNVERIFIED.value: "unverified after a failover",
@@ -83,8 +96,8 @@ class _Branch(NamedTuple):
 
     gtid: bytes
     bqual: bytes
-    resource: str = ""  # empty if unknown
-    node: str = ""
+    resource: str = ""  # the name of its database or service, or "" if unknown
+    node: str = ""  # the process that prepared it, or "" if unknown
 
 
 class _PendingBranch(NamedTuple):
@@ -96,9 +109,9 @@ class _State(NamedTuple):
     """The state of one transaction as recorded in the cluster, including its outcome and unfinished branches."""
 
     gtid: bytes
-    status: TxStatus
-    reason: str
-    revision: int
+    status: TxStatus  # NONE means undecided
+    reason: str  # why it was aborted or its outcome is unknown, and otherwise ""
+    revision: int  # the log index of the decision, or 0 if there is no record of one
     is_initiator_alive: bool
     pending: tuple[_Branch, ...]
     heuristics: tuple[HeuristicRow, ...]
@@ -110,9 +123,14 @@ class _State(NamedTuple):
 
 
 class _TxClient(Client):
-    """A client with the transaction queries that `coordlib tx` needs."""
+    """
+    A client with the transaction queries that `coordlib tx` needs.
 
-    who = f"{system.user_name()} by coordlib tx"
+    Any shard may have decided a transaction. The destinations `ALL_OUTCOMES`, `ALL_LISTED` and `ALL_HIGHEST` therefore
+    send a request to every shard, and merge the replies into one.
+    """
+
+    who = f"{system.user_name()} by coordlib tx"  # the author of the heuristic notes that this command writes
 
     def tag(self) -> bytes:
         """Return the tag that identifies this cluster's branches in a database."""
@@ -121,7 +139,8 @@ class _TxClient(Client):
     def state(self, gtid: bytes, bqual: bytes | None) -> _State:
         """Return the state of a transaction. `bqual` is a branch that it has prepared, if the operator knows one."""
         report = TxReport.from_fields(self.query(Transactions.state.encode(gtid), to=ALL_OUTCOMES))
-        # Having no record proves an abort only for a transaction that is known to have prepared a branch.
+        # The log reports an old transaction without a record as aborted. That is only certain if it has prepared a
+        # branch, because a transaction that commits in one phase, without preparing, leaves no record either.
         if bqual is None and is_presumed_abort(report.status, report.revision):
             report = report._replace(status=TxStatus.UNKNOWN, reason=_NO_RECORD)
         return _State(
@@ -155,6 +174,7 @@ class _TxClient(Client):
         return TxClock(*self.query(Transactions.clock.encode(), to=ALL_HIGHEST))
 
     def now_ms(self) -> int:
+        """Return the current transaction time."""
         return self.clock().now_ms
 
     @fork.cached_property
@@ -172,9 +192,9 @@ class _TxClient(Client):
             UsageError: The text has neither form, or names a branch of another cluster.
             KeyMissing: The id belongs to a transaction that is known only to its own process.
         """
-        if text.startswith(f"{FORMAT_ID}_"):
+        if text.startswith(f"{FORMAT_ID}_"):  # a name from PostgreSQL's pg_prepared_xacts
             names = parse_postgresql_gid(self.tag(), text)
-        elif len(text) > GTRID_LENGTH:
+        elif len(text) > GTRID_LENGTH:  # a name from XA RECOVER in MySQL or MariaDB
             names = parse_xa_data(self.tag(), text)
         else:
             gtid = _parse_hex(text, "a transaction", GTID_SIZE)
@@ -301,9 +321,11 @@ def _newest(client: _TxClient, count: int, *, is_only_pending: bool) -> list[TxR
     window_ms = WINDOW_MS
     while True:
         since_ms = max(0, now_ms - window_ms)
-        # If a span is too long although 1 ms less is too short, it has to be read in full.
+        # Once the bisection has narrowed to 1 ms, no span has a suitable number of rows. `_next_window_ms` then repeats
+        # the shortest one that had too many, which has to be read in full.
         is_last_resort = window_ms == too_long_ms
         newest: deque[TxRow] = deque(maxlen=count + 1)
+        # Start after the lowest possible gtid with the timestamp `since_ms`.
         rows = client.decisions(is_only_pending=is_only_pending, after=join_gtid(since_ms, session=0, counter=0))
         is_too_long = False
         for number, row in enumerate(rows, start=1):
@@ -359,6 +381,12 @@ def _show(arguments: argparse.Namespace, client: _TxClient) -> int:
 
 
 def _in_doubt(arguments: argparse.Namespace, client: _TxClient) -> int:
+    """
+    List the pending branches and all heuristic notes, including those of branches that are in doubt.
+
+    Return the exit code 1 if there is a note, or if a transaction with a pending branch is older than
+    `IN_DOUBT_MS_MAX`.
+    """
     now_ms = client.now_ms()
     pending: list[_PendingBranch] = []
     for row in client.decisions(is_only_pending=True):
@@ -403,6 +431,7 @@ If you are sure, repeat this with --force"""
 
 
 def _resolve(arguments: argparse.Namespace, client: _TxClient) -> int:
+    """Abort the transaction if it is undecided, and otherwise record that its branches are finished manually."""
     gtid, bqual = client.parse_name(arguments.transaction)
     if arguments.branch is not None:
         bqual = _parse_hex(arguments.branch, "a branch")
@@ -453,7 +482,9 @@ def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqu
             f"    record that branch {branch.bqual.hex()} of {name} was {verb} by hand, and no longer wait for it"
             for branch in branches
         )
-        is_in_doubt = branches[0] in state.in_doubt  # then the decision does not say what should happen to it
+        # A branch in doubt is always resolved alone. The decision does not say what should happen to it, so neither
+        # choice is a contradiction.
+        is_in_doubt = branches[0] in state.in_doubt
         if _contradicts_decision(state, bqual, is_commit=arguments.is_commit) and not is_in_doubt:
             what += f"\n\nThis CONTRADICTS the decision: the transaction is {_outcome(state)}."
         raise UsageError(_NOT_FORCED.format(what=what))
@@ -503,6 +534,7 @@ def _contradicts_decision(state: _State, bqual: bytes | None, *, is_commit: bool
 
 
 def _forget(arguments: argparse.Namespace, client: _TxClient) -> int:
+    """Remove the heuristic notes of one branch, or of all the transaction's branches if none is named."""
     gtid, bqual = client.parse_name(arguments.transaction)
     if arguments.branch is not None:
         bqual = _parse_hex(arguments.branch, "a branch")
@@ -519,12 +551,19 @@ def _forget(arguments: argparse.Namespace, client: _TxClient) -> int:
 
 
 def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
-    """After a restore, raise the horizon before which a transaction without a record has an unknown outcome."""
+    """
+    Make the outcome of transactions that a restored backup may lack unknown, by raising the cluster's horizon.
+
+    The *horizon* is a transaction time. A transaction from before it that has no record counts as unknown instead of
+    aborted, so recovery does not roll back its branches. It has to be later than every gtid that the original cluster
+    may have committed after the backup was taken.
+    """
     clock = client.clock()
     not_before_ms = 0 if arguments.not_before is None else time_ms(arguments.not_before)
     now_ms = max(clock.now_ms, wall_ms())  # the original kept running after the backup was taken
-    # The timestamp in a transaction's id is ahead of its decision by at most the maximum lifetime.
+    # A cluster can commit a gtid whose timestamp is up to `lifetime_ms` ahead of its own transaction time.
     wanted_ms = max(now_ms, not_before_ms) + clock.lifetime_ms
+    # Advance transaction time first, because `skip` refuses a horizon that is too far ahead of it.
     client.command(Transactions.catch_up.encode(now_ms), to=ALL_HIGHEST)
     replies = [client.command(Transactions.skip.encode(wanted_ms), shard) for shard in client.shards]
     horizon = _time(max(horizon_ms for horizon_ms, _is_raised in replies))
@@ -543,9 +582,14 @@ def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
 
 
 def _is_unlisted(bqual: bytes, state: _State) -> bool:
-    """Return True if `bqual` is a callee's branch that the commit decision omits, or no longer lists."""
+    """
+    Return True if `bqual` is a callee's branch that the commit decision omits, or no longer lists.
+
+    The decision omits a callee's branch if the initiator never received that callee's vote, and stops listing a branch
+    once it has finished.
+    """
     name = BranchName.unpack(bqual)
-    is_of_callee = name is not None and name.execution != 0
+    is_of_callee = name is not None and name.execution != 0  # 0 in the initiator's own branches
     is_pending = any(branch.bqual == bqual for branch in state.pending)
     return state.status is TxStatus.COMMITTED and is_of_callee and not is_pending
 
@@ -578,6 +622,7 @@ def _describe_heuristic(note: HeuristicRow) -> str:
 
 
 def _outcome(state: _State) -> str:
+    """Describe the outcome of a transaction for the operator."""
     if state.status is TxStatus.NONE:
         initiator = "is alive" if state.is_initiator_alive else "has ended, so recovery rolls back any prepared branch"
         return (
@@ -632,7 +677,7 @@ def _heuristic_json(note: HeuristicRow) -> dict[str, Any]:
 
 
 def _parse_hex(text: str, thing: str, size: int = 0) -> bytes:
-    """Parse the hexadecimal name of `thing`. A transaction id has a fixed `size` in bytes, and a branch has none."""
+    """Parse the hexadecimal name of `thing`. `size` is the number of bytes in a gtid, or 0 for a bqual of any size."""
     try:
         data = bytes.fromhex(text)
     except ValueError:

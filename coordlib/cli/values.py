@@ -22,6 +22,7 @@ def read_argument(text: str) -> str:
 
 
 def parse_json(text: str, advice: str) -> Any:
+    """Parse `text` as JSON. If it is invalid, raise a `UsageError` whose message ends with `advice`."""
     try:
         return json.loads(text)
     except (ValueError, RecursionError) as error:
@@ -37,7 +38,11 @@ def to_json(value: Any) -> str:
 
 
 def _escape_if_unprintable(character: str) -> str:
-    """Escape a character as JSON does. `show` would escape it too, but its result might not be valid JSON."""
+    """
+    Replace an unprintable character with its JSON escape.
+
+    Otherwise `show` would escape the character when it prints the text, in a form that might not be valid JSON.
+    """
     if character.isprintable():
         return character
     return json.dumps(character)[1:-1]  # without the quotes

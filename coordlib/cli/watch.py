@@ -1,4 +1,9 @@
-"""`coordlib status --watch`: the status page in a terminal."""
+"""
+`coordlib status --watch`: a live view of the cluster in a terminal, drawn with the `rich` library.
+
+It shows the same `Overview` as the status page on the web: the health, the members, and tables such as that of the
+locks.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,7 @@ def watch(settings: ClientSettings) -> int:
     with suppress(KeyboardInterrupt), closing(MonitoringClient(settings)) as observer, screen as live:
         while True:
             picture = draw(take_overview(observer, read_groups), console)
-            if live is None:
+            if live is None:  # the output is not a terminal
                 console.print(picture)
             else:
                 live.update(picture, refresh=True)
@@ -69,6 +74,7 @@ def _heading(overview: Overview) -> list[Text]:
 
 
 def _members_panel(members: list[MemberOverview]) -> Panel:
+    # A member's facts are its figures, by column title. A title that begins with ">" aligns its column to the right.
     columns = ["Name", "Role", *(f">{fact}" for fact in members[0].facts), "Endpoint"]
     rows = []
     styles = []
@@ -93,9 +99,10 @@ def _table_panels(tables: list[OverviewTable], lines_left: int) -> list[Panel]:
 
 
 def _panel(table: OverviewTable, row_count: int, styles: list[str] | None = None) -> Panel:
+    """Draw the first `row_count` rows of `table` in a frame. `styles`, if given, has a `rich` style for each row."""
     grid = Table(box=None, expand=True, pad_edge=False, header_style="dim", row_styles=styles)
     for title in table.columns:
-        is_number = title.startswith(">")
+        is_number = title.startswith(">")  # see `OverviewTable.columns`
         grid.add_column(title.lstrip(">"), justify="right" if is_number else "left", no_wrap=is_number)
     for row in table.rows[:row_count]:
         grid.add_row(*(Text(cell, no_wrap=True, overflow="ellipsis") for cell in row))

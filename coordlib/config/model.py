@@ -1,6 +1,13 @@
 """
 The settings of members and clients, which are validated individually and against each other on creation.
 
+A *member* stores the replicated state and takes part in elections, whereas a *client* only sends requests to members.
+*Node* is the word for either. The members keep the log of commands themselves, using Raft, unless the setting `log`
+puts it in etcd. A cluster can be split into *shards*, each of which is a separate Raft group on every member.
+
+The cluster classes and the command line build a `MemberSettings` or a `ClientSettings`, and pass it to the node. Both
+contain a `Timing` and a `Tuning`. The file begins with the checks of single values.
+
 Times in this module are whole milliseconds, whereas the public constructors take seconds, as the standard library does.
 Every `ConfigError` names the setting and explains how to fix it.
 """
@@ -24,6 +31,7 @@ __all__ = ["ClientSettings", "EtcdAddress", "MemberSettings", "Timing", "Tuning"
 
 T = TypeVar("T")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")
+# tcp://HOST:PORT, ipc://PATH or memory://NAME
 _ENDPOINT = re.compile(r"(tcp://(\[[0-9A-Fa-f:.]+\]|[^:/\s\[\]]+):(?P<port>\d{1,5})|ipc://.+|memory://.+)\Z")
 # HOST[:PORT], where an IPv6 address is in brackets.
 _SERVER = r"(\[[0-9A-Fa-f:.]+\]|[\w.-]+)(?::(\d{1,5}))?"
@@ -32,6 +40,7 @@ _ETCD_URL = (
     r"etcd(?P<tls>s?)://((?P<user>[^:@/?]+)(:(?P<password>[^@/?]*))?@)?"
     rf"(?P<servers>{_SERVER}(, ?{_SERVER})*)(?P<path>/[^@?:,\s]*)?(\?(?P<options>[^@]*))?"
 )
+# The options of an etcd URL. Each is also a field of `EtcdAddress`.
 _ETCD_FILES = ("ca_file", "cert_file", "key_file", "password_file")
 MEMBERS_MAX = 15
 TRANSACTION_TIMEOUT_MS_MAX = 600_000
@@ -97,10 +106,15 @@ def check_secrets(value: object) -> tuple[str, ...]:
 
 
 def milliseconds(seconds: object, setting: str, *, low: int = 1, high: int = 86_400_000) -> int:
-    """Validate a setting that is given in seconds, and return it in milliseconds. `low` and `high` are in ms."""
+    """
+    Validate a setting that is given in seconds, and return it in milliseconds.
+
+    `low` and `high` are the inclusive limits in milliseconds. By default, they allow 1 ms to one day.
+    """
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
         raise ConfigError(f"{setting} must be a number of seconds; got {seconds!r}")
-    can_be_rounded = abs(seconds) < 1e9  # False for NaN and infinity, which then fail the check of the range
+    # `round` raises for NaN and infinity. They and other huge values become -1, which fails the check of the range.
+    can_be_rounded = abs(seconds) < 1e9
     value = round(seconds * 1000) if can_be_rounded else -1
     if not low <= value <= high:
         raise ConfigError(f"{setting} must be between {low / 1000:g} and {high / 1000:g} seconds; got {seconds!r}")
@@ -120,6 +134,16 @@ class Timing:
     The timeouts and intervals of a cluster. All members should use the same values.
 
     The defaults suit a single data centre, where a failed leader is replaced in less than a second.
+
+    Attributes:
+        heartbeat_ms: The interval between the leader's heartbeats.
+        election_ms_min: The shortest time that a member waits without a leader before it starts an election.
+        election_ms_max: The longest such time. Each wait is chosen at random between the two.
+        session_ttl_ms: How long a process can be out of contact before its session expires and it loses its locks.
+        drift_percent: The maximum difference between the rates of the hosts' clocks.
+        request_timeout_ms: How long a call waits for the cluster.
+        start_timeout_ms: How long `start()` waits.
+        transaction_timeout_ms: The default time after which a transaction is aborted.
     """
 
     heartbeat_ms: int = 50
@@ -156,6 +180,7 @@ class Timing:
 
     @property
     def keep_alive_ms(self) -> int:
+        """The interval at which a session is renewed. Several renewals fit in one TTL, so a lost one does no harm."""
         return self.session_ttl_ms // 4
 
     @classmethod
@@ -170,6 +195,7 @@ class Timing:
         start_timeout: float,
         transaction_timeout: float,
     ) -> Timing:
+        """Build a `Timing` from the public settings, whose times are in seconds."""
         try:
             low, high = election_timeout
         except (TypeError, ValueError):
@@ -196,10 +222,14 @@ class Tuning:
     Settings that may differ between nodes: the leadership priority, and the sizes of queues, batches and snapshots.
 
     The default sizes suit all applications. Tests use small values in order to reach each limit.
+
+    Below, a *command* is a request that changes the replicated state, and a *query* is one that only reads it.
     """
 
     priority: int = 1
     """The member with the highest priority leads. A member with priority 0 leads only while no other member can."""
+
+    # -- requests, and the work that they cause
 
     requests_pending_max: int = 8192
     """
@@ -211,7 +241,8 @@ class Tuning:
     """
     The maximum number of commands in flight from this process.
 
-    Further ones wait. Must be below `Limits.replies_max`.
+    Further ones wait. This must be below `Limits.replies_max`, the number of replies that the cluster remembers for a
+    session.
     """
     queries_unanswered_max: int = 128
     """The maximum number of queries in flight from this process to the leader. Further ones wait."""
@@ -220,14 +251,14 @@ class Tuning:
     queued_size_bytes_max: int = 32 << 20
     """The limit on each kind of waiting work on a member, of which one client may use half. Further work is refused."""
     unconfirmed_size_bytes_max: int = 64 << 20
-    """The maximum total size of a member's replies that clients have not confirmed. Further queries wait."""
+    """The maximum total size of a member's replies whose receipt is not confirmed yet. Further queries wait."""
     unapplied_size_bytes_max: int = 2 << 20
     """Once the leader's unapplied commands reach this total size, all but the smallest commands have to wait."""
     calls_pending_max: int = 8192
     """
-    The limit on unanswered service calls, for each of sent, forwarded and received.
+    The maximum number of unanswered service calls.
 
-    Further calls raise `Overloaded`.
+    It applies separately to the calls that a node has sent, forwarded and received. Further calls raise `Overloaded`.
     """
     clients_max: int = 20_000
     """
@@ -237,14 +268,18 @@ class Tuning:
     """
     requests_held_max: int = 20_000
     """
-    The limit on requests queued until a new leader is ready, and on reads being confirmed.
+    The maximum length of each of two queues on the leader. Further requests are refused.
 
-    Further ones are refused.
+    One queue has the requests that wait until a newly elected leader is ready. The other has the reads that wait for
+    confirmation that this member still leads.
     """
     lock_waits_max: int = 100_000
     """The maximum number of lock requests waiting on the leader. Further requests raise `Overloaded`."""
     local_waits_max: int = 100_000
     """The maximum number of client watches waiting on a member for changes. Further watches raise `Overloaded`."""
+
+    # -- batches
+
     expire_batch_max: int = 256
     """The maximum number of sessions that one log entry expires. The rest are expired by the next entry."""
     replies_max: int = 1000
@@ -253,6 +288,8 @@ class Tuning:
     """The maximum number of entries that the node applies before it checks for input again."""
     apply_batch: int = 64
     """The number of entries that a follower without watches collects before applying them. It waits at most 100 ms."""
+
+    # -- maps and events
 
     scan_items_max: int = 4096
     """The maximum number of items in one page of a map scan."""
@@ -263,7 +300,7 @@ class Tuning:
     """
     The size limit for all eventual maps in this process, including remembered deletions.
 
-    Beyond it, writes are refused.
+    Beyond it, writes are refused. An eventual map is replicated by gossip between the nodes, instead of by the log.
     """
     eventual_memory_ms: int = 3 * 24 * 3600 * 1000
     """
@@ -274,6 +311,8 @@ class Tuning:
 
     etcd_events_limit: int = 64 << 20
     """The maximum total size in bytes of the retained events, if the log is in etcd. Further appends are refused."""
+
+    # -- snapshots
 
     snapshot_entries: int = 20_000
     """The number of log entries between snapshots. It grows in proportion to the state once that exceeds 8 MiB."""
@@ -289,10 +328,16 @@ class Tuning:
     chunk_size_bytes: int = 256 * 1024
     """The size of the chunks in which snapshots are written and sent."""
 
+    # -- replication of the log
+
     append_entries_max: int = 1024
     """The maximum number of entries in one AppendEntries message. The rest go into the next message."""
     spare_batch_ms: int = 50
-    """How long entries are batched for a follower that is not needed for commits. With 0, they are sent immediately."""
+    """
+    How long entries are batched for a *spare* follower, without which the leader has a quorum for its commits.
+
+    With 0, they are sent immediately.
+    """
     probe_size_bytes_max: int = 1 << 16
     """The maximum size of the entries in an AppendEntries message to a follower whose log position is not known yet."""
     inflight_messages_max: int = 64
@@ -304,7 +349,7 @@ class Tuning:
     uncommitted_size_bytes_max: int = 32 << 20
     """The maximum total size of uncommitted entries. Further commands raise `Overloaded`."""
     committed_entries_max: int = 4096
-    """The maximum number of committed entries that the consensus layer hands over at a time."""
+    """The maximum number of committed entries that the log passes on at a time, to be applied."""
 
     def __post_init__(self) -> None:
         if type(self.priority) is not int or not 0 <= self.priority <= 100:
@@ -319,7 +364,7 @@ class Tuning:
 class EtcdAddress:
     """The parsed form of the etcd URL in the `log` setting. Its `str` and `repr` omit the password."""
 
-    servers: tuple[tuple[str, int], ...]
+    servers: tuple[tuple[str, int], ...]  # (host, port)
     prefix: bytes
     """The prefix of all keys. It consists of the URL's path (by default /coordlib), the cluster name and a slash."""
     has_tls: bool = False
@@ -353,6 +398,7 @@ class EtcdAddress:
             raise ConfigError("log names certificates, but etcd:// has no TLS: write etcds://")
         if "key_file" in files and "cert_file" not in files:
             raise ConfigError("log has a key_file: give its cert_file, too")
+        # A user needs exactly one source of its password, and without a user there must be none.
         password_count = [bool(password), "password_file" in files].count(True)
         expected_count = 1 if user else 0
         if password_count != expected_count:
@@ -379,7 +425,7 @@ class EtcdAddress:
 
 
 def _parse_etcd_servers(text: str) -> tuple[tuple[str, int], ...]:
-    """Return the host and port of each server in an etcd URL."""
+    """Return the host and port of each server in an etcd URL. The port defaults to 2379, as in etcd."""
     servers = [(host.strip("[]"), int(port or 2379)) for host, port in re.findall(_SERVER, text)]
     if not all(0 < port < 65536 for _host, port in servers):
         raise ConfigError("log: a port must be between 1 and 65535")
@@ -401,7 +447,27 @@ def _parse_etcd_files(options: str) -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberSettings:
-    """The configuration of one member, including its name, its data directory and the endpoints of all members."""
+    """
+    The configuration of one member, including its name, its data directory and the endpoints of all members.
+
+    Attributes:
+        cluster: The name of the cluster.
+        node: The name of this member.
+        members: The endpoint of each member, by name.
+        secrets: The cluster's secrets, newest first. There are several only while one replaces another.
+        data_dir: The directory for the member's files. It is None if the log is in etcd, and may be None for the only
+            member of a cluster.
+        bind: The address to listen on, or None to listen on the member's own endpoint.
+        bootstrap: Whether to form a new cluster without waiting for more than a quorum of its members.
+        reads: How the leader makes sure that it still leads before it answers a read: by its "lease", or by asking a
+            "quorum".
+        segment_size_bytes: The size of the files into which the log is divided on disk.
+        group: The number of the shard's Raft group, on the wire and on disk. See `sharding.group_of`.
+        log: The URL of an `EtcdAddress`, or "" if the members keep the log.
+        is_restart: True if the member has run before, so that it must rejoin its cluster instead of forming a new one.
+        runtime_dir: If the log is in etcd, the temporary directory that replaces `data_dir` as the member's
+            `directory`. It is "" until `with_directory` fills it in.
+    """
 
     cluster: str
     node: str
@@ -415,10 +481,10 @@ class MemberSettings:
     timing: Timing = field(default_factory=Timing)
     tuning: Tuning = field(default_factory=Tuning)
     segment_size_bytes: int = 16 * 1024 * 1024
-    group: int = 0  # Raft group number, on the wire and on disk; see `sharding.group_of`
-    log: str = field(default="", repr=False)  # an `EtcdAddress` URL, or "" if the members keep the log
-    is_restart: bool = False  # it has run before, so it must rejoin its cluster, not form a new one
-    runtime_dir: str = ""  # see `with_directory`
+    group: int = 0
+    log: str = field(default="", repr=False)
+    is_restart: bool = False
+    runtime_dir: str = ""
 
     def __post_init__(self) -> None:
         check_name(self.cluster, "cluster")
@@ -472,7 +538,7 @@ class MemberSettings:
 
         `node` and `members` may be empty, in which case they are filled in when the member starts.
         """
-        EtcdAddress.parse(self.log, self.cluster)
+        EtcdAddress.parse(self.log, self.cluster)  # raises if the URL is malformed
         if self.data_dir is not None or self.bootstrap:
             raise ConfigError(
                 "a member with its log in etcd has neither data_dir nor bootstrap: remove them. If the "
@@ -517,6 +583,7 @@ class MemberSettings:
         return replace(self, runtime_dir=self._find_runtime_dir(create=True)) if self.log else self
 
     def _find_runtime_dir(self, *, create: bool) -> str:
+        """Return the runtime directory. This user's processes find the same one if they describe the same member."""
         address = EtcdAddress.parse(self.log, self.cluster)
         identity = repr((sorted(address.servers), address.prefix, self.node or self.bind)).encode()
         name = f"coordlib-{os.geteuid()}-{sha256(identity).hexdigest()[:16]}"
@@ -557,11 +624,11 @@ class MemberSettings:
         """Return the settings for a client that runs on the same host as this member."""
         others = [endpoint for member, endpoint in self.members.items() if member != self.node]
         if not others and self.members:
-            others = [self.endpoint]
+            others = [self.endpoint]  # this is the only member, so fall back on its own network port
         return ClientSettings(
             cluster=self.cluster,
-            # During a secret rotation, the local socket accepts only the newest secret. The other members, and this
-            # member's network port, accept both.
+            # The local socket alone is not enough, because during a rotation of the secret it accepts only the newest
+            # one. The network ports accept the older ones too. `dict.fromkeys` removes duplicates.
             endpoints=tuple(dict.fromkeys((self.local_endpoint, *others))),
             secrets=self.secrets,
             transport=self.transport,
@@ -584,10 +651,11 @@ class ClientSettings:
     endpoints: tuple[str, ...]
     secrets: tuple[str, ...] = field(repr=False)
     transport: str = "zmq"
-    name: str = ""
+    name: str = ""  # identifies the client to the members
     timing: Timing = field(default_factory=Timing)
     tuning: Tuning = field(default_factory=Tuning)
-    group: int | None = None  # None means the group of shard 0, as reported by the members
+    # The number of the Raft group to talk to. None means the group of shard 0, whose number the members report.
+    group: int | None = None
 
     def __post_init__(self) -> None:
         check_name(self.cluster, "cluster")
@@ -602,7 +670,8 @@ class ClientSettings:
         """
         Return the settings for a client of shard `index` out of `count`.
 
-        `self.endpoints` must contain the members' base ports, not local sockets.
+        `self.endpoints` must be the members' configured endpoints, from which those of the other shards are derived.
+        It must not contain local sockets.
         """
         endpoints = tuple(endpoint_of(endpoint, index) for endpoint in self.endpoints)
         return replace(self, endpoints=endpoints, group=group_of(index, count))

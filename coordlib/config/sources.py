@@ -4,6 +4,9 @@ The table of all settings, and the code that reads them from arguments, a TOML f
 The sources take precedence in that order, and command-line options count as arguments. This module only converts
 values, which the classes in `coordlib.config.model` then validate.
 
+The cluster classes and the command line call `load_member` for a process that runs a member of the cluster. For a
+process that only connects to members, they call `load_client` and then `make_client_settings`.
+
 Two settings are shorthands, which are expanded after the sources have been merged. `secret_file` becomes `secret`, and
 `local_dir` becomes all the settings of a single-member cluster for development.
 """
@@ -96,6 +99,7 @@ class Setting(NamedTuple):
     """The default value, or None if there is none or it depends on the context."""
 
 
+# The columns are the type, the roles, the help text and the default. See `Setting`.
 SETTINGS: Final = {
     "mode": Setting(MODE, frozenset(), None),
     "cluster": Setting(TEXT, BOTH, "name of the cluster"),
@@ -124,15 +128,19 @@ SETTINGS: Final = {
     "transaction_timeout": Setting(NUMBER, BOTH, "default number of seconds until a transaction is aborted", 5.0),
 }
 
-# Each of these groups lists alternative ways to say the same thing. If a source has any setting of a group, the whole
-# group is ignored in sources with lower precedence.
+# Each of these two groups lists alternative ways to say the same thing. If a source has any setting of a group, the
+# whole group is ignored in sources with lower precedence. For example, --secret-file overrides COORDLIB_SECRET.
+# `_ADDRESSES` is such a group only for a client, because a member can have both `members` and `log`.
 _SECRET: Final = ("secret", "secret_file")
 _ADDRESSES: Final = ("endpoints", "members", "log")
 
+# The settings whose values `check_data_path` checks.
 _DIRECTORIES: Final = ("data_dir", "local_dir")
 
+# The settings that describe a real cluster, and therefore cannot be combined with `local_dir`.
 NOT_WITH_LOCAL_DIR: Final = ("cluster", "node", "data_dir", "bind", *_SECRET, *_ADDRESSES)
 
+# The arguments of `Timing.from_seconds`.
 _TIMES: Final = (
     "heartbeat",
     "election_timeout",
@@ -142,6 +150,7 @@ _TIMES: Final = (
     "start_timeout",
     "transaction_timeout",
 )
+# `SETTINGS` has no default for `start_timeout`, because that differs between clients, members and commands.
 _CLIENT_DEFAULTS: Final = {name: row.default for name, row in SETTINGS.items()} | {"start_timeout": 10.0}
 
 # The variables that Kubernetes sets for a Service. See `_is_service_link`.
@@ -149,15 +158,16 @@ _SERVICE_LINK: Final = re.compile(
     r"COORDLIB(_.+)?_(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)\Z"
 )
 
-# Syntax that a shell would have expanded or removed. It can be in the middle of a path, if the application has put
-# another directory in front.
+# Syntax that a shell would have expanded or removed, by its description in the error message. Quotes and ~ are also
+# found in the middle of a path, as in /app/~/data, in case the application has put a directory in front.
 _SHELL_SYNTAX: Final = {
     "literal quotes": re.compile(r"""^["']|"$|/(["']).*\1(/|$)"""),
     "an unexpanded ~": re.compile(r"^~|/~(/|$)"),
     "an unexpanded variable": re.compile(r"^\$"),
 }
 
-# This lists coordlib's own files instead of `*`, in case the directory also contains files of the application.
+# The .gitignore of a `local_dir`. It lists coordlib's own files instead of `*`, in case the directory also contains
+# files of the application.
 _GITIGNORE: Final = "# Created by coordlib.\n/.gitignore\n/data/\n/endpoint*\n/secret\n"
 
 FilePath = str | os.PathLike[str]
@@ -192,6 +202,8 @@ def load_member(
     values = _load(MEMBER, [_SECRET], arguments, path, environment)
     required = ["cluster"] if "log" in values else ["cluster", "node", "members"]
     _require(values, required)
+    # Warn if the data directory is relative and came from the environment, which processes with different working
+    # directories may share.
     variables = os.environ if environment is None else environment
     directory = variables.get(variable_of("data_dir"))
     if directory and directory == values.get("data_dir") and not os.path.isabs(directory):
@@ -199,7 +211,7 @@ def load_member(
     return values
 
 
-@cache  # a command loads its settings several times
+@cache  # warn only once, although a command loads its settings several times
 def _warn_of_relative_directory(directory: str, resolved: str) -> None:
     log.warning(
         "COORDLIB_DATA_DIR is the relative path %r, so the data is in %s. A process with another working directory "
@@ -259,6 +271,7 @@ def make_client_settings(given: Mapping[str, Any], name: str) -> ClientSettings:
         ConfigError: A setting is invalid or conflicts with another setting.
     """
     values: dict[str, Any] = {**_CLIENT_DEFAULTS, **given}
+    # Without `endpoints`, a client connects to the endpoints in `members`.
     endpoints = given.get("endpoints", given.get("members", {}).values())
     if not endpoints and "log" in given:
         raise ConfigError(
@@ -278,6 +291,9 @@ def make_client_settings(given: Mapping[str, Any], name: str) -> ClientSettings:
 
 
 def timing_of(values: Mapping[str, Any]) -> Timing:
+    """
+    Build a `Timing` from the times in `values`. Other keys are ignored, and missing times get a client's defaults.
+    """
     return Timing.from_seconds(**{name: values.get(name, _CLIENT_DEFAULTS[name]) for name in _TIMES})
 
 
@@ -297,7 +313,8 @@ def convert(name: str, value: object, where: str) -> Any:
     Convert `value`, which is either text or a TOML value, to the type of the setting `name`.
 
     Raises:
-        ConfigError: The value is malformed. The message begins with `where`.
+        ConfigError: The value is malformed. The message begins with `where`, which names the value's origin,
+            such as an environment variable.
     """
     kind = SETTINGS[name].kind
     if type(value) in kind.toml_types:
@@ -343,7 +360,7 @@ def _load(
     environment: Mapping[str, str] | None,
 ) -> dict[str, Any]:
     """Merge the settings of `role` from all sources, then expand `local_dir` and `secret_file`."""
-    names = [name for name, setting in SETTINGS.items() if role <= setting.roles]
+    names = [name for name, setting in SETTINGS.items() if role <= setting.roles]  # a test for a subset
     values = _merge(names, groups, arguments, path, environment)
     for name in values.keys() & _DIRECTORIES:
         check_data_path(values[name], f"{name} ({variable_of(name)})")
@@ -381,9 +398,11 @@ def _local_cluster(directory: str) -> dict[str, Any]:
                 file.write(_GITIGNORE)
             with tempfile.NamedTemporaryFile(dir=directory, buffering=0) as draft, suppress(FileExistsError):
                 draft.write(generate_secret(os.urandom).encode())
-                os.link(draft.name, secret_file)  # atomic, so all processes read the same secret
+                # The link appears with its full content, and fails if another process was first. All processes
+                # therefore read the same secret.
+                os.link(draft.name, secret_file)
         if not ownership.is_root():  # root may access any user's cluster
-            ownership.check_not_planted(secret_file)
+            ownership.check_not_planted(secret_file)  # in a place like /tmp, another user may have put it there
     except OSError as exc:
         advice = ownership.chown_advice(exc, directory)
         raise ConfigError(f"cannot write to local_dir {directory}: {exc.strerror or exc}{advice}") from exc
@@ -408,7 +427,8 @@ def _require(values: Mapping[str, object], names: Iterable[str]) -> None:
 
 def _read_environment(environment: Mapping[str, str], names: Container[str]) -> dict[str, Any]:
     """Read the settings in `names` from COORDLIB_* variables. Empty variables are treated as unset."""
-    # `Cluster.asgi` reads the first of these, and `coordlib locks run` sets the second.
+    # Two variables are not settings, but must not be rejected as misspelt ones. `Cluster.asgi` reads
+    # COORDLIB_HTTP_TOKEN, and `coordlib locks run` sets COORDLIB_LOCK_TOKEN.
     known = ["http_token", "lock_token", *SETTINGS]
     values = {}
     for variable, text in environment.items():
@@ -459,6 +479,7 @@ def _read_file(path: str, names: Container[str]) -> dict[str, Any]:
 
 
 def _read_secrets(path: str) -> list[str]:
+    """Read a secret file, which has one secret per line. Blank lines and lines that begin with # are skipped."""
     try:
         with open(path, encoding="utf-8") as file:
             return [line.strip() for line in file if line.strip() and not line.startswith("#")]
@@ -468,7 +489,11 @@ def _read_secrets(path: str) -> list[str]:
 
 
 def _did_you_mean(unknown: str, known: Iterable[str], spell: Callable[[str], str]) -> str:
-    """Return a hint that suggests the closest match for `unknown`, or lists all known names if none is close."""
+    """
+    Return a hint that suggests the closest match for `unknown`, or lists all known names if none is close.
+
+    `spell` converts a name to the form that the user writes, such as that of an environment variable.
+    """
     with fork.importing:
         import difflib  # only for an error
 

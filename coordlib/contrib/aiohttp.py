@@ -1,7 +1,9 @@
 """
 A middleware for aiohttp's client that propagates the current transaction to the listed services.
 
-See docs/guide/transactions.md.
+A request to one of those services takes part in the transaction. The *call* is coordlib's record of one such request.
+It provides the header that names the transaction, and receives the service's *vote* from the response, which says
+whether the service can commit. See docs/guide/transactions.md.
 """
 
 from __future__ import annotations
@@ -30,7 +32,11 @@ REQUEST: Final = Patch(
 )
 
 _exported: Final[set[aiohttp.ClientRequest]] = set()
-"""The requests that are waiting for a vote. A second `ClientMiddleware` on their session must leave them alone."""
+"""
+The requests that already carry a transaction header, and are waiting for their response.
+
+If a request passes through a second `ClientMiddleware`, that one must neither remove nor replace the header.
+"""
 
 
 class ClientMiddleware:
@@ -69,9 +75,9 @@ class ClientMiddleware:
     ) -> aiohttp.ClientResponse:
         if request in _exported:
             return await handler(request)
-        request.headers.popall(HEADER, None)
+        request.headers.popall(HEADER, None)  # a header that was copied from another request must not be sent
         call = await self._origins.aexport(request.method, str(request.url))
-        if call is None:
+        if call is None:  # there is no transaction, or the URL belongs to none of the services
             return await handler(request)
         request.headers[HEADER] = call.header
         _exported.add(request)
@@ -81,7 +87,8 @@ class ClientMiddleware:
                     response = await handler(request)
         finally:
             _exported.discard(request)
-            request.headers.popall(HEADER, None)  # responses and errors refer to these headers
+            # The response or the error refers to these headers, and would expose the transaction header.
+            request.headers.popall(HEADER, None)
         try:
             receive_response(call, response.status, response.headers.get(VOTE_HEADER))
             _limit_reads(response, call.timeout)
@@ -104,6 +111,7 @@ def _keep_middleware(original: Function) -> Function:
 
     async def request(session: aiohttp.ClientSession, *arguments: Any, **options: Any) -> Any:
         given = options.get("middlewares")
+        # `_middlewares` is private to aiohttp. If it is missing, `require` records that the patch does not fit.
         if given is not None and REQUEST.require(session, "_middlewares"):
             of_session = session._middlewares or ()
             ours = [middleware for middleware in of_session if isinstance(middleware, ClientMiddleware)]

@@ -1,4 +1,9 @@
-"""Alembic integration: finish abandoned branches before a migration. This module only needs SQLAlchemy."""
+"""
+Alembic integration: finish abandoned branches before a migration. This module only needs SQLAlchemy.
+
+A *branch* is a distributed transaction's work in one database. Once it is *prepared* for the two-phase commit, it keeps
+its locks even if its process dies, so a migration of the same tables would wait for ever.
+"""
 
 from __future__ import annotations
 

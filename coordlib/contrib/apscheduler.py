@@ -1,12 +1,14 @@
 """
 An APScheduler 3 executor that lets many processes share one schedule without running a job twice.
 
-Every scheduler submits every run according to its own clock. A background thread of the executor then claims the run
-(see `Runs`) once it is due according to the cluster's clock and the underlying executor has capacity for it. The
-scheduler itself therefore never waits for the cluster.
+A *run* is one scheduled execution of a job. A replicated map has a *record* of each job's last run (see `Runs`). To
+*claim* a run is to replace that record, which only one process can do. A process that claims a run but cannot start it
+*gives it back*, by restoring the old record, so that another process can claim it. A run's *grace time* is how late it
+may still start, which APScheduler calls `misfire_grace_time`.
 
-A *run* is one scheduled execution of a job. To *claim* it is to record it in a replicated map, which only one process
-can do. A process that claims a run but cannot start it *gives it back*, so that another process can claim it.
+`OnceExecutor` does not execute jobs itself, but wraps an ordinary *underlying executor*. Every scheduler submits every
+run according to its own clock. A background thread then claims the run once it is due according to the cluster's clock
+and the underlying executor has capacity for it. The scheduler itself therefore never waits for the cluster.
 """
 
 from __future__ import annotations
@@ -49,18 +51,23 @@ log = logging.getLogger("coordlib")
 POLL_SECONDS: Final = 0.1
 # How long we keep a run that another process claimed, in case it is given back.
 GIVE_BACK_SECONDS: Final = 2.0
-WAITING_MAX: Final = 10_000  # runs per job; beyond this, the oldest is reported as missed
+# The maximum number of waiting runs per job. Beyond it, the oldest is reported as missed.
+WAITING_MAX: Final = 10_000
 # How long a job's record is kept after the time of its next run, so that the records of finished jobs expire.
 RECORD_KEPT: Final = timedelta(days=7)
 
 
 @dataclass(eq=False)
 class _Run:
-    """A run of a job that the scheduler has submitted. `due_at`, `busy_since` and `lost_at` use the monotonic clock."""
+    """
+    A run of a job that the scheduler has submitted.
+
+    `due_at`, `busy_since` and `lost_at` use the monotonic clock. The last two are infinite until their event happens.
+    """
 
     job: Job
-    time: datetime
-    is_extra: bool  # requested in this process, in addition to the trigger's runs
+    time: datetime  # when the run is scheduled
+    is_extra: bool  # requested in this process, outside the job's schedule; see `_note_extra_run`
     grace_seconds: float  # what was left of `misfire_grace_time` on submission
     due_at: float  # the time of submission, or later if this host's clock is ahead
     busy_since: float = math.inf  # when the underlying executor first had no capacity for the run
@@ -99,7 +106,8 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
 
     def start(self, scheduler: Any, alias: str) -> None:
         uwsgi.check_threads_are_safe()
-        if self._thread.is_alive():  # after `shutdown(wait=False)`
+        # If the scheduler is restarted after `shutdown(wait=False)`, the previous thread may still be running.
+        if self._thread.is_alive():
             self._thread.join()
         self._loop: asyncio.AbstractEventLoop | None = None  # the scheduler's event loop, if it has one
         super().start(scheduler, alias)
@@ -108,9 +116,13 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         self._alias = alias
         self._extra_times: dict[str, datetime] = {}  # keyed by job id; see `_note_extra_run`
         scheduler.add_listener(self._note_extra_run, EVENT_JOB_MODIFIED)
+
+        # Runs pass from the scheduler's thread to the background thread through `_submitted`, and then stay in
+        # `_waiting`. Both identify a job by its key in the map of records, which is its id, shortened if necessary.
         self._submitted: queue.SimpleQueue[tuple[str, list[_Run]]] = queue.SimpleQueue()
-        self._waiting: dict[str, list[_Run]] = {}  # keyed by job; only used by the background thread
-        self._stop_at = math.inf  # after `shutdown`, the monotonic time at which waiting runs are given up
+        self._waiting: dict[str, list[_Run]] = {}  # only used by the background thread
+        # The monotonic time at which waiting runs are given up. It is infinite until `shutdown` is called.
+        self._stop_at = math.inf
         self._thread = DaemonThread(self._work, name="coordlib-apscheduler")
         self._thread.start()
 
@@ -121,7 +133,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         If `wait` is true, pending runs get one more second to start before they are reported as missed.
         """
         self._scheduler.remove_listener(self._note_extra_run)
-        wait = wait and may_wait()
+        wait = wait and may_wait()  # some of coordlib's own threads must never wait for the cluster
         drains = wait and self._loop is None  # like APScheduler's own executor, never block an event loop
         drain_seconds = RETRY_SECONDS if drains else 0
         self._stop_at = time.monotonic() + drain_seconds
@@ -131,7 +143,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         self._executor.shutdown(wait)
 
     def submit_job(self, job: Job, run_times: list[datetime]) -> None:
-        if re.fullmatch("[0-9a-f]{32}", job.id):
+        if re.fullmatch("[0-9a-f]{32}", job.id):  # the form of the id that APScheduler generates if none is given
             raise UsageError(
                 f'job {job.name!r} has a random id, and would run in every process: use add_job(..., id="a name")'
             )
@@ -140,9 +152,9 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         self._do_submit_job(job, run_times)
 
     def _do_submit_job(self, job: Job, run_times: list[datetime]) -> None:
-        with suppress(RuntimeError):
+        with suppress(RuntimeError):  # only an asynchronous scheduler calls this in an event loop
             self._loop = asyncio.get_running_loop()
-        grace = job.misfire_grace_time or math.inf
+        grace = job.misfire_grace_time or math.inf  # None means that a run may start however late it is
         now = datetime.now(UTC)
         extra_time = self._extra_times.pop(job.id, None)
         runs = [
@@ -171,6 +183,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         """Receive runs and start them when they are due, until the executor is shut down."""
         pause = math.inf
         while self._stop_at == math.inf:
+            # While runs are waiting, check regularly whether another process has given one back.
             timeout = min(pause, RETRY_SECONDS) if self._waiting else None
             self._receive(timeout)
             pause = self._check_waiting_runs()
@@ -199,7 +212,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
                     runs.append(run)
                     if len(runs) > WAITING_MAX:
                         self._miss(runs, runs[0], "too many runs of the job are waiting")
-                timeout = 0
+                timeout = 0  # take the remaining submissions without waiting for more
 
     def _check_waiting_runs(self) -> float:
         """
@@ -233,7 +246,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         now = time.monotonic()
         cluster_date = self._runs.now()
         pause = math.inf
-        ready = []
+        ready = []  # the runs that are due, unclaimed and not too late
         try:
             for run in runs.copy():
                 early_seconds = (run.time - cluster_date).total_seconds()
@@ -257,7 +270,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
             if not self._claim(key, last, ready):
                 return 0  # the record has probably changed, so read it again at once
         except OUTAGES:
-            raise
+            raise  # the cluster is unavailable, which `_check_waiting_runs` handles for all jobs
         except Exception:  # as in APScheduler, one job must not stop the others
             log.exception("job %r could not be started here", key, extra={"event": "schedule.failed"})
             if not ready:
@@ -271,7 +284,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
 
     def _is_busy(self, job: Job) -> bool:
         """Return True if the underlying executor would reject or queue a run of `job` instead of starting it."""
-        running = self._executor._instances.copy()
+        running = self._executor._instances.copy()  # the number of running instances, by job id
         workers = math.inf
         if isinstance(self._executor, BasePoolExecutor):
             workers = self._executor._pool._max_workers
@@ -283,26 +296,31 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         latest = times[-1]
         job = _without_grace_time(ready[-1].job)
         ttl_seconds = _record_lifetime(job, latest).total_seconds()
-        times_to_run = [latest] if job.coalesce else times
+        times_to_run = [latest] if job.coalesce else times  # `coalesce` merges a backlog into one run
         deliver = partial(self._executor.submit_job, job, times_to_run)
         if self._loop is not None:
             deliver = partial(self._call_in_loop, self._loop, deliver)
         claim = partial(self._runs.claim, key, last, RunRecord.new(latest), deliver, ttl_seconds)
         if isinstance(self._executor, ProcessPoolExecutor):
-            return claim()  # the job is pickled, and does not use this process's session
+            # The job is pickled, so its function cannot be wrapped. It runs in another process and does not use this
+            # one's session, so `Cluster.close` need not wait for it.
+            return claim()
+        # An `Activity` is work for which `Cluster.close` waits. This one covers the claim, and the job has its own.
         with Activity(self._node.activities, ActivityKind.APPLICATION, f"job {job.id!r}") as claiming:
-            claiming.loop = self._loop
+            claiming.loop = self._loop  # the claim cannot finish while that loop is blocked
             has_begun = _record_calls(job, self._node.activities)
             is_claimed = claim()
             if is_claimed:
-                has_begun.wait(RETRY_SECONDS)  # so that `close()` sees either the claim or the running job
+                # Keep this activity until the job's has begun, or `Cluster.close` could slip in between the two.
+                has_begun.wait(RETRY_SECONDS)
             return is_claimed
 
     def _call_in_loop(self, loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
         """
         Call `function` in the scheduler's event loop, and wait for it to return.
 
-        If this raises, then `function` either was never called or raised the exception itself.
+        If this raises, then `function` either was never called or raised the exception itself. That matters because
+        the run is then given back, and must not also start here.
         """
         result: futures.Future[object] = futures.Future()
 
@@ -318,7 +336,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
             is_stopping = self._stop_at < math.inf or loop.is_closed()
             if is_stopping and result.cancel():  # cancelling fails if the call has already begun
                 break
-        result.result()
+        result.result()  # raises if the call has failed or was cancelled
 
     def _miss(self, runs: list[_Run], run: _Run, why: str) -> None:
         """Drop a run, and report it as missed in the same way as APScheduler, unless another process has claimed it."""
@@ -367,7 +385,11 @@ def _without_grace_time(job: Job) -> Job:
 
 
 def _record_calls(job: Job, activities: Activities) -> threading.Event:
-    """Make `Cluster.close` wait for the calls of `job`. Return an event that is set when the first one has begun."""
+    """
+    Wrap the function of `job`, so that `Cluster.close` waits for each call of it.
+
+    Return an event that is set when the first call has begun.
+    """
     function = job.func
     name = f"job {job.id!r}"
     has_begun = threading.Event()
@@ -376,7 +398,7 @@ def _record_calls(job: Job, activities: Activities) -> threading.Event:
     def recorded() -> Iterator[None]:
         activity = Activity(activities, ActivityKind.APPLICATION, name)
         try:
-            activity.begin_accepted()
+            activity.begin_accepted()  # even if the cluster object is closing, because the run is already claimed
             has_begun.set()
             yield
         finally:
@@ -399,7 +421,7 @@ def _follows(run: _Run, last: datetime) -> bool:
     Return True if `run` comes after the run that was recorded at `last`, rather than being the same run.
 
     Comparing the times is not enough, because an interval or jitter gives each process a different time for the same
-    run.
+    run. Instead, `run` must be no earlier than the trigger's next time after `last`, calculated without jitter.
     """
     if run.is_extra:
         return run.time > last
@@ -408,9 +430,11 @@ def _follows(run: _Run, last: datetime) -> bool:
     earliest = trigger.get_next_fire_time(local, local)
     if earliest is not None:
         return bool(run.time >= earliest.astimezone(UTC))
-    # That was the trigger's last run, unless the job has a new date.
+    # The trigger has no further time after a run at `last`. If it has an end date, its schedule is over.
     if getattr(trigger, "end_date", None):
         return False
+    # A one-off trigger never has a time after a previous run, even if the job has since been given a later date. Ask
+    # for its first time instead.
     first = trigger.get_next_fire_time(None, local)
     return bool(first and first > last and run.time > last)
 

@@ -1,12 +1,16 @@
 """
 A Celery beat scheduler that can run on several hosts at once without sending a task twice.
 
-Each beat process evaluates Celery's schedules against the cluster's clock, and claims the runs that are due (see
-`Runs`). There is no leader, so the failure of one beat process causes no delay.
+A *beat* is one `celery beat` process. An *entry* is an item of `beat_schedule`, and a *run* is one time at which its
+task is due. A replicated map has a *record* of each entry's last run (see `Runs`). To *claim* a run is to replace that
+record, which only one beat can do. A beat that then fails to send the task *gives the run back*, by restoring the old
+record.
 
-An *entry* is an item of `beat_schedule`, and a *run* is one time at which its task is due. A replicated map has a
-*record* of each entry's last run. To *claim* a run is to replace that record, which only one beat process can do. The
-beat processes also join a group, in which each announces the names of its entries.
+Each beat evaluates Celery's schedules against the cluster's clock, and claims the runs that are due. There is no
+leader, so the failure of one beat causes no delay.
+
+The beats also join a group, in which each announces the names of its entries. That shows which records are no longer
+needed.
 """
 
 from __future__ import annotations
@@ -45,7 +49,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     """
 
     max_interval = 5  # the longest time, in seconds, before we notice a run that another beat has given back
-    _announced: list[str] | None = None  # the entries with which this beat has joined its group
+    _announced: list[str] | None = None  # the entries that this beat has announced, or None if it is not in the group
 
     def setup_schedule(self) -> None:
         settings = self.app.conf
@@ -55,17 +59,19 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         name = settings.get("coordlib_beat_map", "celery-beat")
         self._runs = Runs(cluster._node, name)
         self._beats = cluster.group(short(f"coordlib.beats.{name}"))
-        self._zone = str(self.app.timezone).replace(" ", "_")
+        self._zone = str(self.app.timezone).replace(" ", "_")  # in `_note`, a space ends the zone
         # Each record notes the time zone and the app that wrote it. See `_zone_of` and `_app_of`.
         self._note = f"{self._zone} {self.app.main}"
-        # For each entry without a record, the monotonic time from which its first run is calculated. The value becomes
-        # None once the entry has a record.
+        # For each entry, the monotonic time from which its first run is calculated if it turns out to have no record.
+        # The value becomes None once this beat has found or created the entry's record.
         self._starts: dict[str, float | None] = {}
         # For each entry that has failed, the monotonic time of the next attempt, and the length of the current pause.
         self._backoffs: dict[str, tuple[float, float]] = {}
 
     def tick(self) -> float:
         """Send the tasks that are due, and return the number of seconds until the next tick."""
+        # Note when each new entry started. Only its age is kept, because this host's date may differ from the
+        # cluster's.
         for name in self.schedule.keys() - self._starts:
             entry = self.schedule[name]  # `last_run_at` is either explicit or the entry's creation time
             age = maybe_make_aware(entry.default_now()) - maybe_make_aware(entry.last_run_at)
@@ -103,14 +109,14 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     def close(self) -> None:
         if self._announced is not None:
             self._announced = None
-            with suppress(CoordError):  # the membership expires with the session anyway
+            with suppress(CoordError):  # if leaving fails, the membership expires with the session
                 self._beats.leave()
                 self._runs.give_back()
         super().close()
 
     def _ensure_connected(self) -> Any:
         """Connect to the broker, trying each URL once. Celery's implementation can block `tick` for almost an hour."""
-        retries = max(0, len(self.connection.alt) - 1)
+        retries = max(0, len(self.connection.alt) - 1)  # `alt` lists the broker's URLs if there are several
         return self.connection.ensure_connection(max_retries=retries, interval_start=0, interval_step=0)
 
     def _forget_removed(self, records: dict[str, RunRecord]) -> None:
@@ -140,7 +146,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         try:
             seconds = self._send_if_due(entry, record)
         except OUTAGES:
-            raise
+            raise  # the cluster is unavailable, which `tick` handles for all entries
         except Exception:  # as in Celery, one entry must not stop the others
             pause = 2 * pause if pause else RETRY_SECONDS
             pause = min(pause, BACKOFF_SECONDS_MAX)
@@ -155,10 +161,11 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         """
         Claim and send the task of `entry` if it is due, and return the number of seconds until its next check.
 
-        The result is 0 if another beat has changed the entry's record first, so that the next tick reads it again.
+        If another beat is first to reset or create the entry's record, the result is 0, so that the next tick reads
+        the record again at once. If another beat is first to claim the run, the result is the normal pause.
         """
         start = self._starts[entry.name]
-        is_starting = start is not None
+        is_starting = start is not None  # this beat has not used the entry's record yet
         if is_starting and record is not None and _zone_of(record) not in (self._zone, ""):
             # Reset the schedule, as Celery does when it starts with a different time zone.
             if not self._runs.replace(entry.name, old=record, new=None):
@@ -181,7 +188,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         if not is_due:
             return pause
         if not is_new and pause_left > 0:
-            # A custom schedule may ignore the last run. Celery would not evaluate it again until its pause is over.
+            # A custom schedule may ignore the last run and always answer "due, and ask again after `pause`". Celery
+            # would wait for that pause, so we wait too, counting from the recorded run. Otherwise every beat would send
+            # the task at every tick. A record that we have just created is not a run, so it needs no pause.
             is_due_right_after_a_run, _ = self._is_due(entry, last_run=None)
             if is_due_right_after_a_run:
                 return pause_left
@@ -200,6 +209,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         now = self._runs.now()
         zone = entry.default_now().tzinfo or UTC
         entry.last_run_at = (last_run or now).astimezone(zone)
+        # A Celery schedule reads the time from its `nowfun`. Replace that with the cluster's clock for this one check.
         own_clock = getattr(schedule, "nowfun", None)
         schedule.nowfun = lambda: now.astimezone(zone)
         try:

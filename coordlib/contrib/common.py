@@ -12,7 +12,7 @@ from coordlib.errors import ConfigError
 
 __all__ = ["cluster_of", "short"]
 
-NAME_SIZE_BYTES_MAX: Final = 200  # leaves room for a prefix
+NAME_SIZE_BYTES_MAX: Final = 200  # below the cluster's limit on names, to leave room for a prefix
 
 
 def cluster_of(setting: Cluster | str | None) -> Cluster:
@@ -40,7 +40,7 @@ def _client() -> Cluster:
 
 
 def short(name: str) -> str:
-    """Return `name`, or an abbreviation that ends in its hash if it is too long to be used in a lock name."""
+    """Return `name`, or an abbreviation that ends in its hash if it is too long for a lock, a group or a map key."""
     data = name.encode()
     if len(data) <= NAME_SIZE_BYTES_MAX:
         return name

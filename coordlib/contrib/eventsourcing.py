@@ -4,9 +4,16 @@ A persistence module for the `eventsourcing` library. Its settings are::
     PERSISTENCE_MODULE=coordlib.contrib.eventsourcing
     CLUSTER_TOPIC=shop.settings:cluster  # optional: see `cluster_of`
 
-An aggregate is stored in the stream "<application>.events-<id>", and its snapshots in "<application>.snapshots-<id>".
-An event's topic is stored as its type, and its position serves as its notification id. Tracking records are stored in
-the map "coordlib.tracking".
+The library stores its data through *recorders*, which `Factory` creates. Its concepts map to coordlib's as follows:
+
+* An *aggregate*, or *originator*, is an object whose state is a sequence of events. These are stored in the stream
+  "<application>.events-<id>", and its snapshots in "<application>.snapshots-<id>". The part of a stream's name before
+  the first "-" is its *category*, by which all the events of an application can be read together.
+* An event's *topic*, which names its class, is stored as its type.
+* A *notification* is an event with an id that orders it among all the events of the application. That id is the event's
+  *position* in coordlib's order of all events.
+* A *tracking record* says which of another application's notifications was processed last. These records are stored in
+  the map "coordlib.tracking".
 
 An event has two version numbers. The library's `originator_version` increases within a stream, but may start at any
 number and have gaps. coordlib's *stream version* counts the events of the stream from 1.
@@ -46,7 +53,7 @@ def _translated() -> Iterator[None]:
     except coordlib.VersionConflict as error:
         raise IntegrityError(str(error)) from error
     except coordlib.RevisionCompacted as error:
-        if error.is_lost:
+        if error.is_lost:  # the events were not dropped by `keep_events`, so the advice below does not apply
             raise persistence.DataError(str(error)) from error
         text = f"keep_events has dropped events ({error}): configure the cluster to keep all events"
         raise persistence.DataError(text) from error
@@ -86,8 +93,10 @@ class _Recorder:
         """
         Call `work` in a transaction, retrying on conflicts, and return its result.
 
-        The first retry starts immediately instead of queueing behind other writers. It nearly always ends in
-        IntegrityError, and with many writers it could time out in the queue.
+        `transactional` alone would make the first retry queue behind the other writers, and with many writers it could
+        time out there. That retry nearly always ends in IntegrityError anyway, because another writer has taken the
+        version. So the first attempt uses a plain transaction, and the first retry is the first attempt of
+        `transactional`, which starts at once.
         """
         try:
             with self.cluster.transaction():
@@ -126,11 +135,11 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
         def insert() -> dict[str, range]:
             # Check everything before the first write, because the caller's transaction may continue after an error.
             stream_versions = {id: self._check(id, by_id[id]) for id in by_id}
-            if tracking is not None and isinstance(self, TrackingRecorder):
+            if tracking is not None and isinstance(self, TrackingRecorder):  # as a `ProcessRecorder` is
                 self.insert_tracking(tracking)
             appended = {}
             for id, stream_version in stream_versions.items():
-                if stream_version is not None:
+                if stream_version is not None:  # None stands for outdated snapshots, which are skipped
                     appended[id] = self._append(id, stream_version, by_id[id])
             return appended
 
@@ -172,6 +181,8 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
         limit: int | None = None,
     ) -> Sequence[StoredEvent]:
         stream = self._stream(originator_id)
+        # `gt` and `lte` bound the originator version, but a stream is read by stream version. So work out a stream
+        # version before which nothing can match, and filter the events after it.
         after = 0
         if gt is not None:
             newest = _newest(stream)
@@ -216,7 +227,7 @@ class ApplicationRecorder(AggregateRecorder, persistence.ApplicationRecorder):
             except coordlib.CoordError:
                 return None  # the events were stored, so raising would mislead the caller
             if first is None or not first.position:
-                return None
+                return None  # an event has no position until its transaction has committed
             positions[id] = iter(range(first.position, first.position + len(versions)))
         return [next(positions[str(event.originator_id)]) for event in stored_events]
 

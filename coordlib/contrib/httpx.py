@@ -1,6 +1,10 @@
 """
 Transports for httpx and httpx2 that propagate the current transaction to the listed services.
 
+A request to one of those services takes part in the transaction. The *call* is coordlib's record of one such request.
+It provides the header that names the transaction, and receives the service's *vote* from the response, which says
+whether the service can commit.
+
 The two libraries have the same interface, but do not accept each other's objects, so each request is handled with the
 library that created it. See docs/guide/transactions.md.
 """
@@ -19,7 +23,8 @@ from coordlib.contrib.web import HEADER, VOTE_HEADER, Origins, receive_response
 from coordlib.system import fork
 
 with fork.importing_extra("httpx"):
-    # This provides only the base classes. They are untyped, so that type checkers accept a transport in either client.
+    # `_installed` only provides the base classes of our transports. It is typed as Any, so that type checkers accept
+    # those transports in the clients of both libraries.
     _has_only_httpx2 = not find_spec("httpx") and find_spec("httpx2")
     _installed: Any = import_module("httpx2" if _has_only_httpx2 else "httpx")
 
@@ -33,7 +38,13 @@ def _library_of(request: Any) -> ModuleType:
 
 
 class _Senders:
-    """The transports that send the requests: either the application's own, or a default one for each library in use."""
+    """
+    The transports that send the requests: either the application's own, or a default one for each library in use.
+
+    Args:
+        given: The application's transport, or None if it has not given one.
+        default_class: The name of the library's class from which a default transport is created.
+    """
 
     def __init__(self, given: Any, default_class: str) -> None:
         self._given = given
@@ -45,7 +56,8 @@ class _Senders:
         existing = self._given or self._defaults.get(library)
         if existing:
             return existing
-        # A new transport imports httpcore and loads the certificates, which a burst of threads must not all do.
+        # Creating a transport imports httpcore and loads the certificates. `fork.importing` is a lock, so when many
+        # threads send their first request at once, only one of them does that work.
         with fork.importing:
             if library not in self._defaults:
                 self._defaults[library] = getattr(library, self._default_class)()

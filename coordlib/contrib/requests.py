@@ -1,4 +1,10 @@
-"""An adapter for requests that passes the current transaction to the listed origins. See docs/guide/transactions.md."""
+"""
+An adapter for requests that propagates the current transaction to the listed services.
+
+A request to one of those services takes part in the transaction. The *call* is coordlib's record of one such request.
+It provides the header that names the transaction, and receives the service's *vote* from the response, which says
+whether the service can commit. See docs/guide/transactions.md.
+"""
 
 from __future__ import annotations
 
@@ -52,14 +58,15 @@ class Adapter(HTTPAdapter):
         self, request: requests.PreparedRequest, stream: bool = False, timeout: Any = None, *args: Any, **options: Any
     ) -> requests.Response:
         call = self._origins.export(request.method or "", request.url or "")
-        request = request.copy()  # requests builds redirects from the original
-        request.headers.pop(HEADER, None)
-        if call is None:
+        # Change only a copy, because the library builds redirects from the original, and they may go to other hosts.
+        request = request.copy()
+        request.headers.pop(HEADER, None)  # a header that was copied from another request must not be sent
+        if call is None:  # there is no transaction, or the URL belongs to none of the services
             return super().send(request, stream, timeout, *args, **options)
         request.headers[HEADER] = call.header
         with call:
             response = super().send(request, stream, _at_most(timeout, call.timeout), *args, **options)
-        del request.headers[HEADER]  # the response refers to this request
+        del request.headers[HEADER]  # `response.request` would otherwise expose the transaction header
         try:
             receive_response(call, response.status_code, response.headers.get(VOTE_HEADER))
         except BaseException:
@@ -74,7 +81,7 @@ def _at_most(timeout: Any, seconds: float) -> Any:
 
     The timeout may be None, a number, a pair of these, or a `urllib3.Timeout`.
     """
-    if hasattr(timeout, "clone"):
+    if hasattr(timeout, "clone"):  # a `urllib3.Timeout`
         timeout = timeout.clone()
         timeout.total = _at_most(timeout.total, seconds)
         return timeout

@@ -1,8 +1,12 @@
 """
 A driver for OpenStack's tooz library: `get_coordinator("coordlib://10.0.0.1:7400,10.0.0.2:7400/shop", b"worker-1")`.
 
-A tooz group consists of a `Group`, an `Election`, and a map key that records that the group was created. A lock
-serialises joins with the deletion of the group.
+tooz is a common interface to locks, groups and leader elections. A tooz lock is a coordlib read-write lock. A tooz
+group consists of a coordlib `Group` for its members, an `Election` for its leader, and a key in a map. The key records
+that the group was created, because a tooz group exists even while it is empty. A lock per group prevents a member from
+joining while the group is being deleted.
+
+In this module, a *member* is a member of a tooz group, and its *capabilities* are data that it publishes to the group.
 """
 
 from __future__ import annotations
@@ -57,7 +61,7 @@ def _in_background(
 
 
 def _text(name: bytes | str) -> str:
-    """Convert a tooz name to a str. `_bytes` is the inverse."""
+    """Convert a tooz name to a str. Latin-1 maps any bytes to characters without loss, and `_bytes` is the inverse."""
     return utils.to_binary(name, "utf-8").decode("latin-1")
 
 
@@ -80,7 +84,8 @@ class ToozLock(locking.Lock):
     def __init__(self, driver: Driver, name: bytes) -> None:
         super().__init__(name)
         self._driver = driver
-        self._held: list[coordlib.Lock] = []  # oldest first
+        # One lock object for each acquisition that has not been released, oldest first.
+        self._held: list[coordlib.Lock] = []
 
     def _new_lock(self, shared: bool = False) -> coordlib.Lock:
         rwlock = self._driver.cluster.rwlock(_name("lock", self.name))
@@ -107,7 +112,7 @@ class ToozLock(locking.Lock):
     def release(self) -> bool:
         try:
             self._held.pop(0).release()
-        except (IndexError, coordlib.LockLost, coordlib.ClusterClosed):
+        except (IndexError, coordlib.LockLost, coordlib.ClusterClosed):  # IndexError means that it is not held
             return False
         return True
 
@@ -148,8 +153,9 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
         super().__init__(member_id, parsed_url, options)
         self._url = parsed_url
         self._cluster: coordlib.Cluster | None = None
-        self._joined: dict[str, coordlib.types.Group] = {}
-        self._elections: dict[str, coordlib.types.Election] = {}
+        # A membership or a leadership belongs to the object through which it began, so those objects are kept.
+        self._joined: dict[str, coordlib.types.Group] = {}  # by group id
+        self._elections: dict[str, coordlib.types.Election] = {}  # by coordlib's name for the group
 
     @property
     def cluster(self) -> coordlib.Cluster:
@@ -189,7 +195,9 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
         return self.cluster.map("tooz.groups")
 
     def _lock_of(self, group_id: bytes) -> coordlib.Lock:
-        shard = self._created._node  # the lock must be on the shard of the map that it guards
+        """Return the lock that is held while a group is joined or deleted."""
+        # `delete_group` makes its write to the map conditional on holding the lock, so both must be on the same shard.
+        shard = self._created._node
         return coordlib.Lock(lock_spec(shard, _name("group", group_id)))
 
     def _group(self, group_id: bytes) -> coordlib.types.Group:
@@ -204,6 +212,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
         return roster
 
     def _info(self, group_id: bytes, member_id: bytes) -> dict[str, Any]:
+        """Return what a member has published in `_join`. Raise `MemberNotJoined` if it is not in the group."""
         info = self._roster(group_id).get(_text(member_id))
         if info is None:
             raise coordination.MemberNotJoined(group_id, member_id)
@@ -216,7 +225,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
         group = self._group(group_id)
         self._joined[_text(group_id)] = group
         group.join(info, member=_text(self._member_id))
-        self._joined_groups.add(group_id)
+        self._joined_groups.add(group_id)  # tooz's base class leaves these groups when it stops
 
     @_in_background
     def create_group(self, group_id: bytes) -> None:
@@ -253,9 +262,9 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
         group = self._group(group_id)
         self._joined.pop(_text(group_id), None)
         self._joined_groups.discard(group_id)
-        if group.member is not None:
+        if group.member is not None:  # this driver has joined the group
             group.leave()
-        elif not group.remove(_text(self._member_id)):  # an earlier process with the same id
+        elif not group.remove(_text(self._member_id)):  # an earlier process with the same id may still be listed
             raise coordination.MemberNotJoined(group_id, self._member_id)
 
     @_in_background

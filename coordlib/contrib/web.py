@@ -1,12 +1,22 @@
 """
 Transactions over HTTP: the ASGI and WSGI middlewares, and the code that the adapters for HTTP clients share.
 
-The *caller* is the service that sends a request inside its transaction. Its HTTP client adds the header
-`Coordlib-Transaction`. The *callee* receives the request, and its middleware *joins* that transaction: it runs the
-handler, prepares the handler's work for the commit, and adds the header `Coordlib-Vote` to the response. That *vote*
-tells the caller whether the callee can commit.
+The *caller* is the service that sends a request inside its transaction. Its HTTP client *exports* the transaction, by
+adding the signed header `Coordlib-Transaction`. The *callee* receives the request, and its middleware *joins* that
+transaction: it runs the handler, prepares the handler's work (its *branch*) for the commit, and adds the header
+`Coordlib-Vote` to the response. That *vote* tells the caller whether the callee can commit. Because the vote is a
+header, the middleware *holds back* the response until the vote is known, and then *releases* it. *Hooks* are the
+application's functions that run later, once the transaction has committed or aborted.
 
-Requests without the transaction header do not join anything. See docs/guide/callee.md.
+Requests without the transaction header do not join anything. For every request, the middlewares also enter a
+`LockingBlock`. While a request that may write is in that block, reading a row by key locks it, if the application has
+asked for that on its table.
+
+The word "scope" has two meanings here. A `Scope` is coordlib's object for a running transaction, whereas a `scope` of
+type `Message` is the dict in which ASGI describes a request.
+
+The file has four parts: the caller, the callee's code for all frameworks, the ASGI middleware and the WSGI middleware.
+See docs/guide/callee.md.
 """
 
 from __future__ import annotations
@@ -65,11 +75,12 @@ VOTE_HEADER: Final = "Coordlib-Vote"
 ENVIRON_KEY: Final = "HTTP_COORDLIB_TRANSACTION"  # the name of `HEADER` in a WSGI environ
 _ASGI_HEADER: Final = HEADER.lower().encode()
 _ASGI_VOTE_HEADER: Final = VOTE_HEADER.lower().encode()
-_BODY_TYPES: Final = ("http.response.body", "http.response.pathsend")
+_BODY_TYPES: Final = ("http.response.body", "http.response.pathsend")  # the ASGI messages that carry a body
 _PORTS: Final = {"http": 80, "https": 443}
 _HOST: Final = re.compile(r"[a-z0-9._:-]+")  # hosts as clients send them; any other form would never match
 
-# The entries of a middleware's `paths`.
+# The entries of a middleware's `paths`. An entry is a *route*, which has a method and matches a whole path, or a
+# *prefix*, which matches any method and every path below it.
 _PATH_PREFIX: Final = re.compile(r"/|(/(\*|[^/*?{<%]+))+/?")  # such as "/shops/*"
 _LITERAL: Final = r"[^/*?{<%\s]+"  # a segment of a route that is not a wildcard
 _ROUTE: Final = re.compile(rf"[A-Z][A-Z_-]* (/|(/(\*|{_LITERAL}))+/?)")  # such as "POST /shops/*/orders"
@@ -142,14 +153,21 @@ class Origins:
         return await scope.node.arun(export_gen(scope, method, service, _path_of(url)))
 
     def _find(self, url: str) -> tuple[Scope | None, str]:
-        """Return the transaction in which a request to `url` takes part, if any, and the service that receives it."""
+        """
+        Return the transaction in which a request to `url` takes part, and the service that receives it.
+
+        The transaction is None if there is none, or if `url` belongs to no listed service. In the latter case, the
+        service is "".
+        """
         target = _normalize(url)
         service = next((service for service in self._services if target.startswith(service)), "")
         if not service:
             return None, ""
         scope = innermost_scope()
         if scope is None:
-            job = running_job()  # a transaction may have given this work to a thread pool
+            # A job that a transaction has submitted to a thread pool does not inherit that transaction, so its request
+            # would silently be sent outside it. `check` raises unless that transaction has committed.
+            job = running_job()
             if job is not None:
                 job.check(f"a request to {service}")
         return scope, service
@@ -182,7 +200,9 @@ def receive_response(call: ExportedCall, status: int, vote: str | None) -> None:
     """Pass the vote header of a response to `call`. This raises the errors of `ExportedCall.receive`."""
     call.receive(vote, description=f"with status {status} and {_explain_missing_vote(status, vote)}")
     if status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.FORBIDDEN:
-        note_callee_failure(call)  # any other status is an answer of the application
+        # A server error or a refusal is logged as a failure if the callee voted no. Any other status, such as 404, is
+        # an ordinary answer of the application.
+        note_callee_failure(call)
 
 
 def _explain_missing_vote(status: int, vote: str | None) -> str:
@@ -204,7 +224,11 @@ def _explain_missing_vote(status: int, vote: str | None) -> str:
 
 
 def prepare_callee() -> None:
-    """Install the patches that joined requests need. Raise `ConfigError` if one of them does not fit."""
+    """
+    Install the patches of other libraries that joined requests need.
+
+    Raise `ConfigError` if a patch does not fit the installed version of its library.
+    """
     triggers.MAY_BE_CALLEE.fire()
     install_patches()
 
@@ -228,6 +252,9 @@ class JoinablePaths:
     """
     The endpoints whose requests may join a transaction. See the `paths` argument of `ASGIMiddleware`.
 
+    Args:
+        setting: The name by which messages refer to the list.
+
     Raises:
         ConfigError: An entry is not of the form "POST /shops/*/orders" or "/orders".
     """
@@ -245,6 +272,7 @@ class JoinablePaths:
                 extra={"event": "transaction.no-paths"},
             )
             return
+        # A value of the wrong type counts as one entry too, so that `_add` rejects it.
         is_single_entry = isinstance(paths, str) or not isinstance(paths, Iterable)
         entries = [paths] if is_single_entry else paths
         for entry in entries:
@@ -268,7 +296,8 @@ class JoinablePaths:
         # Normalise the request as frameworks do before they route it.
         method = method.upper()
         path = path or "/"
-        # We cannot know whether the application resolves dot segments, so neither reading of them is safe.
+        # Refuse a path such as "/orders/../admin". We cannot know whether the application resolves "..", so we cannot
+        # know which endpoint it would reach. The check allows for a second round of decoding, and for other separators.
         segments = re.split(r"[/\\;]", unquote(path))
         has_dots = "." in segments or ".." in segments
         if not has_dots and self._is_listed(method, path):
@@ -316,7 +345,12 @@ def _decode_path(wsgi_path: str) -> str:
 
 
 def join_request(cluster: Cluster, environ: dict[str, Any], refusal: str) -> CalleeTransaction:
-    """Join the transaction of a WSGI or Django request, and mark its header as used. See `Cluster.join_transaction`."""
+    """
+    Join the transaction of a WSGI or Django request, and prefix its header with `_JOINED`.
+
+    `refusal` is the result of `JoinablePaths.explain_refusal`. Unless it is "", this raises `TransactionAborted` with a
+    vote against the commit. See `Cluster.join_transaction` for the other errors.
+    """
     header = _original_header(environ[ENVIRON_KEY])
     node = cluster._node
     environ[ENVIRON_KEY] = _JOINED + header
@@ -328,10 +362,11 @@ def join_request(cluster: Cluster, environ: dict[str, Any], refusal: str) -> Cal
 
 def _abort_on_server_error(transaction: CalleeTransaction | AsyncCalleeTransaction, method: str) -> None:
     """
-    Make a request with an unsafe method vote no, unless `note_response` sees a status below 500.
+    Make a request that may write, such as a POST, vote no if it fails with a server error.
 
-    A handler whose database is down fails before its first write. If it voted read-only, a caller that ignores the
-    status would commit without the handler's part of the work.
+    A handler whose database is down fails before its first write. A callee that has written nothing normally votes
+    "read-only", which allows the commit. A caller that ignores the status would then commit without the handler's part
+    of the work. `note_response` undoes this precaution when it sees a status below 500.
     """
     if method.upper() not in SAFE_METHODS:
         set_abort_advice(transaction, _SERVER_ERROR_ADVICE)
@@ -348,9 +383,9 @@ class MiddlewareResponse(NamedTuple):
     def refusal(cls, error: AuthenticationError | TransactionAborted) -> MiddlewareResponse:
         """Return the response to a request that could not join its transaction."""
         if isinstance(error, AuthenticationError):
-            # Only a callee that shares the caller's secret can sign its refusal.
+            # The error has a signed vote only if the header was authentic, which proves that the caller has our secret.
             return cls(HTTPStatus.FORBIDDEN, str(error), error.details.get("vote", _REJECTED))
-        if error.reason == "refused":
+        if error.reason == "refused":  # the endpoint is not in `paths`
             return cls(HTTPStatus.FORBIDDEN, str(error), error.vote)
         status = HTTPStatus.FORBIDDEN if error.reason == "deadline" else HTTPStatus.SERVICE_UNAVAILABLE
         return cls(status, f"the transaction was aborted ({error.reason})", error.vote)
@@ -386,9 +421,11 @@ def note_response(
     """
     Record the application's response in the transaction, which fails if the status is 400 or above.
 
-    Any votes among `headers` are folded into the new vote, which replaces them.
+    `headers` may already have a vote, from an inner middleware or from a service to which the handler has forwarded
+    the request. Such a vote becomes part of this transaction's own, and the middleware then drops its header.
     """
-    room_bytes = _HEADERS_BYTES_MAX  # what the other headers leave for the vote, if they are to pass through a proxy
+    # A proxy limits the total size of the headers, so the vote may only use the room that the others leave.
+    room_bytes = _HEADERS_BYTES_MAX
     for name, value in headers:
         if name.lower() == VOTE_HEADER.lower():
             transaction.include_vote(value)
@@ -402,12 +439,18 @@ def note_response(
         set_abort_advice(transaction, "")  # undoes `_abort_on_server_error`
 
 
+# --- ASGI -------------------------------------------------------------------------------------------------
+
+
 def _may_be_in_lifespan(app: object) -> bool:
     """
-    Return True if Starlette may be creating the middleware for `app`, which it does when the server first calls it.
+    Return True if Starlette may be creating the middleware for `app` during the lifespan.
 
-    A running loop is not enough to tell, because uvicorn also imports applications in one. But Starlette passes the
-    next middleware as `app`, and never a whole application or a router.
+    The *lifespan* is the ASGI call in which a server starts and stops an application. It is normally the first call,
+    and Starlette creates its middlewares on the first call.
+
+    A running event loop is not enough to tell, because uvicorn also imports applications in one. But Starlette passes
+    the next middleware as `app`, and never a whole application or a router, which would have `routes`.
     """
     return running_loop() is not None and "starlette" in sys.modules and not hasattr(app, "routes")
 
@@ -416,10 +459,11 @@ def _failing_the_lifespan(
     initialize: Callable[Concatenate[ASGIMiddleware, P], None],
 ) -> Callable[Concatenate[ASGIMiddleware, P], None]:
     """
-    Keep an error of the constructor for the lifespan to report, if a server would ignore it.
+    Decorate the middleware's constructor, so that an error during the lifespan stops the server from starting.
 
-    Servers take an exception in the lifespan to mean "not supported", and start anyway. This is a decorator because a
-    misspelt or missing argument raises before the constructor's body runs.
+    Servers take an exception in the lifespan to mean "not supported", and start anyway. The error is therefore kept in
+    `_error`, and `_run_lifespan` reports it in the way that ASGI defines. This is a decorator because a misspelt or
+    missing argument raises before the constructor's body runs.
     """
 
     @wraps(initialize)
@@ -493,15 +537,21 @@ class ASGIMiddleware:
         self._node = cluster._node
         is_async = isinstance(cluster, AsyncCluster)
         self._transaction_class: Any = AsyncCalleeTransaction if is_async else CalleeTransaction
-        with suppress(ConfigError):  # the lifespan reports it
+        with suppress(ConfigError):  # `_run_lifespan` tries again, and reports the error
             prepare_callee()
 
     def _check_arguments(self) -> None:
+        """Raise `ConfigError` if the constructor has failed, and `_failing_the_lifespan` has kept its error."""
         if self._error is not None:
             raise ConfigError(f"coordlib's middleware could not be created: {self._error}") from self._error
 
     def _adapt_to_framework(self, scope: Message, response: _VotingResponse) -> AbstractContextManager[None]:
-        """Return a context manager in which the application serves a request that is part of a transaction."""
+        """
+        Return a context manager in which the application serves a request that is part of a transaction.
+
+        Under Starlette, it gives the request its own worker threads, and makes its background tasks wait for the
+        commit.
+        """
         if "starlette" not in sys.modules:
             return nullcontext()
         with fork.importing:
@@ -515,7 +565,7 @@ class ASGIMiddleware:
             self._check_arguments()
             prepare_callee()
         except ConfigError as error:
-            await receive()
+            await receive()  # the event "lifespan.startup", to which the following message is the answer
             await send({"type": "lifespan.startup.failed", "message": str(error)})
             raise
         await self.app(scope, partial(self._receive_lifespan_event, receive), send)
@@ -523,15 +573,16 @@ class ASGIMiddleware:
     async def _receive_lifespan_event(self, receive: Receive) -> Message:
         event = await receive()
         if event["type"] == "lifespan.shutdown":
-            # Hooks and asynchronous connections need the event loop, and whatever the application is about to close.
+            # Delay the application's shutdown until the joined transactions have their outcomes. Their hooks and
+            # asynchronous connections still need the event loop, and whatever the application is about to close.
             await asyncio.wrap_future(start_thread(self._node.wait_for_outcomes, "coordlib-shutdown"))
         return event
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        if scope["type"] == "lifespan" and running_loop() is not None:  # there is none under Trio
+        if scope["type"] == "lifespan" and running_loop() is not None:  # Trio has no asyncio loop
             return await self._run_lifespan(scope, receive, send)
         self._check_arguments()
-        leave_finished_transactions()
+        leave_finished_transactions()  # in case this context still refers to the transaction of an earlier request
         if scope["type"] != "http":
             return await self.app(scope, receive, send)
         with LockingBlock.for_request(scope.get("method", ""), scope.get("path", "")) as block:
@@ -563,12 +614,13 @@ class ASGIMiddleware:
         try:
             async with response.block:
                 await response.enter_transaction()
-                for observe in join_observers:
+                for observe in join_observers:  # only `coordlib.testing` has any
                     observe(scope["method"], scope["path"], self.app, scope)
                 with self._adapt_to_framework(scope, response):
                     await self.app(scope, receive, response.send)
-                await response.release()
+                await response.release()  # in case the response is still being held back
         except Exception:
+            # Send our own error page, because the server's would have no vote.
             if not response.has_started and transaction.has_voted:
                 await MiddlewareResponse.failure(transaction.vote).send(send)
             raise
@@ -580,7 +632,8 @@ async def _send_and_stop_locking(block: LockingBlock, send: Send, message: Messa
     """
     Send `message`, and stop locking the rows of locked tables once the response starts.
 
-    A streamed body is outside a joined transaction, so its locks would wait for those of that transaction.
+    The code that streams a body runs after the vote, outside the joined transaction. If it locked a row, it could wait
+    for the lock that the same request's prepared transaction still has on that row.
     """
     if message["type"] == "http.response.start":
         block.is_locking = False
@@ -591,9 +644,10 @@ class _VotingResponse:
     """
     An ASGI response that ends the request's transaction just before it starts, and carries the vote.
 
-    FastAPI runs the second half of a dependency, which often commits the session, only after it has sent the response.
-    So while a session has unfinished work, the response is held back until the application returns. It is released
-    earlier if it outgrows `_HELD_BYTES_MAX` or the timeout, and uncommitted changes then abort the transaction.
+    FastAPI runs the code after a dependency's `yield`, which often commits a SQLAlchemy session, only after it has sent
+    the response. So while a session has unfinished work, the response is held back until the application returns. It is
+    released earlier if it outgrows `_HELD_BYTES_MAX` or the transaction's time is up, and uncommitted changes then
+    abort the transaction.
 
     Attributes:
         block: The transaction's `async with` block. Closing it makes the transaction vote.
@@ -613,6 +667,11 @@ class _VotingResponse:
         self._scope: Scope | None = None
 
     async def enter_transaction(self) -> None:
+        """
+        Enter the transaction's block, and mark the request as being served until `end_request`.
+
+        The mark keeps the objects that ORM sessions have loaded usable after the vote, for example by a streamed body.
+        """
         await self.block.enter_async_context(self._transaction)
         self._scope = request_scope()
         assert self._scope is not None
@@ -623,6 +682,7 @@ class _VotingResponse:
 
     async def send(self, message: Message) -> None:
         """Take a message from the application, and either pass it on to the server or hold it back."""
+        # Only the start of the response, and the messages that follow it, can be held back.
         is_part_of_response = bool(self._held) or message["type"] == "http.response.start"
         if self.has_started or not is_part_of_response:
             await self._send(message)
@@ -664,6 +724,9 @@ class _VotingResponse:
         await self._send({**start, "headers": headers})
         for message in later_messages:
             await self._send(message)
+
+
+# --- WSGI -------------------------------------------------------------------------------------------------
 
 
 class WSGIMiddleware:
@@ -713,7 +776,7 @@ class WSGIMiddleware:
         prepare_callee()
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        leave_finished_transactions()
+        leave_finished_transactions()  # in case this context still refers to the transaction of an earlier request
         with LockingBlock.for_request(environ.get("REQUEST_METHOD", ""), environ.get("PATH_INFO", "")):
             return self._serve(environ, start_response)
 
@@ -726,11 +789,11 @@ class WSGIMiddleware:
             transaction = join_request(self._cluster, environ, refusal)
         except (AuthenticationError, TransactionAborted) as error:
             return MiddlewareResponse.refusal(error).start(start_response)
-        environ[HOOK_NAMES_KEY] = self._flask_g
+        environ[HOOK_NAMES_KEY] = self._flask_g  # read if the handler registers a hook
         response = _HeldResponse()
         try:
             with transaction:
-                for observe in join_observers:
+                for observe in join_observers:  # only `coordlib.testing` has any
                     root = _decode_path(environ.get("SCRIPT_NAME", ""))
                     observe(environ["REQUEST_METHOD"], root + path, self.app, environ)
                 response.run(self.app, environ)
@@ -740,7 +803,8 @@ class WSGIMiddleware:
             response.close()
             if not isinstance(error, Exception) or not transaction.has_voted:
                 raise
-            # The server's own error page would have no vote.
+            # Send our own error page, because the server's would have no vote. The server then never sees the
+            # exception, so log it here.
             name = text_of(transaction.gtid)
             log.exception(
                 "the application raised in transaction %s", name, extra={"event": "service.raised", "gtid": name}
@@ -776,7 +840,7 @@ class _HeldResponse:
             raise exception  # too late to change the status, so PEP 3333 requires re-raising
         self.status = status
         self.headers = headers
-        return self._chunks.append
+        return self._chunks.append  # the `write` function of PEP 3333
 
     def release(self, start_response: StartResponse, vote: str) -> Iterable[bytes]:
         """Start the response with `vote` among its headers, and return its body."""
@@ -790,5 +854,7 @@ class _HeldResponse:
 
     def close(self) -> None:
         if hasattr(self._body, "close"):
-            with changed_context(request=self._scope):  # the messages of Flask's `call_on_close` wait for the commit
+            # Closing the body runs Flask's `call_on_close` functions. They count as part of the request, so that any
+            # messages that they send to a task queue wait for the commit.
+            with changed_context(request=self._scope):
                 self._body.close()
