@@ -81,11 +81,11 @@ class StandbyMember:
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self._arguments = arguments
-        self._values: dict[str, Any] = {}  # the member's settings, as keyword arguments for `Cluster`
+        self._settings: dict[str, Any] = {}  # the member's settings, as keyword arguments for `Cluster`
         self._keeper: Cluster | None = None  # None if this command does not manage a member
         self._problem = ""  # why the member cannot be started, or "" if no reason is known
-        self._needed_since: float | None = None  # when a cold start found its quorum; None for a spare
-        self._stack = ExitStack()  # removes the marks of `_mark_directory`
+        self._quorum_found_at: float | None = None  # when a cold start found its quorum; None for a spare
+        self._marks = ExitStack()  # removes the marks of `_mark_directory`
         # True if another `locks run` was already keeping the member. That command then does the waiting for others.
         self._is_shared = False
         if arguments.endpoints or is_client_mode(arguments.config):
@@ -93,11 +93,11 @@ class StandbyMember:
         if local_member_arguments(arguments):
             return  # with `local_dir`, every client keeps the member running anyway
         try:
-            self._values = member_arguments(arguments)
-            values: dict[str, Any] = self._values | {"request_timeout": REQUEST_SECONDS}
+            self._settings = member_arguments(arguments)
+            keeper_settings: dict[str, Any] = self._settings | {"request_timeout": REQUEST_SECONDS}
             # If cluster objects on one host disagree on the member's settings, the newer one wins. Create the keeper
             # now, so that an application that starts later takes precedence over it.
-            self._keeper = Cluster(**values)
+            self._keeper = Cluster(**keeper_settings)
         except ConfigError as error:
             self._problem = error.message  # not fatal, because a client needs none of these settings
 
@@ -120,7 +120,7 @@ class StandbyMember:
             yield cluster
 
     def close(self) -> None:
-        self._stack.close()
+        self._marks.close()
         if self._keeper is not None:
             self._keeper.close(timeout=REQUEST_SECONDS)
 
@@ -132,7 +132,7 @@ class StandbyMember:
             from coordlib.node.process.directory import MemberDirectory
 
         assert self._keeper is not None
-        shard_count = self._values.get("shards", 1)
+        shard_count = self._settings.get("shards", 1)
         return MemberDirectory(self._keeper._member_settings.for_shard(0, shard_count))
 
     def _is_vacant(self) -> bool:
@@ -190,8 +190,8 @@ class StandbyMember:
         # The option --timeout also limits the wait for a quorum, but the other hosts always get time to boot.
         if self._arguments.wait is not None:
             timeout = min(max(BOOT_SECONDS, self._arguments.wait), START_SECONDS)
-        self._values.setdefault("start_timeout", timeout)
-        cluster = Cluster(**self._values)
+        self._settings.setdefault("start_timeout", timeout)
+        cluster = Cluster(**self._settings)
         stack.callback(cluster.close, timeout=CLOSE_SECONDS)
         progress = _Progress()
 
@@ -207,7 +207,7 @@ class StandbyMember:
         with _repeating(report):
             cluster.start()
         self._keeper.start(wait=False)  # so that the member keeps running after `cluster` is closed
-        self._needed_since = time.monotonic()
+        self._quorum_found_at = time.monotonic()
         return cluster
 
     def _mark_directory(self) -> None:
@@ -217,11 +217,11 @@ class StandbyMember:
         Other commands on this host then still find it vacant and share the member, so it does not stop when this
         command exits.
         """
-        if "data_dir" in self._values:
+        if "data_dir" in self._settings:
             directory = self._directory()
             with suppress(OSError):  # starting the member will report the same problem
                 directory.make()
-                self._stack.callback(directory.mark_standby().release)
+                self._marks.callback(directory.mark_standby().release)
 
     # -- leaving
 
@@ -234,12 +234,12 @@ class StandbyMember:
         keeper = self._keeper
         if keeper is None or not keeper._node.is_launched() or self._is_shared:
             return
-        voters = _voters(keeper)
-        is_spare = self._needed_since is None
+        voters = _voters_up(keeper)
+        is_spare = self._quorum_found_at is None
         if is_spare and not voters:
-            return  # the spare does not answer, so no other host can be relying on it
+            return  # the spare does not answer, so there is no sign that another host relies on it
         # With the log in etcd (the setting "log"), there is no fixed list of members, so more may still arrive.
-        if len(voters) == 1 and "log" not in self._values:
+        if len(voters) == 1 and "log" not in self._settings:
             quiet_seconds = 0.0  # there is no other member that could be about to ask for the lock
         elif is_spare and self._others_have_quorum(voters):
             quiet_seconds = 0.0  # the others can do without this member
@@ -262,10 +262,10 @@ class StandbyMember:
         # end of the quiet period.
         deadline = time.monotonic() + ttl_seconds
         # `boot_deadline` ends the wait for absent members. It is 0 if there is no such wait.
-        boot_deadline = 0 if self._needed_since is None else self._needed_since + BOOT_SECONDS
+        boot_deadline = 0 if self._quorum_found_at is None else self._quorum_found_at + BOOT_SECONDS
         was_busy = True  # so that the quiet period also begins if the first poll finds the lock free
         while time.monotonic() < max(deadline, boot_deadline):
-            if boot_deadline and all(_voters(keeper)):
+            if boot_deadline and all(_voters_up(keeper)):
                 boot_deadline = 0  # no member is known to be absent
             with suppress(CoordError):
                 others = _in_first_turn(keeper.lock(name).contenders(), first_tokens)
@@ -287,10 +287,10 @@ class StandbyMember:
         Members leave one at a time, because otherwise two of them could each rely on the other for the quorum.
         `once_per` ensures that, by returning True to only one command in the cluster every `LEAVE_SECONDS`.
         """
-        return self._others_have_quorum(_voters(keeper)) and keeper.once_per("coordlib.standby", LEAVE_SECONDS)
+        return self._others_have_quorum(_voters_up(keeper)) and keeper.once_per("coordlib.standby", LEAVE_SECONDS)
 
     def _others_have_quorum(self, voters: list[bool]) -> bool:
-        quorum = 1 if "log" in self._values else len(voters) // 2 + 1  # with the log in etcd, any member is enough
+        quorum = 1 if "log" in self._settings else len(voters) // 2 + 1  # with the log in etcd, any member is enough
         others_up = voters.count(True) - 1  # without this member
         return others_up >= quorum
 
@@ -305,7 +305,7 @@ def _becomes_ready(client: Cluster, seconds: float) -> bool:
     return True
 
 
-def _voters(cluster: Cluster) -> list[bool]:
+def _voters_up(cluster: Cluster) -> list[bool]:
     """Return whether each voter is up according to this host's member, or an empty list if that does not answer."""
     with suppress(CoordError):
         members = cluster.stats().get("members", {}).values()

@@ -119,13 +119,13 @@ def _member_table(surveys: Sequence[Survey]) -> list[str]:
     rows: list[tuple[object, ...]] = [header]
     for shard, survey in enumerate(surveys):
         for name, endpoint in survey.endpoints.items():
-            rows.append((shard, name, survey.role(name), *_numbers(survey, name), endpoint))
+            rows.append((shard, name, survey.role(name), *_number_cells(survey, name), endpoint))
     if len(surveys) == 1:
         rows = [row[1:] for row in rows]  # without the column "shard"
     return format_table(rows)
 
 
-def _numbers(survey: Survey, name: str) -> list[object]:
+def _number_cells(survey: Survey, name: str) -> list[object]:
     """Return the cells from "term" to "clients" for the member `name`, with "-" for those that it did not report."""
     status = dict(survey.statuses.get(name, {}))
     if "applied_index" in status:

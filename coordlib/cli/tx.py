@@ -65,10 +65,10 @@ from coordlib.txn.recovery import IN_DOUBT
 
 __all__ = ["add_arguments", "run"]
 
-READ_MAX: Final = 2 * PAGE
+SPAN_ROWS_MAX: Final = 2 * PAGE
 """The number of rows after which `tx list` switches to a shorter time span, unless more rows were requested."""
 
-WINDOW_MS: Final = 1000
+FIRST_SPAN_MS: Final = 1000
 """The first time span that `tx list` reads."""
 
 # This command's own reason for an unknown outcome. The cluster never sends it. See `_TxClient.state`.
@@ -226,9 +226,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "-n", dest="count", metavar="N", type=int, default=50, help="maximum number of rows; default: 50"
     )
     listing.add_argument("--pending", action="store_true", help="only transactions with unfinished branches")
-    show = action("show", "show one transaction, and the statements that would finish its branches")
+    showing = action("show", "show one transaction, and the statements that would finish its branches")
     doubt = action("in-doubt", "list unfinished and manually finished branches; exit code 1 if any need attention")
-    for sub in (listing, show, doubt):
+    for sub in (listing, showing, doubt):
         sub.add_argument("--json", action="store_true", help="print JSON")
     resolve = action("resolve", "abort an undecided transaction, or record that a branch was finished manually")
     decision = resolve.add_mutually_exclusive_group(required=True)
@@ -246,7 +246,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     for sub in (resolve, forget):
         sub.add_argument("--branch", metavar="HEX", help="default: all affected branches")
-    for sub in (show, resolve, forget):
+    for sub in (showing, resolve, forget):
         sub.add_argument(
             "transaction", metavar="ID", help="32 hexadecimal digits, or a name from pg_prepared_xacts or XA RECOVER"
         )
@@ -282,7 +282,7 @@ def _list(arguments: argparse.Namespace, client: _TxClient) -> int:
     table: list[dict[str, Any]] = [
         {
             "transaction": text_of(row.gtid),
-            "begun": _time(mint_ms_of(row.gtid) + client.date_offset_ms),
+            "begun": _format_time(mint_ms_of(row.gtid) + client.date_offset_ms),
             "outcome": TxStatus(row.status).name.lower(),
             "reason": row.reason,
             "pending": len(row.pending),
@@ -315,15 +315,15 @@ def _newest(client: _TxClient, count: int, *, is_only_pending: bool) -> list[TxR
     many rows, it narrows the span again.
     """
     now_ms = client.now_ms()
-    rows_max = max(READ_MAX, 2 * count)
+    rows_max = max(SPAN_ROWS_MAX, 2 * count)
     too_short_ms = 0  # the longest span so far that had too few rows
     too_long_ms = 0  # the shortest span so far that had too many, or 0 if none had
-    window_ms = WINDOW_MS
+    span_ms = FIRST_SPAN_MS
     while True:
-        since_ms = max(0, now_ms - window_ms)
-        # Once the bisection has narrowed to 1 ms, no span has a suitable number of rows. `_next_window_ms` then repeats
+        since_ms = max(0, now_ms - span_ms)
+        # Once the bisection has narrowed to 1 ms, no span has a suitable number of rows. `_next_span_ms` then repeats
         # the shortest one that had too many, which has to be read in full.
-        is_last_resort = window_ms == too_long_ms
+        is_last_resort = span_ms == too_long_ms
         newest: deque[TxRow] = deque(maxlen=count + 1)
         # Start after the lowest possible gtid with the timestamp `since_ms`.
         rows = client.decisions(is_only_pending=is_only_pending, after=join_gtid(since_ms, session=0, counter=0))
@@ -335,15 +335,15 @@ def _newest(client: _TxClient, count: int, *, is_only_pending: bool) -> list[TxR
                 break
 
         if is_too_long:
-            too_long_ms = window_ms
+            too_long_ms = span_ms
         elif len(newest) > count or since_ms == 0 or is_last_resort:
             return list(reversed(newest))
         else:
-            too_short_ms = window_ms
-        window_ms = _next_window_ms(too_short_ms, too_long_ms)
+            too_short_ms = span_ms
+        span_ms = _next_span_ms(too_short_ms, too_long_ms)
 
 
-def _next_window_ms(too_short_ms: int, too_long_ms: int) -> int:
+def _next_span_ms(too_short_ms: int, too_long_ms: int) -> int:
     """Return the next span for `_newest` to try. It grows until one is too long, and is then found by bisection."""
     if too_long_ms == 0:
         return 8 * too_short_ms
@@ -360,10 +360,10 @@ def _show(arguments: argparse.Namespace, client: _TxClient) -> int:
     if arguments.json:
         show(json.dumps({"begun_ms": begun_ms, "age_ms": age_ms, **_state_json(state)}))
         return 0
-    show(f"transaction {text_of(gtid)}, begun {_time(begun_ms)}, {format_duration(age_ms)} ago")
-    show(f"outcome: {_outcome(state)}")
+    show(f"transaction {text_of(gtid)}, begun {_format_time(begun_ms)}, {format_duration(age_ms)} ago")
+    show(f"outcome: {_describe_outcome(state)}")
     for branch in state.pending:
-        show(f"unfinished: {_describe(branch)}", *client.statements(branch, is_commit=True))
+        show(f"unfinished: {_describe_branch(branch)}", *client.statements(branch, is_commit=True))
     for note in state.heuristics:
         show(f"{_label_of(note)}: {_describe_heuristic(note)}")
     for branch in state.in_doubt:
@@ -405,7 +405,8 @@ def _in_doubt(arguments: argparse.Namespace, client: _TxClient) -> int:
         show(json.dumps(answer))
     else:
         for age_ms, branch in pending:
-            show(f"{text_of(branch.gtid)}  committed, unfinished for {format_duration(age_ms)}: {_describe(branch)}")
+            age = format_duration(age_ms)
+            show(f"{text_of(branch.gtid)}  committed, unfinished for {age}: {_describe_branch(branch)}")
         for note in notes:
             show(f"{text_of(note.gtid)}  {_label_of(note)}: {_describe_heuristic(note)}")
         if not pending and not notes:
@@ -440,7 +441,7 @@ def _resolve(arguments: argparse.Namespace, client: _TxClient) -> int:
         raise UsageError(f"{bqual.hex()} is not the name of a branch: see `coordlib tx show` or `tx in-doubt`")
     if state.status is TxStatus.NONE:  # undecided
         return _abort(arguments, client, state, bqual)
-    return _record(arguments, client, state, bqual)
+    return _record_manual_finish(arguments, client, state, bqual)
 
 
 def _abort(arguments: argparse.Namespace, client: _TxClient, state: _State, bqual: bytes | None) -> int:
@@ -469,12 +470,15 @@ def _abort(arguments: argparse.Namespace, client: _TxClient, state: _State, bqua
     return 0
 
 
-def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqual: bytes | None) -> int:
+def _record_manual_finish(arguments: argparse.Namespace, client: _TxClient, state: _State, bqual: bytes | None) -> int:
     """Record that branches are being finished manually, and print the SQL statements that finish them."""
     name = text_of(state.gtid)
     branches = _branches_to_resolve(state, bqual)
     if not branches:
-        show(f"nothing to do: the log has no unfinished branches of transaction {name}", f"outcome: {_outcome(state)}")
+        show(
+            f"nothing to do: the log has no unfinished branches of transaction {name}",
+            f"outcome: {_describe_outcome(state)}",
+        )
         return 0
     verb = "committed" if arguments.is_commit else "rolled back"
     if not arguments.force:
@@ -486,7 +490,7 @@ def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqu
         # choice is a contradiction.
         is_in_doubt = branches[0] in state.in_doubt
         if _contradicts_decision(state, bqual, is_commit=arguments.is_commit) and not is_in_doubt:
-            what += f"\n\nThis CONTRADICTS the decision: the transaction is {_outcome(state)}."
+            what += f"\n\nThis CONTRADICTS the decision: the transaction is {_describe_outcome(state)}."
         raise UsageError(_NOT_FORCED.format(what=what))
     outcome = Finish.HEURISTIC_COMMIT if arguments.is_commit else Finish.HEURISTIC_ROLLBACK
     for branch in branches:
@@ -499,8 +503,8 @@ def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqu
             )
         else:
             show(
-                f"recorded: {_describe(branch)} was {verb} by hand. If its database still has it prepared, end it "
-                "there (if the outcome is unknown, recovery does it):",
+                f"recorded: {_describe_branch(branch)} was {verb} by hand. If its database still has it prepared, "
+                "end it there (if the outcome is unknown, recovery does it):",
                 *client.statements(branch, is_commit=arguments.is_commit),
             )
     show(f"after the repair, run: coordlib tx forget {name}")
@@ -566,7 +570,7 @@ def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
     # Advance transaction time first, because `skip` refuses a horizon that is too far ahead of it.
     client.command(Transactions.catch_up.encode(now_ms), to=ALL_HIGHEST)
     replies = [client.command(Transactions.skip.encode(wanted_ms), shard) for shard in client.shards]
-    horizon = _time(max(horizon_ms for horizon_ms, _is_raised in replies))
+    horizon = _format_time(max(horizon_ms for horizon_ms, _is_raised in replies))
     if not any(is_raised for _horizon_ms, is_raised in replies):
         show(f"nothing to do: the outcome of unknown transactions from before {horizon} is already unknown")
         return 0
@@ -608,7 +612,7 @@ def _advice(bqual: bytes, state: _State) -> str:
     return "any process that has registered this database ends the branch within half a minute"
 
 
-def _describe(branch: _Branch) -> str:
+def _describe_branch(branch: _Branch) -> str:
     where = f"{branch.resource} on {branch.node}" if branch.resource else "of an unknown resource"
     return f"branch {branch.bqual.hex()} ({where})"
 
@@ -618,10 +622,10 @@ def _label_of(note: HeuristicRow) -> str:
 
 
 def _describe_heuristic(note: HeuristicRow) -> str:
-    return f"branch {note.bqual.hex()}: {note.outcome}, {_time(note.date_ms)}, {note.person}"
+    return f"branch {note.bqual.hex()}: {note.outcome}, {_format_time(note.date_ms)}, {note.person}"
 
 
-def _outcome(state: _State) -> str:
+def _describe_outcome(state: _State) -> str:
     """Describe the outcome of a transaction for the operator."""
     if state.status is TxStatus.NONE:
         initiator = "is alive" if state.is_initiator_alive else "has ended, so recovery rolls back any prepared branch"
@@ -689,5 +693,5 @@ def _parse_hex(text: str, thing: str, size: int = 0) -> bytes:
     return data
 
 
-def _time(time_ms: int) -> str:
+def _format_time(time_ms: int) -> str:
     return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="seconds")

@@ -113,7 +113,7 @@ def milliseconds(seconds: object, setting: str, *, low: int = 1, high: int = 86_
     """
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
         raise ConfigError(f"{setting} must be a number of seconds; got {seconds!r}")
-    # `round` raises for NaN and infinity. They and other huge values become -1, which fails the check of the range.
+    # `round` raises for NaN and infinity. They and any huge values become -1, which fails the check of the range.
     can_be_rounded = abs(seconds) < 1e9
     value = round(seconds * 1000) if can_be_rounded else -1
     if not low <= value <= high:
@@ -334,7 +334,7 @@ class Tuning:
     """The maximum number of entries in one AppendEntries message. The rest go into the next message."""
     spare_batch_ms: int = 50
     """
-    How long entries are batched for a *spare* follower, without which the leader has a quorum for its commits.
+    How long entries are batched for a *spare* follower, which is one that the leader does not need for its quorum.
 
     With 0, they are sent immediately.
     """

@@ -7,7 +7,9 @@ its locks even if its process dies, so a migration of the same tables would wait
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
+from typing import Any
 
 from sqlalchemy import Connection
 
@@ -43,10 +45,15 @@ def finish_abandoned_branches(cluster: Cluster | AsyncCluster, connection: Conne
     names = [resource.name for resource in cluster._node.declared_resources()]
     if not names:
         raise UsageError("the cluster object has no database: register it with cluster.resource(...) first")
-    listing = partial(list_branches, connection.dialect.name, lambda sql: connection.exec_driver_sql(sql).all())
+
+    def fetch_all(sql: str) -> Sequence[Any]:
+        return connection.exec_driver_sql(sql).all()
+
+    list_prepared = partial(list_branches, connection.dialect.name, fetch_all)
     was_in_transaction = connection.in_transaction()
     try:
-        finish_abandoned(names, listing, lambda _: cluster._node)
+        # Every database is already registered with `cluster`, so its node recovers all of them.
+        finish_abandoned(names, list_prepared, lambda _name: cluster._node)
     finally:
         if not was_in_transaction:
             connection.rollback()  # Alembic does not commit a transaction that it has not begun itself

@@ -62,7 +62,7 @@ class _Run:
     """
     A run of a job that the scheduler has submitted.
 
-    `due_at`, `busy_since` and `lost_at` use the monotonic clock. The last two are infinite until their event happens.
+    `due_at`, `busy_since` and `taken_at` use the monotonic clock. The last two are infinite until their event happens.
     """
 
     job: Job
@@ -71,7 +71,7 @@ class _Run:
     grace_seconds: float  # what was left of `misfire_grace_time` on submission
     due_at: float  # the time of submission, or later if this host's clock is ahead
     busy_since: float = math.inf  # when the underlying executor first had no capacity for the run
-    lost_at: float = math.inf  # when we first saw that another process had claimed the run
+    taken_at: float = math.inf  # when we first saw that another process had claimed the run
 
 
 class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no types
@@ -100,7 +100,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         cluster = cluster_of(cluster)
         self._node = cluster._node
         self._runs = Runs(cluster._node, name)
-        self._wait_seconds = cluster._node.request_timeout_ms / 1000
+        self._cluster_wait_seconds = cluster._node.request_timeout_ms / 1000
         self._given_executor = executor
         self._thread = threading.Thread()  # a placeholder until `start`
 
@@ -134,11 +134,11 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         """
         self._scheduler.remove_listener(self._note_extra_run)
         wait = wait and may_wait()  # some of coordlib's own threads must never wait for the cluster
-        drains = wait and self._loop is None  # like APScheduler's own executor, never block an event loop
-        drain_seconds = RETRY_SECONDS if drains else 0
+        should_drain = wait and self._loop is None  # like APScheduler's executor, never block an event loop
+        drain_seconds = RETRY_SECONDS if should_drain else 0
         self._stop_at = time.monotonic() + drain_seconds
         self._submitted.put(("", []))  # wakes the background thread
-        if drains:
+        if should_drain:
             self._thread.join()
         self._executor.shutdown(wait)
 
@@ -253,9 +253,9 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
                 if early_seconds > 0:  # this host's clock is ahead of the cluster's
                     run.due_at = now + early_seconds
                     pause = min(pause, early_seconds)
-                elif last is not None and not _follows(run, last.time):  # another process has claimed it
-                    run.lost_at = min(run.lost_at, now)
-                    if now - run.lost_at >= GIVE_BACK_SECONDS:
+                elif last is not None and not _is_later_run(run, last.time):  # another process has claimed it
+                    run.taken_at = min(run.taken_at, now)
+                    if now - run.taken_at >= GIVE_BACK_SECONDS:
                         runs.remove(run)
                 elif _has_waited_too_long_for_capacity(run, now) or self._is_overdue(run):
                     self._miss(runs, run, "it is later than misfire_grace_time allows")
@@ -280,7 +280,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
 
     def _is_overdue(self, run: _Run) -> bool:
         """Return True if `run` has used up both its grace time and the time that it may wait for the cluster."""
-        return time.monotonic() > run.due_at + run.grace_seconds + self._wait_seconds
+        return time.monotonic() > run.due_at + run.grace_seconds + self._cluster_wait_seconds
 
     def _is_busy(self, job: Job) -> bool:
         """Return True if the underlying executor would reject or queue a run of `job` instead of starting it."""
@@ -308,10 +308,10 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         # An `Activity` is work for which `Cluster.close` waits. This one covers the claim, and the job has its own.
         with Activity(self._node.activities, ActivityKind.APPLICATION, f"job {job.id!r}") as claiming:
             claiming.loop = self._loop  # the claim cannot finish while that loop is blocked
-            has_begun = _record_calls(job, self._node.activities)
+            has_begun = _make_close_wait_for(job, self._node.activities)
             is_claimed = claim()
             if is_claimed:
-                # Keep this activity until the job's has begun, or `Cluster.close` could slip in between the two.
+                # Wait briefly for the job's own activity to begin, or `Cluster.close` could find neither of the two.
                 has_begun.wait(RETRY_SECONDS)
             return is_claimed
 
@@ -341,7 +341,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
     def _miss(self, runs: list[_Run], run: _Run, why: str) -> None:
         """Drop a run, and report it as missed in the same way as APScheduler, unless another process has claimed it."""
         runs.remove(run)
-        if run.lost_at == math.inf:
+        if run.taken_at == math.inf:
             job = run.job
             self._logger.warning('Run time %s of job "%s" was missed: %s', run.time, job, why)
             event = JobExecutionEvent(EVENT_JOB_MISSED, job.id, job._jobstore_alias, run.time)
@@ -377,14 +377,14 @@ def _without_grace_time(job: Job) -> Job:
     Once we have claimed a run, no other process will execute it, so the executor must not drop it for being late. We
     cannot use `copy`, because it rejects jobs that cannot be pickled.
     """
-    patient = Job.__new__(Job)
+    duplicate = Job.__new__(Job)
     for name in set(Job.__slots__) - {"__weakref__"}:
-        setattr(patient, name, getattr(job, name))
-    patient.misfire_grace_time = None
-    return patient
+        setattr(duplicate, name, getattr(job, name))
+    duplicate.misfire_grace_time = None
+    return duplicate
 
 
-def _record_calls(job: Job, activities: Activities) -> threading.Event:
+def _make_close_wait_for(job: Job, activities: Activities) -> threading.Event:
     """
     Wrap the function of `job`, so that `Cluster.close` waits for each call of it.
 
@@ -416,7 +416,7 @@ def _record_calls(job: Job, activities: Activities) -> threading.Event:
     return has_begun
 
 
-def _follows(run: _Run, last: datetime) -> bool:
+def _is_later_run(run: _Run, last: datetime) -> bool:
     """
     Return True if `run` comes after the run that was recorded at `last`, rather than being the same run.
 

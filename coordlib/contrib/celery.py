@@ -64,18 +64,17 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         self._note = f"{self._zone} {self.app.main}"
         # For each entry, the monotonic time from which its first run is calculated if it turns out to have no record.
         # The value becomes None once this beat has found or created the entry's record.
-        self._starts: dict[str, float | None] = {}
+        self._entry_starts: dict[str, float | None] = {}
         # For each entry that has failed, the monotonic time of the next attempt, and the length of the current pause.
         self._backoffs: dict[str, tuple[float, float]] = {}
 
     def tick(self) -> float:
         """Send the tasks that are due, and return the number of seconds until the next tick."""
-        # Note when each new entry started. Only its age is kept, because this host's date may differ from the
-        # cluster's.
-        for name in self.schedule.keys() - self._starts:
+        # Note when each new entry started, by its age, because this host's date may differ from the cluster's.
+        for name in self.schedule.keys() - self._entry_starts:
             entry = self.schedule[name]  # `last_run_at` is either explicit or the entry's creation time
             age = maybe_make_aware(entry.default_now()) - maybe_make_aware(entry.last_run_at)
-            self._starts[name] = time.monotonic() - age.total_seconds()
+            self._entry_starts[name] = time.monotonic() - age.total_seconds()
         try:
             if self._announced != list(self.schedule):
                 self._beats.join(list(self.schedule))
@@ -164,7 +163,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         If another beat is first to reset or create the entry's record, the result is 0, so that the next tick reads
         the record again at once. If another beat is first to claim the run, the result is the normal pause.
         """
-        start = self._starts[entry.name]
+        start = self._entry_starts[entry.name]
         is_starting = start is not None  # this beat has not used the entry's record yet
         if is_starting and record is not None and _zone_of(record) not in (self._zone, ""):
             # Reset the schedule, as Celery does when it starts with a different time zone.
@@ -181,7 +180,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             record = RunRecord.new(self._runs.now() - timedelta(seconds=age_seconds), self._note)
             if not self._runs.replace(entry.name, old=None, new=record):
                 return 0
-        self._starts[entry.name] = None
+        self._entry_starts[entry.name] = None
 
         is_due, pause = self._is_due(entry, record.time)
         pause_left = pause - (self._runs.now() - record.time).total_seconds()
@@ -223,11 +222,11 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
 
 def _zone_of(record: RunRecord) -> str:
     """Return the time zone of the beat that wrote `record`, or "" if the record has no note."""
-    zone, _, _ = record.note.partition(" ")
+    zone, _, _app = record.note.partition(" ")
     return zone
 
 
 def _app_of(record: RunRecord) -> str:
     """Return the name of the Celery app that wrote `record`, or "" if the record has no note."""
-    _, _, app = record.note.partition(" ")
+    _zone, _, app = record.note.partition(" ")
     return app

@@ -53,7 +53,7 @@ def _translated() -> Iterator[None]:
     except coordlib.VersionConflict as error:
         raise IntegrityError(str(error)) from error
     except coordlib.RevisionCompacted as error:
-        if error.is_lost:  # the events were not dropped by `keep_events`, so the advice below does not apply
+        if error.is_lost:  # the events were lost when a backup was restored, and not dropped by `keep_events`
             raise persistence.DataError(str(error)) from error
         text = f"keep_events has dropped events ({error}): configure the cluster to keep all events"
         raise persistence.DataError(text) from error

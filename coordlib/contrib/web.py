@@ -383,7 +383,7 @@ class MiddlewareResponse(NamedTuple):
     def refusal(cls, error: AuthenticationError | TransactionAborted) -> MiddlewareResponse:
         """Return the response to a request that could not join its transaction."""
         if isinstance(error, AuthenticationError):
-            # The error has a signed vote only if the header was authentic, which proves that the caller has our secret.
+            # A vote can only be signed for a caller that shares our secret. Any other caller gets `_REJECTED`.
             return cls(HTTPStatus.FORBIDDEN, str(error), error.details.get("vote", _REJECTED))
         if error.reason == "refused":  # the endpoint is not in `paths`
             return cls(HTTPStatus.FORBIDDEN, str(error), error.vote)
@@ -585,8 +585,8 @@ class ASGIMiddleware:
         leave_finished_transactions()  # in case this context still refers to the transaction of an earlier request
         if scope["type"] != "http":
             return await self.app(scope, receive, send)
-        with LockingBlock.for_request(scope.get("method", ""), scope.get("path", "")) as block:
-            return await self._serve(scope, receive, partial(_send_and_stop_locking, block, send))
+        with LockingBlock.for_request(scope.get("method", ""), scope.get("path", "")) as locking_block:
+            return await self._serve(scope, receive, partial(_send_and_stop_locking, locking_block, send))
 
     async def _serve(self, scope: Message, receive: Receive, send: Send) -> None:
         """Pass an HTTP request on to the application, after joining its transaction if it has one."""
@@ -664,7 +664,7 @@ class _VotingResponse:
         self._held: list[Message] = []
         self._held_bytes = 0
         self._request = ExitStack()  # unlike `block`, this stays open until the application has returned
-        self._scope: Scope | None = None
+        self._transaction_scope: Scope | None = None
 
     async def enter_transaction(self) -> None:
         """
@@ -673,9 +673,9 @@ class _VotingResponse:
         The mark keeps the objects that ORM sessions have loaded usable after the vote, for example by a streamed body.
         """
         await self.block.enter_async_context(self._transaction)
-        self._scope = request_scope()
-        assert self._scope is not None
-        self._request.enter_context(self._scope.serving_request())
+        self._transaction_scope = request_scope()
+        assert self._transaction_scope is not None
+        self._request.enter_context(self._transaction_scope.serving_request())
 
     def end_request(self) -> None:
         self._request.close()
@@ -699,8 +699,8 @@ class _VotingResponse:
 
     def _should_hold(self) -> bool:
         return (
-            self._scope is not None
-            and self._scope.has_unfinished_sessions()
+            self._transaction_scope is not None
+            and self._transaction_scope.has_unfinished_sessions()
             and self._held_bytes <= _HELD_BYTES_MAX
             and self._transaction.remaining() > 0
         )
@@ -789,7 +789,7 @@ class WSGIMiddleware:
             transaction = join_request(self._cluster, environ, refusal)
         except (AuthenticationError, TransactionAborted) as error:
             return MiddlewareResponse.refusal(error).start(start_response)
-        environ[HOOK_NAMES_KEY] = self._flask_g  # read if the handler registers a hook
+        environ[HOOK_NAMES_KEY] = self._flask_g  # for `coordlib.integrations.flask`
         response = _HeldResponse()
         try:
             with transaction:
@@ -823,11 +823,11 @@ class _HeldResponse:
         self._chunks: list[bytes] = []  # the part of the body that the application has already produced
         self._later_chunks: Iterator[bytes] = iter(())
         self._is_released = False
-        self._scope: Scope | None = None
+        self._transaction_scope: Scope | None = None
 
     def run(self, app: WSGIApplication, environ: WSGIEnvironment) -> None:
         """Call the application, and iterate over its body only as far as is needed to learn the status."""
-        self._scope = request_scope()
+        self._transaction_scope = request_scope()
         self._body = app(environ, self._start)
         self._later_chunks = iter(self._body)
         if not self.status:  # a generator starts its response before its first chunk
@@ -836,7 +836,7 @@ class _HeldResponse:
     def _start(self, status: str, headers: list[tuple[str, str]], error: Any = None) -> Callable[[bytes], object]:
         """Record the status and the headers. This is the `start_response` that the application gets."""
         if self._is_released and error is not None:
-            _, exception, _ = error
+            _type, exception, _traceback = error
             raise exception  # too late to change the status, so PEP 3333 requires re-raising
         self.status = status
         self.headers = headers
@@ -856,5 +856,5 @@ class _HeldResponse:
         if hasattr(self._body, "close"):
             # Closing the body runs Flask's `call_on_close` functions. They count as part of the request, so that any
             # messages that they send to a task queue wait for the commit.
-            with changed_context(request=self._scope):
+            with changed_context(request=self._transaction_scope):
                 self._body.close()
