@@ -128,11 +128,11 @@ class MysqlclientSession(ServerSession):
         def ping(reconnect: bool = False) -> Any:
             return read(original_ping)  # never reconnect, because later statements would commit immediately
 
-        catalogue.MYSQLCLIENT_QUERY.wrap(connection, lambda original: partial(query, original))
+        self._intercept_method(catalogue.MYSQLCLIENT_QUERY, query)
         catalogue.MYSQLCLIENT_USE_RESULT.apply(connection, use_result)
         catalogue.MYSQLCLIENT_PING.apply(connection, ping)
         for patch in _READ_PATCHES:
-            patch.wrap(connection, lambda original: partial(read, original))
+            self._intercept_method(patch, read)
         catalogue.MYSQLCLIENT_NEXT_RESULT.wrap(connection, self._only_while_open)  # on top of the wrapper above
 
     def _only_while_open(self, next_result: Callable[[], int]) -> Callable[[], int]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any, Final, NoReturn
 
 from coordlib import patches
@@ -58,10 +57,10 @@ class PyMySQLSession(ServerSession):
         self.connection._force_close()
 
     def intercept(self, query: Interceptor, read: Interceptor) -> None:
-        catalogue.PYMYSQL_QUERY.wrap(self.connection, lambda original: partial(query, original))
+        self._intercept_method(catalogue.PYMYSQL_QUERY, query)
         catalogue.PYMYSQL_CONNECT.apply(self.connection, self._refuse_to_reconnect)
         for patch in _READ_PATCHES:
-            patch.wrap(self.connection, lambda original: partial(read, original))
+            self._intercept_method(patch, read)
 
     def take_socket(self) -> None:
         # The session continues with a copy of the connection. Without its socket, the original appears closed.

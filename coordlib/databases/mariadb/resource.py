@@ -104,14 +104,14 @@ _RMFAIL_ADVICE: Final = (
     "implicitly, such as CREATE, outside of it"
 )
 
-_DETACHED_S: Final = 0.5
+_WAIT_AFTER_CLOSE_S: Final = 0.5
 """
 How long to wait after a branch's connection closes before finishing it on another.
 
 The server needs only microseconds.
 """
 
-_DETACHED_MAX: Final = 10_000
+_CLOSE_TIMES_MAX: Final = 10_000
 """The number of branches for which a resource times that wait. At this limit, all the waits begin again."""
 
 _MARKERS_KEPT_MS: Final = 7 * 24 * 3600 * 1000
@@ -124,7 +124,7 @@ An older branch that has vanished is a HAZARD.
 _PRUNED_MAX: Final = 10_000
 """The maximum number of old markers that are deleted at a time."""
 
-_CREATE: Final = (
+_CREATE_MARKER_TABLE: Final = (
     "CREATE TABLE IF NOT EXISTS {} (gtid VARBINARY(16) NOT NULL, bqual VARBINARY(64) NOT NULL, "
     "PRIMARY KEY (gtid, bqual)) ENGINE=InnoDB"
 )
@@ -195,9 +195,9 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         self._is_durable = is_durable
         self._is_checked = False
         self._kind: ServerKind  # known once the server has been checked
-        self._markers = ""  # the qualified name of the marker table, if there is one
+        self._marker_table = ""  # the qualified name of the marker table, if there is one
         # When each (gtid, bqual) was first seen without its connection.
-        self._detached_since: dict[tuple[bytes, bytes], float] = {}
+        self._closed_since: dict[tuple[bytes, bytes], float] = {}
 
     def open(self, cluster: bytes) -> None:
         super().open(cluster)
@@ -223,7 +223,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             if problems:
                 raise ConfigError(f"{self.name!r} " + ". It also ".join(problems))
         if self._has_markers:
-            self._markers = self._ensure_marker_table(session, database)
+            self._marker_table = self._ensure_marker_table(session, database)
         self._is_checked = True
 
     def _check_xa(self, session: ServerSession, connection_id: int) -> None:
@@ -264,10 +264,10 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
     def _create_marker_table(self, session: ServerSession, database: str, table: str) -> None:
         try:
-            session.execute(_CREATE.format(MARKER_TABLE))
+            session.execute(_CREATE_MARKER_TABLE.format(MARKER_TABLE))
             session.row(f"SELECT 1 FROM {MARKER_TABLE} LIMIT 1")
         except session.Error as denied:
-            create = _CREATE.format(f"{database}.{MARKER_TABLE}")
+            create = _CREATE_MARKER_TABLE.format(f"{database}.{MARKER_TABLE}")
             raise ConfigError(
                 f"{self.name!r} needs the table {MARKER_TABLE} to tell how a branch ended, and cannot create it "
                 f"({message_of(denied)}). Run as administrator: {create}; {_marker_grant(session, table)}. "
@@ -354,7 +354,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
     def insert_marker(self, session: ServerSession, gtid: bytes, bqual: bytes) -> None:
         if self._has_markers:
-            session.execute(f"INSERT INTO {self._markers} VALUES (X'{gtid.hex()}', X'{bqual.hex()}')")
+            session.execute(f"INSERT INTO {self._marker_table} VALUES (X'{gtid.hex()}', X'{bqual.hex()}')")
 
     def kill(self, lock: str) -> None:
         """
@@ -419,27 +419,27 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             # If the branch has already ended, its marker shows how. Otherwise the marker is locked, and we continue.
             with contextlib.suppress(ResourceBusy):
                 return Finish.found(self._was_committed(session, gtid, bqual), commit)
-        self._check_detached(session, gtid, bqual)
+        self._check_connection_closed(session, gtid, bqual)
         finish = self.finish_on(session, gtid, bqual, commit)
         if finish is Finish.DONE and self._has_markers:
             # MariaDB can answer OK without doing anything, so check that the marker agrees with the decision.
             was_committed = self._is_marked(session, gtid, bqual)
             if was_committed != commit:
                 finish = Finish.HAZARD
-        self._detached_since.pop((gtid, bqual), None)
+        self._closed_since.pop((gtid, bqual), None)
         return finish
 
-    def _check_detached(self, session: ServerSession, gtid: bytes, bqual: bytes) -> None:
-        """Raise `ResourceBusy` unless the branch's connection is known to have been closed for `_DETACHED_S`."""
+    def _check_connection_closed(self, session: ServerSession, gtid: bytes, bqual: bytes) -> None:
+        """Raise `ResourceBusy` unless the branch's connection is known to have been closed for `_WAIT_AFTER_CLOSE_S`."""
         key = (gtid, bqual)
         now = time.monotonic()
         if _holder_of(session, _lock_name(gtid, bqual)) is not None:
-            self._detached_since.pop(key, None)
+            self._closed_since.pop(key, None)
             raise ResourceBusy("the branch's connection is still open")
-        if len(self._detached_since) >= _DETACHED_MAX:
-            self._detached_since.clear()
-        detached_since = self._detached_since.setdefault(key, now)
-        if now - detached_since < _DETACHED_S:
+        if len(self._closed_since) >= _CLOSE_TIMES_MAX:
+            self._closed_since.clear()
+        closed_since = self._closed_since.setdefault(key, now)
+        if now - closed_since < _WAIT_AFTER_CLOSE_S:
             raise ResourceBusy("the branch's connection has just closed")
 
     def finish_on(self, session: ServerSession, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
@@ -478,7 +478,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         if self._is_marked(session, gtid, bqual):
             return True
         # The horizon is the gtid below which markers may have been deleted. See `_prune`.
-        horizon, is_replica = session.row(f"SELECT MAX(bqual), @@read_only FROM {self._markers} WHERE gtid = ''")
+        horizon, is_replica = session.row(f"SELECT MAX(bqual), @@read_only FROM {self._marker_table} WHERE gtid = ''")
         if is_replica:
             raise session.connection.OperationalError(
                 _READ_ONLY, "the server is read-only, so it may be a replica that lacks the branch"
@@ -494,7 +494,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         """
         key = f"gtid = X'{gtid.hex()}' AND bqual = X'{bqual.hex()}'"
         try:
-            row = session.row(f"SELECT 1 FROM {self._markers} WHERE {key} {self._kind.SHARE} NOWAIT")
+            row = session.row(f"SELECT 1 FROM {self._marker_table} WHERE {key} {self._kind.SHARE} NOWAIT")
         except session.Error as exc:
             if code_of(exc) not in (_LOCK_WAIT, _NOWAIT, _DEADLOCK):
                 raise

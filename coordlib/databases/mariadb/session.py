@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, ClassVar, Final, TypeVar
 
 from coordlib.databases.base import unwrap
@@ -92,6 +93,10 @@ class ServerSession(ABC):
             query: Intercepts the method that sends SQL.
             read: Intercepts the other methods that can receive an error.
         """
+
+    def _intercept_method(self, patch: Patch, interceptor: Interceptor) -> None:
+        """Turn each call of the method that `patch` names into `interceptor(original_method, *arguments)`."""
+        patch.wrap(self.connection, lambda original: partial(interceptor, original))
 
     def stop_intercepting(self) -> None:
         for patch in self.PATCHES:

@@ -82,8 +82,10 @@ __all__ = ["AsyncPostgreSQLBranch", "DriverConnection", "PostgreSQLBase", "Postg
 
 T = TypeVar("T")
 
-_VERSION_MIN: Final = 130000
+_VERSION_MIN: Final = 130000  # in the format of server_version_num, which is 10,000 times the major version
 _TRANSACTION_TIMEOUT_VERSION: Final = 170000  # the first version with the setting transaction_timeout
+_TRANSACTION_TIMEOUT_MARGIN_MS: Final = 1000  # how much longer than the statement timeout that setting is made
+_TIMEOUT_MAX_MS: Final = 2**31 - 1  # the largest timeout that the server accepts
 _BRANCH_SETTING: Final = "coordlib.branch"  # marks the server's transaction as that of a branch
 _EVIDENCE: Final = struct.Struct(">QII")  # the fields of `_Evidence`
 _WAL_POSITIONS_MAX: Final = 10_000
@@ -97,7 +99,7 @@ _INSUFFICIENT_PRIVILEGE: Final = "42501"
 _UNDEFINED_OBJECT: Final = "42704"
 _NOT_IN_PREREQUISITE_STATE: Final = "55000"
 _TRANSACTION_ROLLBACK_CLASS: Final = "40"
-_REFUSALS: Final = ("0A", "42", "55", "P0", "XX")
+_FUNCTION_REFUSED: Final = ("0A", "42", "55", "P0", "XX")
 """The classes of SQLSTATE with which a server may refuse a function, as opposed to failing temporarily."""
 _TIMEOUTS: Final = ("57014", "25P03", "25P04", "08003", "08006", "08P01")
 """The SQLSTATEs of the three timeouts that a branch sets, and of a connection that a driver or a pooler has lost."""
@@ -111,14 +113,14 @@ _LOST_CONNECTION: Final = re.compile(
 # The name of the current WAL file begins with the current timeline. pg_control_checkpoint() lags behind a promotion.
 _TIMELINE: Final = "substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)"
 # Two columns: the timeline in hexadecimal, and the current position in the WAL (its LSN) as a number.
-_WAL: Final = f"{_TIMELINE}, (pg_current_wal_insert_lsn() - '0/0')::text"
-_NO_WAL: Final = "NULL, NULL"
+_WAL_COLUMNS: Final = f"{_TIMELINE}, (pg_current_wal_insert_lsn() - '0/0')::text"
+_NO_WAL_COLUMNS: Final = "NULL, NULL"
 # Crash recovery also sets the replayed position, but only a recovery that ends in a promotion sets the timestamp.
 _PROMOTION_LSN: Final = (
     "CASE WHEN pg_last_xact_replay_timestamp() IS NOT NULL THEN (pg_last_wal_replay_lsn() - '0/0')::text END"
 )
-_SYSTEM: Final = "(SELECT system_identifier::text FROM pg_control_system())"
-# Four columns: the branch's setting, the transaction number if there is one, and `_WAL` or `_NO_WAL` in place of %s.
+_SYSTEM_IDENTIFIER: Final = "(SELECT system_identifier::text FROM pg_control_system())"
+# Four columns: the branch's setting, the transaction number if there is one, and `_WAL_COLUMNS` or `_NO_WAL_COLUMNS` in place of %s.
 _STATE_OF_BRANCH: Final = f"current_setting('{_BRANCH_SETTING}', true), pg_current_xact_id_if_assigned()::text, %s"
 _STATE_OF_SERVER: Final = (
     "SELECT current_setting('server_version_num'), current_setting('fsync'), pg_is_in_recovery()::text, "
@@ -141,7 +143,7 @@ _ROLES: Final = (
     "SELECT (SELECT 'SET ROLE ' || quote_literal(owner) FROM pg_prepared_xacts WHERE gid = '%s'), "
     "'SET ROLE ' || quote_literal(current_setting('role')), pg_backend_pid()::text"
 )
-_PREPARED: Final = (
+_LIST_PREPARED: Final = (
     "SELECT gid, transaction::text, owner::text, prepared::text FROM pg_prepared_xacts "
     f"WHERE database = current_database() AND starts_with(gid, '{FORMAT_ID}_') ORDER BY gid"
 )
@@ -277,7 +279,7 @@ class _Selection(NamedTuple):
     timeline: int
 
 
-def _system_tag(identifier: str) -> int:
+def _system_hash(identifier: str) -> int:
     """Return a 32-bit hash of a server's system identifier, or 0 if the identifier is unknown."""
     if not identifier:
         return 0
@@ -427,7 +429,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
     def prepared(self) -> list[PreparedBranch]:
         """Return the prepared branches in this database that belong to this resource and cluster."""
         cluster = self.cluster
-        rows = self._run_on_own(lambda connection: connection.execute(_PREPARED))
+        rows = self._run_on_own(lambda connection: connection.execute(_LIST_PREPARED))
         branches = []
         for gid, xid, owner, since in rows:
             ids = parse_postgresql_gid(cluster, gid)
@@ -511,7 +513,7 @@ _ENDED_IN_SQL: Final = (
     "the application ended the transaction itself; what it committed stays committed. Leave COMMIT and ROLLBACK to "
     "the block that enlisted the connection"
 )
-_PROBLEMS: Final[dict[int, str]] = {
+_PROBLEM_BY_STATUS: Final[dict[int, str]] = {
     TransactionStatus.INERROR: "a statement failed in it, and the application continued. To ignore an error, run the "
     "statement in a savepoint (`with connection.transaction():`)",
     TransactionStatus.IDLE: _ENDED_IN_SQL,
@@ -544,16 +546,16 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         self._connection = connection
         self._give_back = give_back
         self._is_detached = False  # True once the prepared branch has left the connection to the application
-        self._setting = f"{text_of(gtid)}/{bqual.hex()}"  # this branch's value of `_BRANCH_SETTING`
+        self._setting_value = f"{text_of(gtid)}/{bqual.hex()}"  # this branch's value of `_BRANCH_SETTING`
         self._gid = ""  # the name for PREPARE TRANSACTION, which is known once the evidence is
         self._deferred_sql = ""  # see `PostgreSQLBranch.defer`
 
         # The evidence
         self._system = 0  # see `_Server.system`
-        self._wal_sql = _NO_WAL  # `_WAL` if the server allows it
+        self._wal_sql = _NO_WAL_COLUMNS  # `_WAL_COLUMNS` if the server allows it
         self._written_lsn = 0  # a position in the WAL after the branch's writes, or 0 if unknown
         self._early_evidence = b""  # read before the vote, by `PostgreSQLBranch.select_with_evidence`
-        self._savepoint = ""  # it exists only in the transaction that `_early_evidence` describes
+        self._evidence_savepoint = ""  # it exists only in the transaction that `_early_evidence` describes
 
         # Advisory locks
         self._is_keeping_locks = False  # an ORM calls `keep_advisory_locks` before each unlock
@@ -598,7 +600,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             server = yield from self.resource.inspect_gen(connection)
             self._system = server.system
             if server.reveals_timeline:
-                self._wal_sql = _WAL
+                self._wal_sql = _WAL_COLUMNS
             if not server.allows_prepared_statements:
                 connection.disable_prepared_statements()
             settings = self._settings(server)
@@ -625,13 +627,14 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         timeout_ms = self._remaining_ms()
         statement_timeout_ms = min(server.statement_timeout_ms or timeout_ms, timeout_ms)
         settings = (
-            f"SET LOCAL {_BRANCH_SETTING} = '{self._setting}'; "
+            f"SET LOCAL {_BRANCH_SETTING} = '{self._setting_value}'; "
             f"SET LOCAL statement_timeout = {statement_timeout_ms}; "
             f"SET LOCAL idle_in_transaction_session_timeout = {timeout_ms}"
         )
         if server.version >= _TRANSACTION_TIMEOUT_VERSION:
             # This timeout closes the connection. Unless it is the longer one, the server ignores the statement timeout.
-            settings += f"; SET LOCAL transaction_timeout = {min(timeout_ms + 1000, 2**31 - 1)}"
+            transaction_timeout_ms = min(timeout_ms + _TRANSACTION_TIMEOUT_MARGIN_MS, _TIMEOUT_MAX_MS)
+            settings += f"; SET LOCAL transaction_timeout = {transaction_timeout_ms}"
         return settings
 
     def _with_deferred(self, sql: str) -> str:
@@ -658,7 +661,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         """
         name = self.resource.name
         invariant(self.phase is Phase.ACTIVE, "cannot vote: branch is %s", self.phase)
-        problem = _PROBLEMS.get(self._connection.status)
+        problem = _PROBLEM_BY_STATUS.get(self._connection.status)
         if problem is not None:
             yield from self._rollback_unprepared_gen()
             raise self._failure(problem)
@@ -667,7 +670,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         try:
             (row,) = yield from self._connection.execute(query)
         except self._connection.error_class as exc:
-            if sqlstate_of(exc).startswith(_REFUSALS):
+            if sqlstate_of(exc).startswith(_FUNCTION_REFUSED):
                 self.resource.forget_server(self._connection)
             yield from self._rollback_unprepared_gen()
             if sqlstate_of(exc) == _INVALID_SAVEPOINT:  # from the deferred statement
@@ -676,7 +679,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         setting, xid, timeline, lsn, _renewed_timeout = row
         self._written_lsn = int(lsn or "0")
 
-        if setting != self._setting:  # the application has ended the transaction, and has begun a new one
+        if setting != self._setting_value:  # the application has ended the transaction, and has begun a new one
             yield from self._rollback_unprepared_gen()
             raise self._failure(_ENDED_IN_SQL)
         if xid and self._has_lost_lock:
@@ -725,10 +728,11 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         # alone would then roll back without an error.
         if self._can_skip_check():
             evidence = self._early_evidence
-            guard = self._with_deferred(f"RELEASE SAVEPOINT {self._savepoint}; SELECT {self._renew_timeout_sql()}")
+            release_savepoint = f"RELEASE SAVEPOINT {self._evidence_savepoint}"
+            preamble = self._with_deferred(f"{release_savepoint}; SELECT {self._renew_timeout_sql()}")
         else:
             evidence = yield from self._check_gen()
-            guard = "SELECT"
+            preamble = "SELECT"
         if not evidence:
             # Only a commit validates the reads of a serializable transaction, so a rollback would not do.
             yield from self._commit_unprepared_gen(has_written=False)
@@ -737,7 +741,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         self._gid = postgresql_gid(self.resource.cluster, self.gtid, self.bqual)
         self.phase = Phase.PREPARING
         try:
-            yield from self._connection.prepare(f"{guard}; PREPARE TRANSACTION '{self._gid}'")
+            yield from self._connection.prepare(f"{preamble}; PREPARE TRANSACTION '{self._gid}'")
         except self._connection.error_class as exc:
             if not self.is_connected:
                 raise  # the branch may have been prepared
@@ -863,15 +867,15 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
         try:
             (row,) = self.resource.run(self._connection.execute(f"{sql}, {_STATE_OF_BRANCH % self._wal_sql}"))
         except self._connection.error_class as exc:
-            if sqlstate_of(exc).startswith(_REFUSALS):
+            if sqlstate_of(exc).startswith(_FUNCTION_REFUSED):
                 self.resource.forget_server(self._connection)
             raise
         *selected, setting, xid, timeline, lsn = row
         self._written_lsn = int(lsn or "0")
         # Without the system identifier, nothing could prove the rollback of a branch whose connection has been lost.
-        if setting == self._setting and self._system:
+        if setting == self._setting_value and self._system:
             self._early_evidence = self._pack_evidence(xid, timeline)
-            self._savepoint = savepoint
+            self._evidence_savepoint = savepoint
         return selected
 
     def has_snapshot(self) -> bool:
@@ -900,7 +904,9 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
         """
         self._is_keeping_locks = True
         try:
-            ((isolation, _),) = self.resource.run(self._connection.execute(self._with_deferred(_KEEP_ADVISORY_LOCKS)))
+            ((isolation, _lock_count),) = self.resource.run(
+                self._connection.execute(self._with_deferred(_KEEP_ADVISORY_LOCKS))
+            )
         except self._connection.error_class:
             self._connection.close()  # a failed transaction cannot unlock, so this is the only way to free the locks
             return False
@@ -997,7 +1003,7 @@ def _classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_l
     try:
         server = yield from _select_with_identity_gen(connection, f"SELECT pg_xact_status('{evidence.xid}')")
     except connection.error_class as exc:
-        if sqlstate_of(exc).startswith(_REFUSALS):
+        if sqlstate_of(exc).startswith(_FUNCTION_REFUSED):
             return Finish.HAZARD
         if sqlstate_of(exc) != _INVALID_PARAMETER_VALUE:
             raise
@@ -1038,7 +1044,7 @@ def _inherited_lsn_gen(connection: DriverConnection, timeline: int) -> Flow[int]
     try:
         server = yield from _select_with_identity_gen(connection, f"SELECT {_PROMOTION_LSN}")
     except connection.error_class as exc:
-        if not sqlstate_of(exc).startswith(_REFUSALS):
+        if not sqlstate_of(exc).startswith(_FUNCTION_REFUSED):
             raise
         return 0
     (lsn,) = server.row
@@ -1056,18 +1062,18 @@ def _select_with_identity_gen(connection: DriverConnection, select: str) -> Flow
     needs_savepoint = connection.status == TransactionStatus.INTRANS  # a refusal must not abort the transaction
     if needs_savepoint:
         yield from connection.execute("SAVEPOINT coordlib_identity")
-    for identity in (f"{_SYSTEM}, {_WAL}", f"{_SYSTEM}, {_NO_WAL}"):
+    for identity in (f"{_SYSTEM_IDENTIFIER}, {_WAL_COLUMNS}", f"{_SYSTEM_IDENTIFIER}, {_NO_WAL_COLUMNS}"):
         try:
             (row,) = yield from connection.execute(f"{select}, {identity}")
             break
         except connection.error_class as exc:
-            if not sqlstate_of(exc).startswith(_REFUSALS):
+            if not sqlstate_of(exc).startswith(_FUNCTION_REFUSED):
                 raise
         if needs_savepoint:
             yield from connection.execute("ROLLBACK TO coordlib_identity")
     else:  # the server has refused both
-        (row,) = yield from connection.execute(f"{select}, NULL, {_NO_WAL}")
+        (row,) = yield from connection.execute(f"{select}, NULL, {_NO_WAL_COLUMNS}")
     if needs_savepoint:
         yield from connection.execute("RELEASE coordlib_identity")
     *selected, system, timeline, _lsn = row
-    return _Selection(selected, _system_tag(system), int(timeline or "0", 16))
+    return _Selection(selected, _system_hash(system), int(timeline or "0", 16))

@@ -212,10 +212,10 @@ def _receive(connection: psycopg.Connection[Any]) -> list[PGresult]:
     return results
 
 
-def _wait(file: int, events: int, timeout_s: float | None) -> None:
+def _wait(descriptor: int, events: int, timeout_s: float | None) -> None:
     """Wait until the socket is ready for `events` or is broken. Raise `TimeoutError` after `timeout_s` seconds."""
     poller = system.open_poll()
-    poller.register(file, events)
+    poller.register(descriptor, events)
     timeout_ms = None if timeout_s is None else timeout_s * 1000
     if not poller.poll(timeout_ms):
         raise TimeoutError("the server does not answer")

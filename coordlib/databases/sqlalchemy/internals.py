@@ -292,7 +292,7 @@ def intercept_connecting(engine: Engine) -> None:
     def do_ping(connection: Any, *arguments: Any, **options: Any) -> bool:
         if (current := _connector.get()) is None:
             return ping(connection, *arguments, **options)
-        connector, _ = current
+        connector, _stack = current
         with connector.watching(connection):
             return ping(connection, *arguments, **options)
 

@@ -335,14 +335,14 @@ class Checkout:
         if self._is_closed:
             raise UsageError("this connection has been closed")
 
-    def _existing(self) -> PoolProxiedConnection | None:
+    def _pooled_if_any(self) -> PoolProxiedConnection | None:
         """Return the pooled connection in use, shared or not, or None if one would have to be checked out."""
         membership = self._current_membership()
         return self._borrower.connection if membership is None else membership.shared.pooled
 
     def _pooled(self) -> Any:
         """Return the pooled connection in use. After a transaction has ended, that may require another checkout."""
-        pooled = self._existing()
+        pooled = self._pooled_if_any()
         if pooled is None:
             self._check_open()
             pooled = self._check_out()
@@ -362,7 +362,7 @@ class Checkout:
         """Return the driver's own cursor to plain code, and otherwise one that checks each statement."""
         # A positional argument is a cursor's name in PostgreSQL, or its class in MySQL.
         is_server_side = arguments or (options and (options.get("name") or options.get("server_side")))
-        if self._is_plain() and running_batch() is None:
+        if self._can_pass_through() and running_batch() is None:
             if is_server_side:
                 self.note(Impact.STREAMS)
             self._note_raw_cursor()
@@ -397,7 +397,7 @@ class Checkout:
         check_fetch = check_not_stale if is_server_side else None  # any other cursor already has its rows
         return GuardedCursor(self, self._registered.sql_dialect, open_cursor, guard, check_fetch)
 
-    def _is_plain(self) -> bool:
+    def _can_pass_through(self) -> bool:
         """Return True if neither the checkout nor its caller has anything to do with a transaction."""
         return self._current_state() is _State.PLAIN and self._registered.peek() is None and current_job.get() is None
 
@@ -474,7 +474,7 @@ class Checkout:
 
     def _expose(self) -> Any:
         """Return the pooled connection for a use that cannot be observed, such as asyncpg's `copy_records_to_table`."""
-        if self._is_closed or self._is_plain():
+        if self._is_closed or self._can_pass_through():
             self.note(DRIVER_ACCESS.impact)
             return self._pooled()
         if internals.can_block(self._registered.engine):
@@ -525,7 +525,7 @@ class Checkout:
         is_statement_method = name in STATEMENT_METHODS  # a shortcut such as psycopg's `Connection.execute`
         if is_statement_method and running_batch() is not None:
             return getattr(self.cursor(), name)
-        if not callable(attribute) or self._is_plain():
+        if not callable(attribute) or self._can_pass_through():
             return attribute
         if is_statement_method:
             return getattr(self.cursor(), name)
@@ -546,12 +546,12 @@ class Checkout:
                     raise refusal(self._registered.find_transaction(), _LOST, "discarded-work")
                 case _State.SHARED:
                     self._follow_caller()
-                case _State.PLAIN if self._borrower.connection is not None and not self._is_plain():
+                case _State.PLAIN if self._borrower.connection is not None and not self._can_pass_through():
                     self._follow_caller()
         except Exception:
             self.rollback()  # SQLAlchemy assumes that a failed commit has ended the database transaction
             raise
-        self._end(is_commit=True)
+        self._commit_or_roll_back(is_commit=True)
 
     def rollback(self) -> None:
         """Roll back provisionally inside a transaction, and for real outside one."""
@@ -562,9 +562,9 @@ class Checkout:
                     "discarded-work", "code outside the transaction has rolled back one of its connections"
                 )
             self._leave()
-        self._end(is_commit=False)
+        self._commit_or_roll_back(is_commit=False)
 
-    def _end(self, *, is_commit: bool) -> None:
+    def _commit_or_roll_back(self, *, is_commit: bool) -> None:
         """End the database transaction that the checkout's user believes it has."""
         membership = self._current_membership()
         borrower = self._borrower
@@ -600,7 +600,7 @@ class Checkout:
 
     @property
     def is_valid(self) -> bool:
-        pooled = self._borrower.connection or self._existing()
+        pooled = self._borrower.connection or self._pooled_if_any()
         return not self._is_closed and (pooled is None or pooled.dbapi_connection is not None)
 
     def invalidate(self, e: BaseException | None = None, soft: bool = False) -> None:
@@ -609,7 +609,7 @@ class Checkout:
         if membership is not None:
             detail = "" if e is None else f" ({quote_error(e)})"
             membership.shared.fail(UsageError(f"its connection was lost, or a statement was interrupted{detail}"))
-        pooled = self._existing()
+        pooled = self._pooled_if_any()
         if pooled is not None and pooled.is_valid:
             pooled.invalidate(e, soft)
         if not soft:

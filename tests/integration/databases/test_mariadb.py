@@ -380,7 +380,7 @@ def test_a_commit_is_verified_by_its_marker(maria: Maria, monkeypatch: pytest.Mo
     branch.prepare()
     (found,) = maria.resource.prepared()
     sql(branch.connection, "DO RELEASE_ALL_LOCKS()")  # as if the connection had closed
-    monkeypatch.setattr("coordlib.databases.mariadb.resource._DETACHED_S", 0.0)
+    monkeypatch.setattr("coordlib.databases.mariadb.resource._WAIT_AFTER_CLOSE_S", 0.0)
     monkeypatch.setattr(maria.resource, "finish_on", lambda *_: Finish.DONE)
     for commit in (True, False):
         with pytest.raises(ResourceBusy):
@@ -401,7 +401,7 @@ def test_an_acknowledged_commit_that_leaves_no_marker_is_a_hazard(
     branch.prepare()
     (found,) = maria.resource.prepared()
     sql(branch.connection, "DO RELEASE_ALL_LOCKS()")  # as if the connection had closed
-    monkeypatch.setattr("coordlib.databases.mariadb.resource._DETACHED_S", 0.0)
+    monkeypatch.setattr("coordlib.databases.mariadb.resource._WAIT_AFTER_CLOSE_S", 0.0)
     monkeypatch.setattr(maria.resource, "finish_on", roll_back_instead)
     assert maria.resource.finish(found, True) is Finish.HAZARD
     monkeypatch.undo()
@@ -417,7 +417,7 @@ def test_without_markers_a_branch_is_busy_even_if_its_connection_has_released_al
     branch.prepare()
     (found,) = resource.prepared()
     sql(branch.connection, "DO RELEASE_ALL_LOCKS()")
-    monkeypatch.setattr("coordlib.databases.mariadb.resource._DETACHED_S", 0.0)
+    monkeypatch.setattr("coordlib.databases.mariadb.resource._WAIT_AFTER_CLOSE_S", 0.0)
     with pytest.raises(ResourceBusy, match="still open"):
         resource.finish(found, True)
     branch.commit()

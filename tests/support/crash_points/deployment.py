@@ -68,7 +68,7 @@ class Bounds:
     poll = agent.POLL_SECONDS
     search = SEARCH_EVERY_MS / 1000 + poll
     ask = service_branches.ASK_EVERY_MS_MAX / 1000 + poll
-    detached = mariadb._DETACHED_S + search  # MariaDB needs one more recovery scan
+    detached = mariadb._WAIT_AFTER_CLOSE_S + search  # MariaDB needs one more recovery scan
     decided = max(ask, search + detached) + answer
     undecided = SESSION_TTL_SECONDS + decided
     redelivery = recovery.TELL_MS / 1000 + recovery.PAUSE_SECONDS_MAX + answer
