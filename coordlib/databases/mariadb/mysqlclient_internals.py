@@ -1,5 +1,7 @@
 """
-The `ServerSession` for mysqlclient, whose module is called `MySQLdb`. Only this module depends on its internals.
+The `ServerSession` for mysqlclient: the wrapper through which the MariaDB and MySQL adapter uses its connections.
+
+The driver's module is called `MySQLdb`. Only this module depends on its internals.
 
 During a transaction, the adapter has to see every statement and every error on the application's connection. The
 session arranges that by replacing methods on the connection object. `catalogue` declares each of these *patches*.
@@ -9,7 +11,8 @@ The driver wraps a C library, which has these consequences:
 * Closing a connection frees memory that another thread may be using. So `disconnect` only shuts the socket down.
 * A lost connection still claims to be open, and reports a descriptor that may belong to another socket by now. So the
   session remembers that it was lost, and checks that the descriptor still refers to the original socket.
-* A connection that is garbage-collected ends its session, even in a forked child. So a child never collects it.
+* A connection that is garbage-collected ends its session on the server, even if that happens in a forked child while
+  the parent is still using it. So `fork.keep` prevents a child from collecting it.
 """
 
 from __future__ import annotations
@@ -69,7 +72,9 @@ class MysqlclientSession(ServerSession):
     def exchange(self, send: Callable[..., T], /, *arguments: Any, **options: Any) -> T:
         with self._in_use:
             if not self.is_open:
-                raise self._closed()  # after an earlier `ping(True)`, the library would reconnect
+                # If the application has ever called `ping(True)`, the library would silently reconnect, and the
+                # statement would run outside the transaction.
+                raise self._closed()
             try:
                 return super().exchange(send, *arguments, **options)
             except self.Error as error:
@@ -102,7 +107,8 @@ class MysqlclientSession(ServerSession):
 
     def _shut_down_socket(self) -> None:
         """Shut the socket down, unless its descriptor has been closed or reused."""
-        # The descriptor could be reused between the check and the shutdown, whereas a duplicate cannot.
+        # Another thread could close and reuse the descriptor between the check and the shutdown. So both are done on a
+        # duplicate, which keeps referring to the same socket.
         with suppress(OSError), system.duplicate_socket(self.descriptor) as duplicate:
             if system.identify_socket(duplicate.fileno()) == self._socket_identity:
                 duplicate.shutdown(socket.SHUT_RDWR)
@@ -126,14 +132,16 @@ class MysqlclientSession(ServerSession):
             return None if result is None else _StreamedResult(result, read)
 
         def ping(reconnect: bool = False) -> Any:
-            return read(original_ping)  # never reconnect, because later statements would commit immediately
+            # Ignore `reconnect`: a new session would be outside the transaction, and would commit independently.
+            return read(original_ping)
 
         self._intercept_method(catalogue.MYSQLCLIENT_QUERY, query)
         catalogue.MYSQLCLIENT_USE_RESULT.apply(connection, use_result)
         catalogue.MYSQLCLIENT_PING.apply(connection, ping)
         for patch in _READ_PATCHES:
             self._intercept_method(patch, read)
-        catalogue.MYSQLCLIENT_NEXT_RESULT.wrap(connection, self._only_while_open)  # on top of the wrapper above
+        # `next_result` is among `_READ_PATCHES`, so this second wrapper goes around its interceptor.
+        catalogue.MYSQLCLIENT_NEXT_RESULT.wrap(connection, self._only_while_open)
 
     def _only_while_open(self, next_result: Callable[[], int]) -> Callable[[], int]:
         """
@@ -144,11 +152,11 @@ class MysqlclientSession(ServerSession):
         return lambda: next_result() if self.is_open else _NO_MORE_RESULTS
 
     def take_socket(self) -> None:
-        # The socket cannot move to another connection object. Instead, the patches make this one appear closed to its
-        # other users, while `_execute` and `close` bypass them.
+        # The socket cannot move to another connection object. Instead, the patches make this object appear closed to
+        # the ORM and the application, while `_execute` and `close` bypass them.
         for patch in self.PATCHES:
             patch.apply(self.connection, self._raise_closed)
-        # Its other users must still be able to close their cursors and the connection, which now has no effect.
+        # The ORM must still be able to close its cursors and the connection, so those calls do nothing.
         catalogue.MYSQLCLIENT_NEXT_RESULT.apply(self.connection, lambda: _NO_MORE_RESULTS)
         catalogue.MYSQLCLIENT_CLOSE.apply(self.connection, lambda: None)
 

@@ -1,8 +1,10 @@
 """
-The `ServerSession` for PyMySQL. Only this module depends on the driver's internals.
+The `ServerSession` for PyMySQL: the wrapper through which the MariaDB and MySQL adapter uses one of its connections.
 
 During a transaction, the adapter has to see every statement and every error on the application's connection. The
 session arranges that by replacing methods on the connection object. `catalogue` declares each of these *patches*.
+
+Only this module depends on the driver's internals.
 """
 
 from __future__ import annotations
@@ -18,11 +20,14 @@ from coordlib.databases.mariadb.session import SERVER_GONE, Interceptor, ServerS
 
 __all__ = ["PyMySQLSession", "connect"]
 
+# The methods other than `query` that can receive an error from the server.
 _READ_PATCHES: Final = (catalogue.PYMYSQL_NEXT_RESULT, catalogue.PYMYSQL_READ_PACKET)
 
 
 def connect(dial: Callable[..., Any], /, **parameters: Any) -> Any:
     """Call `dial`, which is or wraps `pymysql.connect`, and apply `connect_timeout` to the server's greeting too."""
+    # PyMySQL applies `connect_timeout` only to opening the socket, and waits for the greeting under `read_timeout`. So
+    # set that too, unless the application has passed its own.
     connection = dial(**{"read_timeout": parameters["connect_timeout"], **parameters})
     if "read_timeout" not in parameters:
         vars(unwrap(connection))["_read_timeout"] = None  # the connect timeout must not apply to statements
@@ -38,7 +43,8 @@ class PyMySQLSession(ServerSession):
         from pymysql.cursors import Cursor  # the application may have only mysqlclient
 
         super().__init__(connection)
-        # `_rfile` cannot be checked at start-up, because PyMySQL 1.1 only sets it when it connects.
+        # `take_socket` relies on these private attributes. The other private names are checked at start-up, but
+        # PyMySQL 1.1 only sets `_rfile` when it connects.
         if not catalogue.PYMYSQL_QUERY.require(self.connection, "_sock", "_rfile"):
             patches.check()  # this raises `ConfigError`, and names the missing attribute
         self.descriptor = self.connection._sock.fileno()

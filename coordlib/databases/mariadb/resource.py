@@ -1,10 +1,20 @@
 """
 Two-phase commit on MariaDB 10.5 or later and MySQL 8.0.30 or later.
 
-A *branch* is one transaction's work in one database. It runs between XA START and XA END, votes with XA PREPARE, and is
-finished with XA COMMIT or XA ROLLBACK. Its name there, the *XID*, consists of the ids of the transaction (`gtid`) and
-of the branch (`bqual`). `MariaDB` is the resource, which checks the server and finishes the branches that recovery
-finds. `MariaDBBranch` runs one branch on its connection.
+A *branch* is one transaction's work in one database. It runs between XA START and XA END. It then *votes*, which means
+that it promises with XA PREPARE that it can commit, or else rolls back. Once the outcome has been decided, it is
+*finished* with XA COMMIT or XA ROLLBACK. Its name in these statements, the *XID*, consists of the ids of the
+transaction (`gtid`) and of the branch (`bqual`). If its process fails in between, *recovery* finds the prepared branch
+and finishes it on another connection. A prepared branch that has vanished without proof of how it ended is reported as
+a *HAZARD*. A *session* is the server's side of one connection.
+
+The module has these parts:
+
+* `MariaDB` is the *resource*, the object that stands for the database. It checks the server, begins branches, and
+  finishes those that recovery finds. `MySQL`, `OnePhaseMariaDB` and `OrmMariaDB` are small variants of it.
+* `MariaDBBranch` runs one branch on its connection. Its helpers are `_StatementWatch`, which observes the application's
+  statements, and `_Killer`, which enforces the timeout on MySQL.
+* `_prune` deletes old rows from the marker table, which is explained below.
 
 MariaDB's pitfalls, and how this adapter avoids them:
 
@@ -15,22 +25,24 @@ MariaDB's pitfalls, and how this adapter avoids them:
 * While a connection closes, there is a moment in which the server accepts XA COMMIT for its branch from another
   connection, answers OK, and does nothing. The branch then keeps its locks, unlisted, until the server restarts (seen
   with 10.11.19, in 1 of 300 commits right after a disconnection). So a branch holds a named lock (`GET_LOCK`), which
-  the server frees when the connection closes. Other connections wait for some time after that, and check the marker
-  after the OK.
+  the server frees when the connection closes. Before another connection finishes the branch, it waits until that lock
+  has been free for `_WAIT_AFTER_CLOSE_S`. It also checks the marker after the OK.
 * An error in reply to XA PREPARE or XA COMMIT does not prove that the statement had no effect, because the session may
-  have been killed just after it. Only errors that report a rollback are taken as one.
-* A transaction continues after a failed statement, whereas we treat an ignored error as a vote of NO. So the adapter
-  watches the connection's results. A rollback to an earlier savepoint clears the error.
+  have been killed just after it. The adapter assumes a rollback only if the error reports one.
+* The server lets a transaction continue after a failed statement, but a branch in which the application has ignored an
+  error must not commit. So the adapter watches the connection's results. A rollback to an earlier savepoint clears the
+  error.
 * The server does not report whether a transaction has written, so the adapter compares the session's counters of
   written rows.
-* The server ends statements, lock waits and idle sessions at the transaction's timeout. Otherwise a process that hangs
-  would keep its prepared branch locked, since no other connection can finish it. These are session settings, which are
-  restored afterwards. The `watchdog` handles a server that has stopped answering.
+* A process that hangs would keep its prepared branch locked, since no other connection can finish it. So the adapter
+  makes the server end statements, lock waits and idle sessions at the transaction's timeout. These are session
+  settings, which are restored afterwards. If the server itself stops answering, the `watchdog` shuts the socket down.
 * Before 10.5, the server rolls back a prepared branch when its connection closes, so older servers are refused. Tables
   without transactions (MyISAM, Aria) keep their changes even after a rollback.
 
-MySQL differs in two ways. XA PREPARE separates a branch from its connection, so any other can finish it at once. And
-the server only ends a SELECT at the timeout, so the adapter kills the session from another connection.
+MySQL differs in two ways. XA PREPARE separates a branch from its connection, so any other connection can finish it at
+once. And its statement timeout applies only to SELECT, so at the transaction's timeout the adapter kills the session
+from another connection.
 """
 
 from __future__ import annotations
@@ -91,10 +103,10 @@ _XAER_NOTA: Final = 1397  # there is no such XID, or it belongs to another conne
 _XAER_RMFAIL: Final = 1399  # the statement is not allowed in this state
 _READ_ONLY_SESSION: Final = 1792
 _LOCK_WAIT: Final = 1205
-_NOWAIT: Final = 3572  # MariaDB reports a lock wait timeout instead
+_NOWAIT: Final = 3572  # MySQL's error when NOWAIT finds a row locked; MariaDB reports `_LOCK_WAIT` instead
 _DEADLOCK: Final = 1213
-_ROLLED_BACK: Final = (_DEADLOCK, 1402, 1613, 1614)  # with XA_RBROLLBACK, XA_RBTIMEOUT and XA_RBDEADLOCK
-_DENIED: Final = (1044, 1142)  # for a database, and for a table
+_ROLLED_BACK: Final = (_DEADLOCK, 1402, 1613, 1614)  # the numbers are XA_RBROLLBACK, XA_RBTIMEOUT and XA_RBDEADLOCK
+_DENIED: Final = (1044, 1142)  # access denied to a database, and to a table
 _CONFLICTS: Final = (_RECORD_CHANGED, _LOCK_WAIT, _NOWAIT, *_ROLLED_BACK)
 _INTERRUPTED: Final = (1317, 1969, 3024)  # by KILL, and by the statement timeouts of MariaDB and MySQL
 _TIMEOUTS: Final = (_LOCK_WAIT, *_INTERRUPTED, *LOST)
@@ -108,17 +120,17 @@ _WAIT_AFTER_CLOSE_S: Final = 0.5
 """
 How long to wait after a branch's connection closes before finishing it on another.
 
-The server needs only microseconds.
+This avoids the moment in which MariaDB would ignore XA COMMIT. That lasts only microseconds, so the margin is wide.
 """
 
 _CLOSE_TIMES_MAX: Final = 10_000
-"""The number of branches for which a resource times that wait. At this limit, all the waits begin again."""
+"""The maximum size of `MariaDB._closed_since`. At this limit it is emptied, so that each branch's wait begins again."""
 
 _MARKERS_KEPT_MS: Final = 7 * 24 * 3600 * 1000
 """
-How long marker rows are kept, which is longer than the log keeps outcomes.
+How long marker rows are kept, which is longer than the cluster's log keeps the outcomes of transactions.
 
-An older branch that has vanished is a HAZARD.
+If an older branch has vanished, nothing proves how it ended, so it is a HAZARD.
 """
 
 _PRUNED_MAX: Final = 10_000
@@ -188,21 +200,28 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         check_configure(name, configure)
         if connect is None:
             drivers.check_patches(_DEFAULT_DRIVER.__name__)
+
+        # The configuration
         self._parameters = parameters
         self._custom_connect = connect
         self._configure = configure
         self._has_markers = has_markers
         self._is_durable = is_durable
+
+        # The results of `_check`, which runs on the first new connection
         self._is_checked = False
-        self._kind: ServerKind  # known once the server has been checked
+        self._kind: ServerKind  # MariaDB or MySQL
         self._marker_table = ""  # the qualified name of the marker table, if there is one
-        # When each (gtid, bqual) was first seen without its connection.
+
+        # For each (gtid, bqual) that is waiting to be finished, the time when its connection was first found closed.
         self._closed_since: dict[tuple[bytes, bytes], float] = {}
 
     def open(self, cluster: bytes) -> None:
         super().open(cluster)
         self._idle.clear()  # new connections run the checks
         self._is_checked = False
+
+    # -- checking the server
 
     def _check(self, session: ServerSession) -> None:
         """Raise `ConfigError` unless the server can prepare branches, and create the marker table if it is missing."""
@@ -240,6 +259,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             ) from exc
 
     def _checked_kind(self) -> ServerKind:
+        """Return the kind of the server, and check the server first if no connection has done so yet."""
         if not self._is_checked:
             self._with_connection(lambda _: None)  # connecting runs the checks
         return self._kind
@@ -256,6 +276,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         try:
             session.row(f"SELECT 1 FROM {MARKER_TABLE} LIMIT 1")
         except session.Error as exc:
+            # A user without privileges on the table is denied access whether or not it exists.
             if code_of(exc) != _NO_SUCH_TABLE and code_of(exc) not in _DENIED:
                 raise
             self._create_marker_table(session, database, table)
@@ -285,12 +306,15 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
                     f"{self.name!r} cannot record how its branches end ({message_of(exc)}). If it only reads, pass "
                     f"has_markers=False. Otherwise, run as administrator: {_marker_grant(session, table)}"
                 ) from exc
-            if code_of(exc) != _READ_ONLY_SESSION:
+            if code_of(exc) != _READ_ONLY_SESSION:  # a read-only session writes nothing, so it inserts no markers
                 raise
+
+    # -- classifying errors
 
     def is_timeout(self, error: BaseException) -> bool:
         """Return True if `error` is one that a transaction's timeout can cause, such as a lost connection."""
-        is_closed = type(error).__name__ == "InterfaceError"  # each driver has its own class of this name
+        # The drivers raise InterfaceError when a closed connection is used, but each has its own class of that name.
+        is_closed = type(error).__name__ == "InterfaceError"
         return drivers.is_from_driver(error) and (is_closed or code_of(error) in _TIMEOUTS)
 
     def is_conflict(self, error: BaseException) -> bool:
@@ -302,11 +326,12 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             return False
         code = code_of(driver_error)
         if code == _NO_SUCH_SAVEPOINT and driver_error.__context__ is not None:
-            # A deadlock also ends the savepoints. So the rollback to one fails, and hides the deadlock.
+            # A deadlock also removes the savepoints. If the code that handles it rolls back to a savepoint, that fails
+            # too, and the deadlock is only the context of the second error.
             return self.is_conflict(driver_error.__context__)
         return code in _CONFLICTS
 
-    # -- the connections of an ORM
+    # -- inspecting an ORM's connection before a branch takes it over
 
     def is_in_transaction(self, connection: Connection) -> bool:
         return self._checked_kind().is_in_transaction(session_of(connection))
@@ -326,7 +351,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
     # -- branches
 
     def check_isolation(self, level: str) -> None:
-        """Raise `ConfigError` if a branch must not begin at `level`. A driver's connection may have any level."""
+        """Raise `ConfigError` if a branch must not begin at the isolation level `level`. Only `OrmMariaDB` does."""
 
     def enlist(
         self, connection: Connection, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
@@ -348,7 +373,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
     def xid(self, gtid: bytes, bqual: bytes) -> str:
         """Return the XID of a branch, formatted for use in XA statements."""
-        gtrid = gtrid_of(self.cluster, gtid)
+        gtrid = gtrid_of(self.cluster, gtid)  # XA's name for the transaction's part of an XID
         branch = bqual_text(bqual)
         return f"X'{gtrid.encode().hex()}',X'{branch.encode().hex()}',{FORMAT_ID}"
 
@@ -358,9 +383,10 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
     def kill(self, lock: str) -> None:
         """
-        End the session that holds the named lock, if any.
+        End the session that holds `lock`, which is the named lock of a branch. Do nothing if the lock is free.
 
-        The session is found by its lock, because after a restart or a failover its id could belong to another session.
+        The session is found by its lock and not by a stored id, because after a restart or a failover that id could
+        belong to another session.
         """
 
         def kill_holder(connection: Connection) -> None:
@@ -384,12 +410,13 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         return self._with_connection(lambda connection: self._prepared_on(cluster, session_of(connection)))
 
     def _prepared_on(self, cluster: bytes, session: ServerSession) -> list[PreparedBranch]:
+        """List the branches for `prepared`. Recovery calls that regularly, so this also deletes old markers."""
         if self._has_markers:
             _prune(session)
         branches = []
         for xid in self._kind.recover(session):
             if xid.format_id != FORMAT_ID or len(xid.data) != xid.gtrid_size + xid.bqual_size:
-                continue
+                continue  # coordlib has not created this XID
             text = bytes(xid.data).decode("latin-1")
             gtrid_part = text[: xid.gtrid_size]
             bqual_part = text[xid.gtrid_size :]
@@ -413,10 +440,11 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
     def _finish_from_elsewhere(self, session: ServerSession, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
         """Finish a branch that was prepared on another connection."""
-        if self._kind.DETACHES:
+        if self._kind.DETACHES:  # on MySQL, a prepared branch belongs to no connection, so no precautions are needed
             return self.finish_on(session, gtid, bqual, commit)
         if self._has_markers:
-            # If the branch has already ended, its marker shows how. Otherwise the marker is locked, and we continue.
+            # If the branch has already ended, its marker shows how. Otherwise the marker is locked, which raises
+            # `ResourceBusy`, and the branch still has to be finished below.
             with contextlib.suppress(ResourceBusy):
                 return Finish.found(self._was_committed(session, gtid, bqual), commit)
         self._check_connection_closed(session, gtid, bqual)
@@ -430,7 +458,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         return finish
 
     def _check_connection_closed(self, session: ServerSession, gtid: bytes, bqual: bytes) -> None:
-        """Raise `ResourceBusy` unless the branch's connection is known to have been closed for `_WAIT_AFTER_CLOSE_S`."""
+        """Raise `ResourceBusy` unless the branch's connection was found closed at least `_WAIT_AFTER_CLOSE_S` ago."""
         key = (gtid, bqual)
         now = time.monotonic()
         if _holder_of(session, _lock_name(gtid, bqual)) is not None:
@@ -471,13 +499,15 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             ResourceBusy: The branch is still open on another connection.
         """
         if not self._has_markers:
+            # Without markers, the server's list can only show that the branch still exists on another connection.
             prepared = self._prepared_on(self.cluster, session)
             if any(branch.gtid == gtid and branch.bqual == bqual for branch in prepared):
                 raise ResourceBusy("the branch's connection is still open")
             return None
         if self._is_marked(session, gtid, bqual):
             return True
-        # The horizon is the gtid below which markers may have been deleted. See `_prune`.
+        # A missing marker means a rollback, unless this server is a replica or the marker has been pruned. `_prune`
+        # stores the *horizon*, the gtid below which it may have deleted markers, in a row whose `gtid` is empty.
         horizon, is_replica = session.row(f"SELECT MAX(bqual), @@read_only FROM {self._marker_table} WHERE gtid = ''")
         if is_replica:
             raise session.connection.OperationalError(
@@ -509,7 +539,9 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         else:
             connection = self._call_connect(self._custom_connect, self._parameters)
         session = session_of(connection)
-        self._lost = session.connection.OperationalError  # `connect` may use the other driver
+        # `_lost` is the error class by which the pool recognises a broken connection. The application's `connect` may
+        # use another driver than `_DEFAULT_DRIVER`, so take the class from the connection.
+        self._lost = session.connection.OperationalError
         try:
             with watching(session.descriptor, ANSWER_S):
                 # XA START fails inside a transaction, and without autocommit any SELECT begins one.
@@ -550,7 +582,11 @@ class MySQL(MariaDB):
 
 
 class OnePhaseMariaDB(MariaDB):
-    """A resource for projections. Its branches never prepare, so it needs no special settings or privileges."""
+    """
+    A resource whose branches never prepare, so that it needs no special settings or privileges.
+
+    Projections use it to apply each batch of events to their tables in one database transaction.
+    """
 
     PREPARES = False
 
@@ -582,11 +618,14 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
     """
     A transaction branch that runs as an XA transaction on one connection.
 
+    The commit protocol calls either `commit_one_phase`, or `prepare` followed by `commit`. It calls `rollback` to
+    abort. Once the branch has ended, the base class calls `_release`, which restores the connection.
+
     Args:
         give_back: Returns the connection to the resource's pool. None if the connection belongs to the application.
     """
 
-    OPTIONS = ("cursorclass",)
+    OPTIONS = ("cursorclass",)  # the connection attributes that are restored before it returns to the pool
 
     def __init__(
         self,
@@ -603,7 +642,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         self._xid = resource.xid(gtid, bqual)
         self._named_lock = _lock_name(gtid, bqual)
         self._kind = kind
-        self._is_detached = False
+        self._is_detached = False  # only on MySQL: whether `detach` has left the connection to the application
         self._session = session_of(connection)
         self._session.check_driver()
         self._watch_socket(self._session.descriptor)
@@ -637,6 +676,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         remaining_ms = self._remaining_ms()
         whole_s = math.ceil(remaining_ms / 1000)
         statement = kind.statement_timeout(remaining_ms)
+        # Each timeout is lowered to the transaction's remaining time, but never raised. For statements, 0 is unlimited.
         limited = _Timeouts(
             row_lock_s=min(before.row_lock_s, whole_s),
             table_lock_s=min(before.table_lock_s, whole_s),
@@ -667,8 +707,9 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         """
         Stop sharing the connection of this prepared branch, and return True if the application can still use it.
 
-        MariaDB ties a prepared branch to its connection for as long as that is open, so there the branch keeps the
-        socket. On MySQL, it is finished on one of the resource's connections.
+        An ORM calls this when it needs its connection back before the outcome is known. MariaDB ties a prepared branch
+        to its connection for as long as that is open, so there the branch keeps the socket, and the result is False. On
+        MySQL, the branch gives the connection up, and is later finished on one of the resource's connections.
         """
         invariant(self.phase is Phase.PREPARED, "cannot detach: branch is %s", self.phase)
         if self._kind.DETACHES:
@@ -682,17 +723,18 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         return False
 
     def has_snapshot(self) -> bool:
-        # The server does not report this. Even an INSERT takes the snapshot if one of its triggers reads.
+        # The server does not report whether it has taken the snapshot. So any use of a table counts, because even an
+        # INSERT takes the snapshot if one of its triggers reads.
         return self._isolation == "REPEATABLE-READ" and self._statements.has_used_tables
 
     def has_written(self) -> bool:
         try:
             return self._count_writes() != 0
         except self._session.Error:
-            return True
+            return True  # the counters cannot be read, so assume a write
 
     def keep_advisory_locks(self) -> bool:
-        """Return False, because the server has no advisory locks that belong to a transaction."""
+        """Return False, because the server cannot make a lock from `GET_LOCK` last until a transaction ends."""
         return False
 
     def prepare(self) -> Vote:
@@ -737,8 +779,11 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         """
         Run XA END. Return True if the branch must be prepared, in which case its marker row has been inserted.
 
+        Args:
+            will_prepare: False for a one-phase commit. Even if True, a branch that wrote nothing is not prepared.
+
         Raises:
-            BranchFailed: A statement has failed, and the branch has been rolled back.
+            BranchFailed: The branch cannot commit, for example after a failed statement, and has been rolled back.
         """
         invariant(self.phase is Phase.ACTIVE, "cannot vote: branch is %s", self.phase)
         session = self._session
@@ -752,6 +797,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
                 if must_prepare:
                     self.resource.insert_marker(session, self.gtid, self.bqual)
                 session.execute(f"XA END {self._xid}")
+                # If the killer has already fired, a KILL is on its way, and could interrupt the prepare or the commit.
                 is_in_time = self._killer is None or self._killer.cancel()
                 if is_in_time:
                     return must_prepare
@@ -763,6 +809,13 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         raise BranchFailed(f"the branch in {name!r} was rolled back: {problem}") from cause
 
     def _commit_unprepared(self, *, may_have_written: bool) -> None:
+        """
+        Commit in one phase.
+
+        Raises:
+            BranchUnknown: The branch may have written, and the server's error does not prove a rollback.
+            BranchFailed: There was any other error, so nothing has been committed.
+        """
         try:
             self._session.execute(f"XA COMMIT {self._xid} ONE PHASE")
         except self._session.Error as exc:
@@ -777,7 +830,9 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
     def _finish(self, commit: bool) -> None:
         """Commit or roll back a branch that has been asked to prepare, even if the reply to that request was lost."""
         if self.phase is Phase.PREPARING:
-            self._session.disconnect()  # this rolls the branch back unless it is prepared
+            # It is unknown whether XA PREPARE took effect. If it did not, disconnecting rolls the branch back. If it
+            # did, the branch is finished on another connection below.
+            self._session.disconnect()
         if not self._is_detached and self.is_connected:
             finish = self.resource.finish_on(self._session, self.gtid, self.bqual, commit)
         else:
@@ -802,7 +857,11 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         self._end()
 
     def _set_session(self, timeouts: _Timeouts, lock_call: str) -> None:
-        """Set the session's timeouts. `lock_call`, which takes or releases the named lock, shares the round trip."""
+        """
+        Set the session's timeouts, and evaluate `lock_call`, an SQL expression that takes or releases the named lock.
+
+        Its result is assigned to an unused variable, which lets one statement do both in a single round trip.
+        """
         self._session.execute(
             f"SET innodb_lock_wait_timeout = {timeouts.row_lock_s}, lock_wait_timeout = {timeouts.table_lock_s}, "
             f"{self._kind.STATEMENT_TIMEOUT} = {timeouts.statement}, wait_timeout = {timeouts.idle_s}, "
@@ -810,8 +869,9 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         )
 
     def _release(self) -> None:
+        """Restore the session's timeouts, release the named lock, and return a connection of our own to its pool."""
         if self._is_detached:
-            return
+            return  # `detach` has already done this
         try:
             self._set_session(self._timeouts_before, f"RELEASE_LOCK('{self._named_lock}')")
         except self._session.Error:
@@ -825,7 +885,11 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
 
 
 class _Killer:
-    """A timer that calls `kill` on a new thread, at most once."""
+    """
+    A timer that calls `kill` at most once, to end a branch's session on MySQL when its transaction times out.
+
+    The call runs on a new thread, because it uses the network, and the watchdog's thread must not block.
+    """
 
     def __init__(self, kill: Callable[[], None], seconds: float) -> None:
         self._kill: Callable[[], None] | None = kill
@@ -834,6 +898,7 @@ class _Killer:
         self._timer = watchdog.get().call_after(seconds, self.fire)
 
     def fire(self) -> float | None:
+        """Start the call now, unless it was started or cancelled. Return None, or the seconds until another attempt."""
         with self._lock:
             if self._kill is not None:
                 try:
@@ -855,6 +920,9 @@ class _Killer:
 class _StatementWatch:
     """
     A monitor that intercepts the statements on a connection, in order to detect failures, table access and unlocks.
+
+    An *unlock* releases one of the application's advisory locks, which it has taken with `GET_LOCK`. If the branch has
+    written by then, the lock's next holder would not see those uncommitted rows, so the branch must not commit.
 
     Attributes:
         has_used_tables: Whether a statement may have read or written a table.
@@ -930,7 +998,7 @@ def _marker_grant(session: ServerSession, table: str) -> str:
 
 def _lock_name(gtid: bytes, bqual: bytes) -> str:
     """Return the name of the lock that shows whether a branch's connection is still open."""
-    return "coordlib " + hashlib.sha256(gtid + bqual).hexdigest()[:40]
+    return "coordlib " + hashlib.sha256(gtid + bqual).hexdigest()[:40]  # MySQL allows only 64 characters
 
 
 def _holder_of(session: ServerSession, lock: str) -> int | None:
@@ -943,8 +1011,10 @@ def _prune(session: ServerSession) -> None:
     """
     Delete old rows from the marker table.
 
-    Gtids sort by time, so the cut-off is a gtid too, called the *horizon*. A missing marker proves a rollback only for
-    newer transactions. The horizon is therefore stored in the table, as the `bqual` of a row with an empty `gtid`.
+    Gtids sort by time, so the cut-off is a gtid too, called the *horizon*. It lies `_MARKERS_KEPT_MS` before the newest
+    marker. A missing marker proves a rollback only for a transaction after the horizon, so `MariaDB._was_committed`
+    needs to know the horizon. It is therefore stored in the table before anything is deleted, as the `bqual` of a row
+    with an empty `gtid`. The condition `gtid > ''` selects the real markers.
     """
     oldest, newest = session.row(f"SELECT MIN(gtid), MAX(gtid) FROM {MARKER_TABLE} WHERE gtid > ''")
     if newest is None:

@@ -1,4 +1,13 @@
-"""The interface through which the MariaDB and MySQL adapter uses a connection of either PyMySQL or mysqlclient."""
+"""
+The interface through which the MariaDB and MySQL adapter uses a connection of either PyMySQL or mysqlclient.
+
+A *session* is the server's side of one connection, and has nothing to do with an ORM's sessions. The adapter in
+`resource` uses a `ServerSession` for two things: to run its own statements, and to *intercept* those of the
+application during a *branch*, which is one transaction's work in one database. Intercepting means replacing methods on
+the connection object, so that the adapter sees every statement and every error. Each such replacement is a *patch*.
+
+`pymysql_internals` and `mysqlclient_internals` implement the interface, and `drivers.session_of` chooses between them.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +25,7 @@ T = TypeVar("T")
 
 SERVER_GONE: Final = 2006
 LOST: Final = (SERVER_GONE, 2013, 2055, 4031)
-"""The error codes for a lost connection. MySQL sends the last one when it closes an idle session."""
+"""The error codes for a lost connection. MySQL sends 4031 when it closes an idle session."""
 
 Interceptor = Callable[..., Any]
 """A function that is called instead of a driver's method, with that method and its arguments."""
@@ -65,6 +74,7 @@ class ServerSession(ABC):
             raise
 
     def _closed(self) -> Exception:
+        """Return the driver's error for a closed connection."""
         error: Exception = self.connection.OperationalError(SERVER_GONE, "the connection is closed")
         return error
 
@@ -82,7 +92,7 @@ class ServerSession(ABC):
     def check_driver(self) -> None:
         """Raise `ConfigError` unless a branch can safely use the driver."""
         if not all(patch.fits(self.connection) for patch in self.PATCHES):
-            check()  # this raises the error that `fits` has recorded
+            check()  # `fits` has recorded which patch does not match this version of the driver, and `check` raises it
 
     @abstractmethod
     def intercept(self, query: Interceptor, read: Interceptor) -> None:
@@ -104,7 +114,12 @@ class ServerSession(ABC):
 
     @abstractmethod
     def take_socket(self) -> None:
-        """Reserve the socket for this object, so that an ORM can close its connection without ending the session."""
+        """
+        Reserve the socket for this object, so that an ORM can close its connection without ending the session.
+
+        MariaDB ties a prepared branch to its session. So when the ORM must get its connection back before the outcome
+        is known, the branch keeps the socket, and the ORM receives a connection that appears to be closed.
+        """
 
     @abstractmethod
     def close(self) -> None:

@@ -1,4 +1,9 @@
-"""Everything that depends on the internals of asyncpg: finding its socket, and running a script that returns rows."""
+"""
+Everything that depends on the internals of asyncpg: finding its socket, and running a script that returns rows.
+
+`sqlalchemy.bridges` uses this module for the PostgreSQL adapter's own SQL. To save round trips, the adapter sends
+*scripts*: several statements in one message, separated by "; ". It needs only the rows of the last statement.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +14,7 @@ from coordlib.databases.base import Rows
 
 __all__ = ["exchange", "fileno"]
 
+# What each character means after a backslash in the output of COPY. "N" is NULL, which the adapter reads as "".
 _COPY_ESCAPES: Final = {"N": "", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v", "\\": "\\"}
 
 
@@ -24,15 +30,19 @@ async def exchange(connection: Any, sql: str) -> Rows:
         # but asyncpg discards its rows unless they come from COPY. So the SELECT is turned into a COPY.
         output = await _copy_out(connection, f"{earlier}{separator}COPY ({last}) TO STDOUT")
         return _parse_copy_output(output)
-    if sql.startswith("SHOW"):
-        statement = await connection.prepare(sql, name="")  # an unnamed statement leaves nothing behind
+    if sql.startswith("SHOW"):  # COPY cannot wrap a SHOW, which the adapter always sends on its own
+        statement = await connection.prepare(sql, name="")  # an unnamed statement is not kept on the server
         return [[await statement.fetchval()]]
     await connection.execute(sql)
     return []
 
 
 async def _copy_out(connection: Any, sql: str) -> str:
-    """Run statements that end with COPY TO STDOUT, and return its output. The public methods accept only the COPY."""
+    """
+    Run statements that end with COPY TO STDOUT, and return its output.
+
+    This needs a private method of asyncpg, because the public ones cannot send other statements before the COPY.
+    """
     output = bytearray()
 
     async def collect(chunk: bytes) -> None:

@@ -1,13 +1,31 @@
 """
 Two-phase commit on PostgreSQL 13 or later, for any driver.
 
-A *branch* is one transaction's work in one database. It is an ordinary PostgreSQL transaction, which votes with PREPARE
-TRANSACTION and is finished with COMMIT PREPARED or ROLLBACK PREPARED, on any connection. Its name there, the *gid*,
-consists of the ids of the transaction (`gtid`) and of the branch (`bqual`).
+A *branch* is one transaction's work in one database. It is an ordinary PostgreSQL transaction until it *votes*, which
+means that it promises with PREPARE TRANSACTION that it can commit, or else rolls back. Once the outcome has been
+decided, it is *finished* with COMMIT PREPARED or ROLLBACK PREPARED, on any connection. Its name in these statements,
+the *gid*, consists of the ids of the transaction (`gtid`) and of the branch (`bqual`). If its process fails in between,
+*recovery* finds the prepared branch and finishes it. A prepared branch that no longer exists by then has *vanished*.
+If nothing proves how it ended, it is reported as a HAZARD, or as UNVERIFIED if a failover is the reason.
 
-`PostgreSQLBase` is the resource, and `_Branch` has the logic of a branch. Both reach the server through a
-`DriverConnection`, which `psycopg_internals`, `psycopg2` and `sqlalchemy.bridges` implement. Functions whose names end
-in `_gen` are generators that work on blocking and asynchronous connections alike (see `Flow`).
+These terms are PostgreSQL's:
+
+* The *transaction number* (xid) is the server's own id for a transaction, which it assigns at the first write.
+* The *system identifier* is the same for a primary and its standbys, and differs between unrelated servers.
+* The *WAL* is the write-ahead log, and an *LSN* is a position in it.
+* The *timeline* is a number that increases when a standby is promoted to primary.
+
+After the SQL constants, the module has these parts:
+
+* `DriverConnection` is the interface to a driver, implemented in `psycopg_internals`, `psycopg2` and
+  `sqlalchemy.bridges`.
+* `PostgreSQLBase` is the *resource*, the object that stands for the database. It checks the server, begins branches,
+  and serves recovery.
+* `_Branch` has the logic of a branch, and has a blocking and an asynchronous subclass.
+* The functions at the end finish a prepared branch, and find out how a vanished one ended.
+
+A function whose name ends in `_gen` returns a `Flow`. That is a generator which yields whatever the driver returns, a
+result or an awaitable, so that the same code works on blocking and asynchronous connections.
 
 The pitfalls, and how this adapter avoids them:
 
@@ -22,17 +40,18 @@ The pitfalls, and how this adapter avoids them:
   process that prepared the branch can check that. Without proof, the branch is UNVERIFIED.
 * Managed servers may refuse the functions that report the system identifier or the timeline. Branches work without
   them, but the outcome of a branch that has vanished may then be impossible to prove, which is reported as a HAZARD.
-* If the application ends the transaction in SQL, its next statement begins another one. A setting that is local to the
-  transaction tells the two apart.
+* If the application ends the transaction in SQL, its next statement begins another one. So the branch sets
+  `_BRANCH_SETTING`, which ends with its transaction, and checks before the vote that the setting is still there.
 * A transaction without a number wrote nothing, so it commits immediately and votes READ_ONLY. It may have sent a
   NOTIFY, which goes out with the vote. The server refuses to prepare a transaction that has both written and sent a
   NOTIFY.
-* A row lock also gives a transaction a number. The modes of its table locks tell it apart from a write, but a rollback
-  to a savepoint releases those.
+* A row lock also gives a transaction a number. `can_drop_row_locks` tells row locks from writes by the modes of the
+  transaction's table locks. It cannot see writes that a rollback to a savepoint has undone, because that releases
+  their table locks too.
 * Behind a pooler in transaction mode, such as PgBouncer, each transaction may use a different server connection. The
   statements that psycopg prepares automatically would be missing there, so that feature is turned off.
-* The server ends statements, lock waits and idle sessions at the transaction's timeout. The `watchdog` handles a server
-  that has stopped answering.
+* A process that hangs would keep its rows locked. So the adapter makes the server end statements, lock waits and idle
+  sessions at the transaction's timeout. If the server itself stops answering, the `watchdog` shuts the socket down.
 
 On psycopg 3, a branch takes four round trips: BEGIN with its settings, a query for the evidence, PREPARE, and COMMIT
 PREPARED. When the application calls its ORM's `commit()` inside the transaction, the ORM's resource can read the
@@ -89,7 +108,11 @@ _TIMEOUT_MAX_MS: Final = 2**31 - 1  # the largest timeout that the server accept
 _BRANCH_SETTING: Final = "coordlib.branch"  # marks the server's transaction as that of a branch
 _EVIDENCE: Final = struct.Struct(">QII")  # the fields of `_Evidence`
 _WAL_POSITIONS_MAX: Final = 10_000
-"""The number of recent branches whose WAL positions a resource remembers. Older ones are unverified in a failover."""
+"""
+The number of recent branches whose WAL positions a resource remembers.
+
+If an older branch vanishes in a failover, its commit cannot be proved, so it is reported as UNVERIFIED.
+"""
 
 # SQLSTATE codes
 _INVALID_PARAMETER_VALUE: Final = "22023"
@@ -100,7 +123,11 @@ _UNDEFINED_OBJECT: Final = "42704"
 _NOT_IN_PREREQUISITE_STATE: Final = "55000"
 _TRANSACTION_ROLLBACK_CLASS: Final = "40"
 _FUNCTION_REFUSED: Final = ("0A", "42", "55", "P0", "XX")
-"""The classes of SQLSTATE with which a server may refuse a function, as opposed to failing temporarily."""
+"""
+The classes of SQLSTATE with which a server may refuse a function, as opposed to failing temporarily.
+
+They are: not supported, syntax error or access denied, not in the required state, raised in PL/pgSQL, and internal.
+"""
 _TIMEOUTS: Final = ("57014", "25P03", "25P04", "08003", "08006", "08P01")
 """The SQLSTATEs of the three timeouts that a branch sets, and of a connection that a driver or a pooler has lost."""
 
@@ -108,24 +135,28 @@ _LOST_CONNECTION: Final = re.compile(
     r"closed the connection|connection[a-z ]* (closed|lost)|no connection|due to .*timeout|SSL (SYSCALL )?error"
     r"|could not (send|receive) data|consuming input failed"
 )
-"""How drivers report a lost connection. It has no SQLSTATE, and shares its classes with unrelated errors."""
+"""The drivers' messages for a lost connection. Such an error has no SQLSTATE and no exception class of its own."""
 
-# The name of the current WAL file begins with the current timeline. pg_control_checkpoint() lags behind a promotion.
+# The name of the current WAL file begins with the current timeline, in 8 hexadecimal digits. pg_control_checkpoint()
+# also reports a timeline, but lags behind a promotion.
 _TIMELINE: Final = "substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)"
 # Two columns: the timeline in hexadecimal, and the current position in the WAL (its LSN) as a number.
 _WAL_COLUMNS: Final = f"{_TIMELINE}, (pg_current_wal_insert_lsn() - '0/0')::text"
-_NO_WAL_COLUMNS: Final = "NULL, NULL"
-# Crash recovery also sets the replayed position, but only a recovery that ends in a promotion sets the timestamp.
+_NO_WAL_COLUMNS: Final = "NULL, NULL"  # the substitute for a server that refuses those functions
+# The LSN up to which the server had replayed the WAL when it was promoted, or NULL. A restart after a crash also sets
+# the replayed position, so the timestamp is tested first: only a replay that ends in a promotion sets that.
 _PROMOTION_LSN: Final = (
     "CASE WHEN pg_last_xact_replay_timestamp() IS NOT NULL THEN (pg_last_wal_replay_lsn() - '0/0')::text END"
 )
 _SYSTEM_IDENTIFIER: Final = "(SELECT system_identifier::text FROM pg_control_system())"
-# Four columns: the branch's setting, the transaction number if there is one, and `_WAL_COLUMNS` or `_NO_WAL_COLUMNS` in place of %s.
+# Four columns: the value of `_BRANCH_SETTING`, the transaction number if there is one, the timeline and the LSN. The
+# caller supplies the last two, by putting `_WAL_COLUMNS` or `_NO_WAL_COLUMNS` in place of %s.
 _STATE_OF_BRANCH: Final = f"current_setting('{_BRANCH_SETTING}', true), pg_current_xact_id_if_assigned()::text, %s"
 _STATE_OF_SERVER: Final = (
     "SELECT current_setting('server_version_num'), current_setting('fsync'), pg_is_in_recovery()::text, "
     "pg_backend_pid()::text, (extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int::text"
 )
+# Takes each advisory lock of the session again at transaction level, and selects the isolation level and their count.
 # pg_locks shows a 64-bit key in two halves with objsubid 1, and a pair of 32-bit keys with objsubid 2.
 _KEEP_ADVISORY_LOCKS: Final = """SELECT current_setting('transaction_isolation'), count(CASE
     WHEN objsubid = 1 AND mode = 'ShareLock' THEN pg_advisory_xact_lock_shared(classid::int8 << 32 | objid::int8)
@@ -133,12 +164,14 @@ _KEEP_ADVISORY_LOCKS: Final = """SELECT current_setting('transaction_isolation')
     WHEN mode = 'ShareLock' THEN pg_advisory_xact_lock_shared(classid::int4, objid::int4)
     ELSE pg_advisory_xact_lock(classid::int4, objid::int4)
 END)::text FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"""
-# A write takes a stronger lock on its table. Only a commit would validate the reads of a serializable transaction.
+# Whether the transaction has only read and locked rows, so that a rollback loses nothing. A write would have taken a
+# stronger table lock than these two. A serializable transaction is excluded, because only a commit validates its reads.
 _CAN_DROP_ROW_LOCKS: Final = """SELECT (current_setting('transaction_isolation') <> 'serializable' AND NOT EXISTS (
     SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'relation'
     AND mode NOT IN ('AccessShareLock', 'RowShareLock')
 ))::text"""
-# Three columns: a statement that switches to the owner of a prepared transaction, one that switches back, and the pid.
+# Three columns: a statement that switches to the role that owns the prepared transaction with the gid %s, a statement
+# that switches back, and the id of the server's process.
 _ROLES: Final = (
     "SELECT (SELECT 'SET ROLE ' || quote_literal(owner) FROM pg_prepared_xacts WHERE gid = '%s'), "
     "'SET ROLE ' || quote_literal(current_setting('role')), pg_backend_pid()::text"
@@ -152,11 +185,11 @@ _LIST_PREPARED: Final = (
 class TransactionStatus(IntEnum):
     """The state of a connection, with the values that libpq uses."""
 
-    IDLE = 0
-    ACTIVE = 1
-    INTRANS = 2
-    INERROR = 3
-    UNKNOWN = 4
+    IDLE = 0  # not in a transaction
+    ACTIVE = 1  # a statement is running
+    INTRANS = 2  # in a transaction
+    INERROR = 3  # in a transaction in which a statement has failed
+    UNKNOWN = 4  # the connection is closed or lost
 
 
 class DriverConnection(ABC):
@@ -203,7 +236,8 @@ class DriverConnection(ABC):
 
     @property
     @abstractmethod
-    def backend_pid(self) -> int: ...
+    def backend_pid(self) -> int:
+        """The process id that the server, or a pooler in front of it, reported when the connection was opened."""
 
     def fileno(self) -> int:
         return int(self.driver.fileno())
@@ -213,7 +247,11 @@ class DriverConnection(ABC):
         """Close the connection without waiting. It is safe to call this more than once."""
 
     def disable_prepared_statements(self) -> None:  # noqa: B027
-        """Only psycopg does this. psycopg2 never prepares statements, and asyncpg only obeys the engine's options."""
+        """
+        Stop the driver from preparing statements automatically.
+
+        Only psycopg implements this. psycopg2 never prepares statements, and asyncpg only obeys the engine's options.
+        """
 
     def observe(self, observer: Callable[[bytes], None] | None) -> None:  # noqa: B027
         """
@@ -247,19 +285,20 @@ class _Server(NamedTuple):
     version: int
     statement_timeout_ms: int  # 0 if there is none
     system: int  # a hash of the server's system identifier, or 0 if the server does not reveal it
-    reveals_timeline: bool
-    allows_prepared_statements: bool
+    reveals_timeline: bool  # whether it allows the functions in `_WAL_COLUMNS`
+    allows_prepared_statements: bool  # False behind a pooler, unless the application has asked for them
 
 
 class _Evidence(NamedTuple):
     """The part of a bqual that identifies the server's transaction. `system` and `timeline` are 0 if unknown."""
 
-    xid: int
-    system: int
+    xid: int  # the transaction number
+    system: int  # a hash of the system identifier
     timeline: int
 
     @classmethod
     def of(cls, bqual: bytes) -> _Evidence | None:
+        """Return the evidence that is stored in `bqual`, or None if it has none."""
         name = BranchName.unpack(bqual)
         if name is None or len(name.evidence) != _EVIDENCE.size:
             return None
@@ -319,7 +358,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         """
         Wrap a DB-API connection.
 
-        With `is_guarded`, psycopg and psycopg2 refuse to commit or roll back during a branch.
+        With `is_guarded`, psycopg and psycopg2 refuse the application's `commit()` and `rollback()` during a branch.
         """
 
     def _set_up(self, connection: DriverConnection) -> None:
@@ -345,6 +384,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
 
     def run(self, flow: Flow[T]) -> T:
         """Run a `Flow` of database operations to completion on a blocking connection, and return its result."""
+        # A blocking driver has already produced each result when the flow yields it, so it is simply sent back.
         value = None
         while True:
             try:
@@ -402,13 +442,13 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
             raise ConfigError(f"{self.name!r} is PostgreSQL {int(version) // 10000}: 13 or later is needed")
         if is_standby == "true":
             raise ConfigError(f"{self.name!r} is a standby: connect to the primary (target_session_attrs=read-write)")
-        # A resource without a cluster, as in a projection, only ever commits in one phase.
+        # `fsync` matters only for prepared branches. A resource that is not registered with a cluster never has any.
         if self._cluster is not None and fsync != "on" and self._is_durable:
             raise ConfigError(
                 f"{self.name!r} runs with fsync = {fsync} and may lose prepared branches in a power failure: set it to "
                 "on, or pass is_durable=False for a test server"
             )
-        # A pooler answers in place of the server, with a process id of its own.
+        # A pooler gives the driver a process id of its own, which differs from the one that a query returns.
         is_behind_pooler = connection.backend_pid != int(backend_pid)
         server = _Server(
             version=int(version),
@@ -463,7 +503,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
                 raise
             # The transaction is no longer prepared, so find out how it ended.
             wal_positions = dict(self._wal_positions.copy())  # other threads may be appending
-            written_lsn = wal_positions.get(bqual, 0)
+            written_lsn = wal_positions.get(bqual, 0)  # 0 if another process prepared the branch, or long ago
             return (yield from _classify_vanished_gen(connection, bqual, written_lsn, commit))
         return Finish.DONE
 
@@ -496,7 +536,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
             with watching(connection.fileno(), ANSWER_S):
                 self._set_up(connection)
                 if connection.status != TransactionStatus.IDLE:
-                    self.run(connection.commit())
+                    self.run(connection.commit())  # the application's set-up code has begun a transaction
         except BaseException:
             connection.close()
             raise
@@ -527,10 +567,19 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
     """
     The logic shared by blocking and asynchronous PostgreSQL branches, written as generators (see `Flow`).
 
+    A branch starts with `begin_gen`. The commit protocol then runs either `_commit_one_phase_gen`, or `_prepare_gen`
+    followed by `_commit_gen`. It runs `_rollback_gen` to abort. Once the branch has ended, the base class calls
+    `_release`, which restores the connection.
+
+    An application may take an advisory lock, write, and unlock. The branch commits only later, so the lock's next
+    holder would miss those writes. So either the branch keeps the lock until it has finished (`keep_advisory_locks`),
+    or it notices the unlock (`_note_statement`) and refuses to commit if it has written.
+
     Args:
         give_back: Returns the connection to the resource's pool. None if the connection belongs to the application.
     """
 
+    # The connection attributes that are restored before it returns to the pool.
     OPTIONS = ("row_factory", "cursor_factory", "server_cursor_factory", "prepare_threshold")
 
     def __init__(
@@ -548,17 +597,17 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         self._is_detached = False  # True once the prepared branch has left the connection to the application
         self._setting_value = f"{text_of(gtid)}/{bqual.hex()}"  # this branch's value of `_BRANCH_SETTING`
         self._gid = ""  # the name for PREPARE TRANSACTION, which is known once the evidence is
-        self._deferred_sql = ""  # see `PostgreSQLBranch.defer`
+        self._deferred_sql = ""  # SQL that `PostgreSQLBranch.defer` has left for the next message, if any
 
         # The evidence
-        self._system = 0  # see `_Server.system`
+        self._system = 0  # a hash of the server's system identifier, or 0 if unknown
         self._wal_sql = _NO_WAL_COLUMNS  # `_WAL_COLUMNS` if the server allows it
         self._written_lsn = 0  # a position in the WAL after the branch's writes, or 0 if unknown
         self._early_evidence = b""  # read before the vote, by `PostgreSQLBranch.select_with_evidence`
-        self._evidence_savepoint = ""  # it exists only in the transaction that `_early_evidence` describes
+        self._evidence_savepoint = ""  # a savepoint that exists only in the transaction that `_early_evidence` is for
 
         # Advisory locks
-        self._is_keeping_locks = False  # an ORM calls `keep_advisory_locks` before each unlock
+        self._is_keeping_locks = False  # whether an ORM is calling `keep_advisory_locks`, as it does before each unlock
         self._has_lost_lock = False  # whether the application has released a lock that the branch does not keep
 
     @property
@@ -573,6 +622,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
     @abstractmethod
     def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Finish | Awaitable[Finish]:
         """Commit or roll back the prepared branch on a pooled connection, instead of the one that prepared it."""
+
+    # -- the beginning
 
     def begin_gen(self, first_sql: str = "", *, may_continue: bool = False) -> Flow[Rows]:
         """
@@ -590,6 +641,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
                 'or use an engine without isolation_level="AUTOCOMMIT"'
             )
         continues = may_continue and connection.status == TransactionStatus.INTRANS
+        # A lost connection (UNKNOWN) is not a mistake of the caller, so the driver is left to raise its error below.
         if connection.status not in (TransactionStatus.IDLE, TransactionStatus.UNKNOWN) and not continues:
             raise UsageError(
                 f"a connection to {name!r} is {TransactionStatus(connection.status).name}, in a transaction of its "
@@ -632,19 +684,25 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             f"SET LOCAL idle_in_transaction_session_timeout = {timeout_ms}"
         )
         if server.version >= _TRANSACTION_TIMEOUT_VERSION:
-            # This timeout closes the connection. Unless it is the longer one, the server ignores the statement timeout.
+            # transaction_timeout closes the connection, whereas statement_timeout only cancels a statement. The server
+            # ignores statement_timeout unless it is the shorter of the two, so transaction_timeout gets a margin.
             transaction_timeout_ms = min(timeout_ms + _TRANSACTION_TIMEOUT_MARGIN_MS, _TIMEOUT_MAX_MS)
             settings += f"; SET LOCAL transaction_timeout = {transaction_timeout_ms}"
         return settings
 
+    # -- the vote
+
     def _with_deferred(self, sql: str) -> str:
+        """Return `sql` preceded by any deferred SQL, which the caller must then send."""
         deferred, self._deferred_sql = self._deferred_sql, ""
         return f"{deferred}; {sql}" if deferred else sql
 
     def _renew_timeout_sql(self) -> str:
+        """Return an SQL expression that sets the statement timeout to the time that the transaction has left."""
         return f"set_config('statement_timeout', '{self._remaining_ms()}', true)"
 
     def _pack_evidence(self, xid: str, timeline: str) -> bytes:
+        """Pack the evidence from two columns of `_STATE_OF_BRANCH`. Return b"" if there is no transaction number."""
         if not xid:  # a transaction without a number has written nothing
             return b""
         return _EVIDENCE.pack(int(xid), self._system, int(timeline or "0", 16))
@@ -673,7 +731,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             if sqlstate_of(exc).startswith(_FUNCTION_REFUSED):
                 self.resource.forget_server(self._connection)
             yield from self._rollback_unprepared_gen()
-            if sqlstate_of(exc) == _INVALID_SAVEPOINT:  # from the deferred statement
+            # The deferred SQL rolls back to a savepoint, which is gone if the application has ended the transaction.
+            if sqlstate_of(exc) == _INVALID_SAVEPOINT:
                 raise self._failure(_ENDED_IN_SQL) from exc
             raise BranchFailed(f"the branch in {name!r} failed: {text_of_error(exc)}") from exc
         setting, xid, timeline, lsn, _renewed_timeout = row
@@ -682,7 +741,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         if setting != self._setting_value:  # the application has ended the transaction, and has begun a new one
             yield from self._rollback_unprepared_gen()
             raise self._failure(_ENDED_IN_SQL)
-        if xid and self._has_lost_lock:
+        if xid and self._has_lost_lock:  # the branch has written, and an advisory lock no longer protects its writes
             yield from self._rollback_unprepared_gen()
             raise self._failure(RELEASED_EARLY)
         return self._pack_evidence(xid, timeline)
@@ -690,7 +749,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
     def _failure(self, problem: str) -> BranchFailed:
         name = self.resource.name
         failed = BranchFailed(f"the branch in {name!r} was rolled back: {problem}")
-        if problem is _ENDED_IN_SQL:  # TransactionAborted would claim that nothing has happened
+        if problem is _ENDED_IN_SQL:
+            # The application may have committed some work, so the usual TransactionAborted would be untrue.
             failed.for_caller = HeuristicOutcome(
                 f"the transaction is aborted, but in {name!r} {problem}", gtid=self.gtid, branches=[self.bqual.hex()]
             )
@@ -704,7 +764,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         ((level,),) = yield from connection.execute("SHOW transaction_isolation")
         if level not in ("repeatable read", "serializable"):
             return False
-        # A query would itself take the snapshot. This statement changes nothing, and is refused after the first query.
+        # Asking with a query would itself take the snapshot. Instead, set the DEFERRABLE mode to its current value.
+        # That changes nothing, but the server refuses it once the transaction has a snapshot.
         mode = "DEFERRABLE" if connection.is_deferrable else "NOT DEFERRABLE"
         try:
             yield from connection.execute(f"SET TRANSACTION {mode}")
@@ -719,13 +780,15 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         connection = self._connection
         if not self._early_evidence or self._has_lost_lock or connection.status != TransactionStatus.INTRANS:
             return False
-        # If the server has hung up, the check proves that the branch is rolled back, which a lost PREPARE would not.
+        # A readable socket may mean that the server has hung up. If the check then fails, the branch is certainly
+        # rolled back, whereas a PREPARE without an answer would leave it in doubt.
         return not is_readable(connection.fileno())
 
     def _prepare_gen(self) -> Flow[Vote]:
         """Vote: prepare the transaction if it has written anything, and commit it immediately otherwise."""
-        # The guard precedes PREPARE in the same message, and raises an error if the transaction has failed. PREPARE
-        # alone would then roll back without an error.
+        # In a failed transaction, PREPARE would roll back without an error. So a preamble precedes it in the same
+        # message, because any other statement does raise an error there. If the check is skipped, the preamble also
+        # releases the savepoint, which fails if the application has ended the transaction since the evidence was read.
         if self._can_skip_check():
             evidence = self._early_evidence
             release_savepoint = f"RELEASE SAVEPOINT {self._evidence_savepoint}"
@@ -752,7 +815,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         return Vote.YES
 
     def _refusal_to_prepare(self, error: Exception) -> BranchFailed:
-        if sqlstate_of(error) == _INVALID_SAVEPOINT:
+        """Return the exception to raise after the server has answered the PREPARE message with `error`."""
+        if sqlstate_of(error) == _INVALID_SAVEPOINT:  # the preamble's savepoint has ended with its transaction
             return self._failure(_ENDED_IN_SQL)
         name = self.resource.name
         text = text_of_error(error)
@@ -767,8 +831,11 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             )
             failed.for_caller = RefusedConfigError(str(failed), reason="configuration")
             return failed
+        # The server uses these words if the session still holds an advisory lock that the branch has also taken.
         why = HELD_AT_VOTE if "both session-level and transaction-level" in text else text
         return BranchFailed(f"{name!r} refused to prepare: {why}")
+
+    # -- the end
 
     def _commit_one_phase_gen(self) -> Flow[None]:
         evidence = yield from self._check_gen()
@@ -778,7 +845,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         try:
             yield from self._connection.commit()
         except self._connection.error_class as exc:
-            is_unknown = has_written and not self.is_connected
+            is_unknown = has_written and not self.is_connected  # COMMIT may have succeeded before the loss
             yield from self._rollback_unprepared_gen()
             if is_unknown:
                 raise self._unknown(text_of_error(exc)) from exc
@@ -811,7 +878,9 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
                 self._connection.close()  # it may have an unread answer
             finish = yield self._finish_elsewhere(PreparedBranch(self.gtid, self.bqual, self._gid), commit)
         if self.phase is Phase.PREPARING and finish in (Finish.HEURISTIC_COMMIT, Finish.UNVERIFIED):
-            finish = Finish.HAZARD  # after a crash, the number may belong to another transaction
+            # The answer to PREPARE was lost, so the transaction number may never have reached the disk. After a crash
+            # it may belong to another transaction, whose status says nothing about this branch.
+            finish = Finish.HAZARD
         self._end_as(finish, commit)
 
     def _rollback_unprepared_gen(self) -> Flow[None]:
@@ -862,6 +931,7 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
         """
         Run statements that end with a SELECT list, and return its row. Read the evidence for `prepare` along with it.
 
+        The columns of the evidence are appended to that list, and removed from the row. The savepoint named
         `savepoint` must exist from now until the vote, where it proves that the transaction is still the same.
         """
         try:
@@ -872,7 +942,8 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
             raise
         *selected, setting, xid, timeline, lsn = row
         self._written_lsn = int(lsn or "0")
-        # Without the system identifier, nothing could prove the rollback of a branch whose connection has been lost.
+        # With early evidence the vote skips its check, so a lost connection may only be noticed at PREPARE. Proving the
+        # rollback then needs the system identifier, so the evidence is not kept if that is unknown.
         if setting == self._setting_value and self._system:
             self._early_evidence = self._pack_evidence(xid, timeline)
             self._evidence_savepoint = savepoint
@@ -885,7 +956,7 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
         try:
             ((xid,),) = self.resource.run(self._connection.execute("SELECT pg_current_xact_id_if_assigned()::text"))
         except self._connection.error_class:
-            return True
+            return True  # the server cannot be asked, so assume a write
         return bool(xid)
 
     def can_drop_row_locks(self) -> bool:
@@ -897,16 +968,17 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
 
     def keep_advisory_locks(self) -> bool:
         """
-        Take every advisory lock that the session holds at transaction level too, which never has to wait.
+        Take each advisory lock of the session again at transaction level, so that it lasts until the branch finishes.
+
+        This never has to wait, because the session already holds the locks.
 
         Return False if the locks do not protect the branch's work even so. At the level REPEATABLE READ, the statement
         that waited for a lock had already taken the snapshot, so the branch cannot see the rows of the previous holder.
         """
         self._is_keeping_locks = True
         try:
-            ((isolation, _lock_count),) = self.resource.run(
-                self._connection.execute(self._with_deferred(_KEEP_ADVISORY_LOCKS))
-            )
+            sql = self._with_deferred(_KEEP_ADVISORY_LOCKS)
+            ((isolation, _lock_count),) = self.resource.run(self._connection.execute(sql))
         except self._connection.error_class:
             self._connection.close()  # a failed transaction cannot unlock, so this is the only way to free the locks
             return False
@@ -923,6 +995,9 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
 
     def rollback(self) -> None:
         self.resource.run(self._rollback_gen())
+
+    # *Stages* do the same as `prepare` and `commit`, but pause between sending a message and waiting for its answer, so
+    # that one thread can drive several databases at once. None tells the caller to use the ordinary method.
 
     def prepare_stages(self) -> Stages | None:
         return stages_of(self._prepare_gen()) if self._connection.can_interleave else None
@@ -975,7 +1050,7 @@ def _execute_as_owner_gen(connection: DriverConnection, gid: str, sql: str) -> F
         if sqlstate_of(exc) != _INSUFFICIENT_PRIVILEGE:
             raise
         ((switch_to_owner, switch_back, backend_pid),) = yield from connection.execute(_ROLES % gid)
-        # Behind a pooler, each of these statements could reach another server connection.
+        # Behind a pooler, each statement could reach another server connection, so switching roles would be unsafe.
         if connection.backend_pid != int(backend_pid):
             raise
         # If the transaction has just ended, it has no owner. The role then stays the same, and `sql` reports the error.
@@ -993,6 +1068,7 @@ def _classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_l
 
     Args:
         written_lsn: A position in the WAL that follows the branch's writes, or 0 if it is unknown.
+        commit: Whether the decision was to commit.
 
     Raises:
         ResourceBusy: The server is still working on the transaction.
@@ -1014,22 +1090,24 @@ def _classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_l
         return Finish.HAZARD  # this may be a different server, where the number means something else
     has_failed_over = evidence.predates(server.timeline)
 
+    # "aborted" counts only if the system identifier is known. Otherwise both are 0, and the test above proved nothing.
     if status == "aborted" and server.system:
         if commit and has_failed_over:
-            return Finish.UNVERIFIED
+            return Finish.UNVERIFIED  # the former primary may have committed it without the standby receiving that
         # If the number was reused, our transaction was lost, so it did not commit either.
         return Finish.found(was_committed=False, commit=commit)
 
     # Any other status counts only if the number is known to belong to our transaction.
     if has_failed_over:
+        # The number is ours if the standby had replayed the branch's writes. Either LSN is 0 if it is unknown.
         inherited_lsn = yield from _inherited_lsn_gen(connection, evidence.timeline)
         if not 0 < written_lsn <= inherited_lsn:
             return Finish.UNVERIFIED  # the number may belong to another transaction
     elif server.timeline != evidence.timeline:
-        return Finish.HAZARD  # one of them is unknown
+        return Finish.HAZARD  # one of the two timelines is unknown, so a failover cannot be ruled out
     if status == "in progress":
         raise ResourceBusy(f"transaction {evidence.xid} is still in progress")
-    if status == "committed" and server.timeline:
+    if status == "committed" and server.timeline:  # the timeline is 0 if the server hides it
         return Finish.found(was_committed=True, commit=commit)
     # Either the server hides its identity, or the transaction is so old that its status is no longer kept.
     return Finish.HAZARD

@@ -1,6 +1,10 @@
 """
 The PostgreSQL adapter on the psycopg2 connections of an ORM. It uses only the driver's public interface.
 
+`protocol` implements two-phase commit for any driver, and this module supplies its `DriverConnection` for psycopg2. The
+methods of that class are generators (`Flow`) for the sake of asynchronous drivers, which yield awaitables. psycopg2
+blocks, so here each `yield` hands out a finished result, and receives the same value back.
+
 psycopg2 keeps its own record of whether a transaction is open, and sends BEGIN before a statement if it believes that
 none is. It does not notice when a statement ends the transaction, so this module has to keep that record correct.
 """
@@ -39,6 +43,7 @@ class Psycopg2PostgreSQL(PostgreSQLBase):
         self._custom_connect = connect
 
     def _dial(self) -> DriverConnection:
+        # `_call_connect` runs the function on another thread. It adds no timeout, because `connect` has its own.
         connection: DriverConnection = self._call_connect(
             lambda: self.wrap(self._custom_connect()), {"connect_timeout": None}
         )
@@ -54,6 +59,7 @@ class _Psycopg2Connection(DriverConnection):
 
     Args:
         is_guarded: Begin transactions with `tpc_begin()`, which makes the driver refuse `commit()` and `rollback()`.
+            This *guard* keeps the application from ending a transaction whose outcome coordlib has to decide.
     """
 
     error_class = psycopg2.Error
@@ -111,12 +117,13 @@ class _Psycopg2Connection(DriverConnection):
         return rows
 
     def prepare(self, sql: str) -> Flow[None]:
-        # The driver does not notice that the transaction has ended, so give it an empty one to roll back.
+        # The driver does not notice that PREPARE TRANSACTION has ended the transaction. So begin an empty one, and roll
+        # that back through the driver, which then knows that the connection is idle.
         yield self._query(f"{sql}; BEGIN")
         try:
             yield from self.rollback()
         except psycopg2.Error:
-            self.close()
+            self.close()  # do not raise, because PREPARE has succeeded
 
     def commit(self) -> Flow[None]:
         if self._is_guarded:
@@ -127,7 +134,8 @@ class _Psycopg2Connection(DriverConnection):
     def rollback(self) -> Flow[None]:
         if self._is_guarded:
             if self.driver.status == extensions.STATUS_READY:
-                # A failed commit leaves the guard on. Only ending a transaction removes it, so begin one.
+                # After a failed commit, no transaction is open, but the guard is still on. The driver removes the guard
+                # only when it ends a transaction, so begin one by running an empty query.
                 self._query("SELECT")
             yield self.driver.tpc_rollback()
         else:
@@ -144,6 +152,7 @@ def _check_gevent() -> None:
 
 
 def _as_text(value: object) -> str:
+    """Return a column's value as the server would write it, except that NULL becomes an empty string."""
     if isinstance(value, bool):
         return "t" if value else "f"
     return "" if value is None else str(value)

@@ -1,6 +1,15 @@
 """
 Everything that depends on the internals of psycopg 3.
 
+`protocol` implements two-phase commit on PostgreSQL for any driver, and this module supplies its `DriverConnection` for
+psycopg. The methods of that class return a `Flow`: a generator that yields results on a blocking connection, and
+awaitables on an asynchronous one.
+
+During a *branch*, which is one transaction's work in one database, the connection can have a *guard*. That makes the
+driver refuse `commit()` and `rollback()`, so that the application cannot end the branch. The guard and the other
+replacements of psycopg's attributes are *patches*, which `catalogue` declares. A patch *fits* if the installed version
+of psycopg has the names that it needs. One that does not fit is recorded, and `patches.check` reports it later.
+
 The adapter's own statements bypass the driver's cursors, which are slower and would begin a transaction of their own.
 That also lets one thread send a statement to several servers before it waits for the first answer.
 """
@@ -29,7 +38,7 @@ _CANCEL_S: Final = 5.0  # how long the server has to react to a cancel request
 _SNAPSHOT_LEVELS: Final = (psycopg.IsolationLevel.REPEATABLE_READ, psycopg.IsolationLevel.SERIALIZABLE)
 _SUCCEEDED: Final = (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK)
 _GUARD: Final = (psycopg.Xid.from_string("coordlib"), False)
-"""The state that `tpc_begin()` would store in a connection: a transaction id, and whether it has been prepared."""
+"""The guard is the state that `tpc_begin()` would store: a transaction id, and whether it has been prepared."""
 
 
 class PsycopgConnection(DriverConnection):
@@ -75,11 +84,11 @@ class PsycopgConnection(DriverConnection):
 
     def observe(self, observer: Callable[[bytes], None] | None) -> None:
         # Every cursor offers the statements that it executes to the cache of prepared statements, so hook in there.
-        if not catalogue.PSYCOPG_GUARD.fits(self.driver):
+        if not catalogue.PSYCOPG_GUARD.fits(self.driver):  # this also checks that the attribute `_prepared` exists
             return
         patch = catalogue.PSYCOPG_STATEMENTS
         cache = self.driver._prepared
-        patch.remove(cache)
+        patch.remove(cache)  # the previous observer, if there is one
         if observer is None or not patch.fits(cache):
             return
         add = cache.maybe_add_to_cache
@@ -109,14 +118,14 @@ class PsycopgConnection(DriverConnection):
 
     def _end_with(self, sql: str) -> Flow[None]:
         """Remove the guard, and run `sql`, which ends the transaction."""
-        if self.driver._num_transactions:
+        if self.driver._num_transactions:  # the number of open `transaction()` blocks
             raise psycopg.ProgrammingError("a `with connection.transaction()` block has not ended")
         catalogue.PSYCOPG_GUARD.apply(self.driver, None)
         yield from self.execute(sql)
 
     def rollback(self) -> Flow[None]:
         catalogue.PSYCOPG_GUARD.apply(self.driver, None)
-        # The driver's own method also empties its cache of prepared statements.
+        # Unlike a ROLLBACK sent through `execute`, the driver's method also empties its cache of prepared statements.
         yield self.driver.rollback()
 
     def execute(self, sql: str) -> Flow[Rows]:
@@ -150,7 +159,8 @@ class PsycopgConnection(DriverConnection):
 
 def check_patches() -> None:
     """Record any patch that does not fit this version of psycopg."""
-    connection = psycopg.Connection(PGconn.connect_start(b"invalid"))  # libpq rejects this without any I/O
+    # The checks need a connection object, but no server. libpq rejects this connection string without any I/O.
+    connection = psycopg.Connection(PGconn.connect_start(b"invalid"))
     if catalogue.PSYCOPG_GUARD.fits(connection):
         catalogue.PSYCOPG_STATEMENTS.fits(connection._prepared)
     connection.pgconn.finish()
@@ -173,8 +183,9 @@ def _receive(connection: psycopg.Connection[Any]) -> list[PGresult]:
     """
     Wait for the results of the statements that were sent.
 
-    The first interrupt cancels the statements on the server. A second one closes the connection, and so does a server
-    that ignores the cancel request for `_CANCEL_S`.
+    An *interrupt* is an exception that is raised during the wait, such as `KeyboardInterrupt`. After the first one, we
+    ask the server to cancel the statements, and read its answer before raising the interrupt, so that the connection
+    stays usable. A second interrupt closes the connection, and so does a server that stays silent for `_CANCEL_S`.
     """
     pgconn = connection.pgconn
     interrupt: BaseException | None = None
@@ -201,7 +212,8 @@ def _receive(connection: psycopg.Connection[Any]) -> list[PGresult]:
                 if result is None:
                     break
                 results.append(result)
-        except psycopg.Error:  # libpq knows that the connection is lost
+        except psycopg.Error:
+            # The connection is lost, and libpq has already marked it so. An earlier interrupt is raised instead, below.
             if interrupt is None:
                 raise
         except BaseException:

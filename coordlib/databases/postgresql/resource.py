@@ -1,4 +1,13 @@
-"""The `PostgreSQL` resource, on blocking or asynchronous psycopg 3. The protocol is in `protocol`."""
+"""
+The public class `PostgreSQL`, which lets a database take part in transactions through psycopg 3.
+
+A *branch* is one transaction's work in one database, and is named by the ids of the transaction (`gtid`) and of the
+branch (`bqual`). `protocol` implements branches and two-phase commit for any driver. This module adds what depends on
+psycopg: opening connections, and a second pool for the asynchronous ones.
+
+There are four ways to begin a branch. `begin`, which is inherited, and `abegin` use one of the resource's own
+connections. `enlist` and `aenlist` use a connection that the application passes in.
+"""
 
 from __future__ import annotations
 
@@ -77,6 +86,7 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
         self._check_parameters(connect, all_parameters)
         check_configure(name, configure)
         check_patches()
+        # A parameter would override a timeout in the conninfo or the environment, so add the default only without one.
         if not has_timeout and not os.environ.get("PGCONNECT_TIMEOUT"):
             parameters.setdefault("connect_timeout", CONNECT_S)
         self._conninfo = conninfo
@@ -100,6 +110,7 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
                 "resource with a conninfo and parameters, such as options='-c search_path=shop', "
                 "or enlist your own connection with using=..."
             )
+        # Wait for one of the `connections_max` permits. The branch releases it when it ends.
         release = await self._branch_limit.get().aacquire(remaining_s())
         try:
             branch = await self._abegin_pooled(gtid, bqual, remaining_s)
@@ -185,9 +196,10 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
 
     @property
     def _keeps_prepared_statements(self) -> bool:
-        return "prepare_threshold" in self._parameters
+        return "prepare_threshold" in self._parameters  # psycopg's option for preparing statements automatically
 
     def _give_back(self, connection: DriverConnection, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        """Return a connection to its pool, or close it if it is not idle. `loop` is None for a blocking connection."""
         if connection.status != TransactionStatus.IDLE:
             connection.close()
         elif loop is None:

@@ -1,9 +1,20 @@
 """
 The PostgreSQL adapter on the connections of an asynchronous SQLAlchemy engine, with psycopg or asyncpg.
 
-The adapter writes each operation as a `Flow`: a generator that yields the results of its calls to the driver. With an
-asynchronous driver these are awaitables, and this module waits for them with SQLAlchemy's `await_only`. So the blocking
-methods of its branches work only inside SQLAlchemy's `greenlet_spawn`, where they do not block the event loop.
+The *adapter* in `postgresql.protocol` implements two-phase commit. It writes each operation as a `Flow`: a generator
+that yields the results of its calls to the driver. With an asynchronous driver these are awaitables. SQLAlchemy runs
+blocking code in a greenlet (`greenlet_spawn`), where `await_only` waits for an awaitable without blocking the event
+loop. This module runs the flows in the same way, so the adapter's blocking methods work only inside such a greenlet.
+
+The adapter uses two kinds of connection:
+
+* A *branch*, which is one transaction's work in one database, runs on a connection from the engine's pool. That
+  connection belongs to the application's event loop.
+* The adapter's *own* connections list and finish prepared branches. Any thread may need to do that, so each of these
+  connections has a private event loop. See `_OwnConnection`.
+
+A parameter named `adapted` is the wrapper with which SQLAlchemy gives an asynchronous driver's connection the blocking
+DB-API interface. The driver's connection is its `driver_connection`.
 """
 
 from __future__ import annotations
@@ -62,7 +73,7 @@ class BridgedPostgreSQL(PostgreSQLBase):
 
     def fileno(self, connection: Any) -> int:
         """Return the file descriptor of one of the adapter's connections, or of a DBAPI connection of the engine."""
-        if hasattr(connection, "driver_connection"):
+        if hasattr(connection, "driver_connection"):  # it is the engine's
             return self.wrap(connection).fileno()
         fileno: int = connection.fileno()
         return fileno
@@ -73,20 +84,22 @@ class BridgedPostgreSQL(PostgreSQLBase):
         return _import_psycopg_connection()(adapted.driver_connection, is_guarded=is_guarded)
 
     def close(self) -> None:
-        # Close on a new thread, because the caller's thread may be running an event loop.
+        # Closing a connection runs its private event loop, which is impossible on a thread that is already running
+        # another loop. The caller's thread may be doing that, so use a new one.
         start_thread(super().close, "coordlib-io").result()
 
     def _run_on_own(self, flow: Callable[[DriverConnection], Flow[T]]) -> T:
-        # The adapter's own connections have event loops of their own, which cannot run on the thread of another loop.
+        """Run `flow` on one of the adapter's own connections, on a new thread if this one is running an event loop."""
         work = partial(super()._run_on_own, flow)
         if asyncio._get_running_loop() is None:
             return work()
         return await_only(asyncio.wrap_future(start_thread(work, "coordlib-io")))
 
     def _dial(self) -> Any:
+        """Open one of the adapter's own connections, in a new private event loop."""
         loop = asyncio.new_event_loop()
         try:
-            # The connections of the engine's own pool belong to the application's event loop.
+            # This bypasses the engine's pool, whose connections belong to the application's event loop.
             adapted = loop.run_until_complete(greenlet_spawn(self._connect_in_greenlet))
         except Exception as error:
             loop.close()
@@ -106,8 +119,8 @@ class _OwnConnection:
     """
     A blocking wrapper around an asynchronous connection, which runs in a private event loop and works from any thread.
 
-    It is used for finishing branches and for recovery. All other attributes are forwarded to the wrapped
-    `DriverConnection`.
+    The adapter lists and finishes prepared branches on it, for which `execute` and `commit` are the only flows that it
+    needs. All other attributes are forwarded to the wrapped `DriverConnection`.
     """
 
     def __init__(
@@ -116,7 +129,8 @@ class _OwnConnection:
         self._inner = inner
         self._loop = loop
         self._run = run
-        fork.keep(self)  # a forked child shares its socket and its selector
+        # A forked child shares the socket and the loop's selector with its parent, so it must never finalise them.
+        fork.keep(self)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
@@ -130,7 +144,7 @@ class _OwnConnection:
     def _in_loop(self, flow: Flow[Any]) -> Flow[Any]:
         """Return a flow that runs the whole of `flow` in the private event loop, as a single blocking step."""
         result = self._loop.run_until_complete(greenlet_spawn(self._run, flow))
-        return (yield result)
+        return (yield result)  # the result is not awaitable, so `BridgedPostgreSQL.run` sends it straight back
 
     def close(self) -> None:
         if not self._loop.is_closed():
@@ -191,13 +205,14 @@ class _AsyncpgConnection(DriverConnection):
         return (yield from self.execute(sql))
 
     def prepare(self, sql: str) -> Flow[None]:
-        # Neither SQLAlchemy nor asyncpg notices that the transaction has ended, so give them an empty one to roll back.
+        # Neither SQLAlchemy nor asyncpg notices that PREPARE TRANSACTION has ended the transaction. So begin an empty
+        # one, and roll that back through them, after which both know that the connection is idle.
         with self._translating_errors():
             yield self.driver.execute(f"{sql}; BEGIN")
         try:
             yield from self.rollback()
         except self.error_class:
-            self.close()
+            self.close()  # do not raise, because PREPARE has succeeded
 
     def commit(self) -> Flow[None]:
         with self._translating_errors():
@@ -206,7 +221,7 @@ class _AsyncpgConnection(DriverConnection):
     def rollback(self) -> Flow[None]:
         with self._translating_errors():
             yield self._adapted.rollback()
-            # If SQLAlchemy had already rolled back, it has sent nothing this time.
+            # SQLAlchemy sends nothing if it believes that no transaction is open, although the server may have one.
             if self.driver.is_in_transaction():
                 yield self.driver.execute("ROLLBACK")
 
@@ -217,6 +232,7 @@ class _AsyncpgConnection(DriverConnection):
             yield
         except Exception as error:
             sqlstate = sqlstate_of(error)
+            # An error without a SQLSTATE, such as one from the socket, is not an answer from the server.
             if not sqlstate or sqlstate.startswith(_CONNECTION_LOST):
                 self.close()  # asyncpg may not have noticed yet that the server is gone
                 raise self._adapted.dbapi.OperationalError(str(error)) from error

@@ -1,4 +1,14 @@
-"""The declarations of the patches for SQLAlchemy. See `coordlib.patches`."""
+"""
+The declarations of the patches for SQLAlchemy, which the other modules of this package apply.
+
+A *patch* replaces a function of another library. Its declaration gives the module, the target, the time at which it is
+applied (`when`), and the reason, which appears in docs/reference/patches.md. `needs` lists further private names that
+coordlib relies on, and `argument_count` is the number of arguments that the target must take. If an essential patch
+does not match the installed version, coordlib raises `ConfigError`. See `coordlib.patches`.
+
+An engine is *registered* once its resource has been passed to `Cluster.resource`. The *owner* of a session is the
+transaction, if any, of the code that used the session last.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +19,7 @@ from coordlib.patches import Library, Patch, When
 
 SQLALCHEMY: Final = Library("SQLAlchemy", "2.0 to 2.1")
 
+# `_ConnectionFairy` is SQLAlchemy's proxy for a pooled connection. `unregistered` patches it.
 _on_connection: Final = partial(Patch, SQLALCHEMY, "sqlalchemy.pool.base", when=When.TRANSACTION)
 SQLALCHEMY_CURSOR: Final = _on_connection(
     "_ConnectionFairy.cursor", reason="Refuses a transaction's writes through an engine that is not registered."
@@ -25,6 +36,7 @@ SQLALCHEMY_OLD_DRIVER: Final = _on_connection(
     "_ConnectionFairy.connection", reason="Does the same for its deprecated name.", is_essential=False
 )
 
+# The pool of a registered engine.
 _on_pool: Final = partial(Patch, SQLALCHEMY, "sqlalchemy.pool.base", when=When.REGISTRATION)
 SQLALCHEMY_CHECKOUT: Final = _on_pool(
     "Pool.connect", reason="Lends the connection of the current transaction.", argument_count=0
@@ -37,6 +49,7 @@ SQLALCHEMY_CREATOR: Final = _on_pool(
     "Pool._creator", reason="Applies `connect_timeout` to the application's own `creator`.", needs=("_invoke_creator",)
 )
 
+# The dialect of a registered engine.
 _on_dialect: Final = partial(Patch, SQLALCHEMY, "sqlalchemy.engine.default", when=When.REGISTRATION)
 SQLALCHEMY_DIAL: Final = _on_dialect("DefaultDialect.connect", reason="Applies `connect_timeout` to the driver.")
 SQLALCHEMY_PING: Final = _on_dialect("DefaultDialect.do_ping", reason="Applies `connect_timeout` to `pool_pre_ping`.")
@@ -50,6 +63,7 @@ SQLALCHEMY_TWOPHASE: Final = _on_dialect(
     reason="Refuses `twophase=True`. Listening for that event would slow down every query.",
 )
 
+# Sessions, and the objects that they hold.
 _on_session: Final = partial(Patch, SQLALCHEMY, "sqlalchemy.orm", when=When.REGISTRATION)
 SESSION_BEGIN: Final = _on_session(
     "Session._autobegin_t", reason="Checks the session's owner before it adds, deletes or flushes an object."

@@ -1,8 +1,15 @@
 """
-The uses of SQLAlchemy's private names, apart from the targets of patches.
+The helpers that depend on SQLAlchemy's private names, collected here so that a new release affects only one module.
 
-There are two exceptions. `pool.Checkout` stands in for a pooled connection, so it has and calls `_close_special`. And
-`unregistered` reads `_pool._dialect` itself, because it must work without SQLAlchemy 2, which this module requires.
+The rest of this package calls them. They fall into these groups: checking the private names, inspecting and correcting
+sessions, working with pools, intercepting transaction options, limiting the time to connect, and asynchronous engines.
+
+A *patch* replaces one of SQLAlchemy's functions, and is declared in `catalogue`. It *fits* if the installed version has
+the names that it needs. One that does not fit is recorded, and `patches.check` reports it later.
+
+Apart from the targets of patches, only two private names are used elsewhere. `pool.Checkout` stands in for a pooled
+connection, so it has and calls `_close_special`. And `unregistered` reads `_pool._dialect` itself, because it must work
+without SQLAlchemy 2, which this module requires.
 """
 
 from __future__ import annotations
@@ -55,11 +62,15 @@ __all__ = [
 ]
 
 
+# --- checking the private names ---------------------------------------------------------------------------
+
+
 class _MarkedQuery(ORMExecuteState):
     """
     A fake query that tests whether SQLAlchemy still keeps load options under the key `_sa_orm_load_options`.
 
-    It stores a marker under that key, which then comes back as its `load_options`.
+    It stores a marker object under that key. If SQLAlchemy still reads the key, the inherited property `load_options`
+    returns the marker, which `require_private_names` recognises by its attribute of the same name as the key.
     """
 
     is_select = True
@@ -72,15 +83,20 @@ def require_private_names() -> None:
     """
     Record that a patch does not fit if SQLAlchemy has renamed something whose absence would not raise an error.
 
-    These names are looked up with a default, compared as text, or called by SQLAlchemy on a `Checkout`.
+    These names are looked up with a default, compared as text, or called by SQLAlchemy on a `Checkout`. If one of them
+    changed, coordlib would silently do the wrong thing. `patch.require(owner, *names)` checks that `owner` has them.
     """
     catalogue.SESSION_EXECUTE.require(getattr(_MarkedQuery(), "load_options", None), "_sa_orm_load_options")
     load_options = getattr(QueryContext, "default_load_options", None)
     catalogue.SESSION_EXECUTE.require(load_options, "_sa_top_level_orm_context", "_refresh_state", "_lazy_loaded_from")
     catalogue.SQLALCHEMY_CHECKOUT.require(getattr(sqlalchemy.pool, "_ConnectionFairy", None), "_close_special")
     catalogue.SESSION_REMOVE.require(getattr(sqlalchemy.util, "ScopedRegistry", None), "clear")  # installed on demand
+    # `connect_outside_pool` and `intercept_connecting` recognise SQLAlchemy's own functions by these two names.
     catalogue.SQLALCHEMY_CREATOR.require(sqlalchemy.util, "only_once")
     catalogue.SQLALCHEMY_CREATOR.require(sqlalchemy.engine, "create")
+
+
+# --- sessions and their objects ---------------------------------------------------------------------------
 
 
 def connections_of(session: Session) -> set[Connection]:
@@ -104,11 +120,16 @@ def is_streaming(context: Any) -> bool:
         return cursor._cursor is not None and not getattr(cursor._cursor, "closed", False)
     if context.dialect.name == "postgresql":
         return not cursor.closed
-    return cursor.connection is not None
+    return cursor.connection is not None  # the drivers for MySQL clear this attribute when they close a cursor
 
 
 def loads_attribute(options: dict[str, Any]) -> bool:
-    """Return True if a query with these keyword arguments loads an attribute, during which expiry is unsafe."""
+    """
+    Return True if `options`, the keyword arguments of a session's query, show that it loads an object's attribute.
+
+    That is the case for an eager load, a lazy load and a refresh. SQLAlchemy is then in the middle of filling in an
+    object, so the caller must not expire the session's objects.
+    """
     execution_options = options.get("execution_options") or {}
     load_options = execution_options.get("_sa_orm_load_options")
     if "sa_top_level_orm_context" in execution_options:  # an eager load on behalf of another query
@@ -135,7 +156,7 @@ def undo_insert(state: InstanceState[Any], session: Session | None, *, has_its_v
     If it still has its values, it becomes transient, so that it can be added again. Otherwise it is marked as deleted,
     so that sessions refuse it. An object that is in any session other than `session` is left alone.
     """
-    if state.key is None:
+    if state.key is None:  # it has no identity in the database, so there is nothing to correct
         return
     instance = state.obj()
     if instance is None or state.session not in (None, session):
@@ -145,7 +166,7 @@ def undo_insert(state: InstanceState[Any], session: Session | None, *, has_its_v
     if has_its_values and not state.expired:
         make_transient(instance)
     else:
-        state._deleted = True  # inserting it again would lose the attributes that commit() has expired
+        state._deleted = True  # commit() has expired its attributes, so a second INSERT would lack their values
 
 
 def undo_change(state: InstanceState[Any], session: Session | None) -> None:
@@ -157,13 +178,17 @@ def undo_change(state: InstanceState[Any], session: Session | None) -> None:
     state._deleted = False
     if not was_deleted or session is None:
         return
+    # Adding an object begins a transaction, which needs `autobegin`. And a session can hold only one object per row.
     if session.autobegin and state.key not in session.identity_map:
         session._update_impl(state)
 
 
+# --- pools ------------------------------------------------------------------------------------------------
+
+
 def extras_for(pool: Pool) -> ExtraConnections | None:
-    """Return a source of extra connections that have the listeners of `pool`, or None if that has no limit."""
-    if not isinstance(pool, QueuePool) or pool._max_overflow < 0:
+    """Return a source of connections beyond the limit of `pool`, with the same listeners. Return None if unlimited."""
+    if not isinstance(pool, QueuePool) or pool._max_overflow < 0:  # a negative overflow means no limit
         return None
     extra = NullPool(pool._creator, dialect=pool._dialect)
     extra.dispatch = pool.dispatch
@@ -175,7 +200,8 @@ def replay_checkout(pool: Pool, checkout: Any) -> None:
     """
     Call the pool's listeners as if the connection were returned and checked out again.
 
-    They run their SQL on `checkout`.
+    A session that borrows a transaction's shared connection bypasses the pool, but still expects the listeners to set
+    the connection up, for example to select a tenant. They run their SQL on `checkout`, the session's `pool.Checkout`.
     """
     record = checkout._connection_record
     state = PoolResetState(transaction_was_reset=False, terminate_only=False, asyncio_safe=True)
@@ -194,13 +220,15 @@ def intercept_options(dialect: Any, set_options: Callable[[Connection, dict[str,
 
     If that function returns True, it is responsible for them, and SQLAlchemy leaves the driver's connection alone.
     """
+    # SQLAlchemy calls the execution options that configure a connection *characteristics*.
     characteristics = dialect.connection_characteristics
 
     def intercept(original: Callable[..., None], connection: Connection, given: dict[str, Any]) -> None:
         options = {name: value for name, value in given.items() if characteristics[name].transactional}
         if "isolation_level" in options:
             options["isolation_level"] = options["isolation_level"].replace("_", " ").upper()
-        is_too_late = options and connection.in_transaction()  # SQLAlchemy raises its own error for that
+        # These options cannot change during a database transaction. In that case, `original` raises SQLAlchemy's error.
+        is_too_late = options and connection.in_transaction()
         if is_too_late or not set_options(connection, options):
             original(connection, given)
         else:
@@ -277,6 +305,7 @@ def intercept_connecting(engine: Engine) -> None:
     if not catalogue.SQLALCHEMY_CREATOR.fits(engine.pool):
         return
     dialect: Dialect = engine.dialect
+    # The original functions, which the three hooks below wrap.
     dial = dialect.connect
     ping = dialect.do_ping
     creator = engine.pool._invoke_creator
@@ -286,7 +315,8 @@ def intercept_connecting(engine: Engine) -> None:
             return dial(*arguments, **parameters)
         connector, stack = current
         connection = connector.dial(partial(dial, *arguments), **parameters)
-        stack.enter_context(connector.watching(connection))  # the dialect and the listeners set it up next
+        # The dialect and the listeners run their set-up statements next, so keep the time limit until the block ends.
+        stack.enter_context(connector.watching(connection))
         return connection
 
     def do_ping(connection: Any, *arguments: Any, **options: Any) -> bool:
@@ -306,6 +336,7 @@ def intercept_connecting(engine: Engine) -> None:
 
     catalogue.SQLALCHEMY_DIAL.apply(dialect, connect)
     catalogue.SQLALCHEMY_PING.apply(dialect, do_ping)
+    # SQLAlchemy's default creator calls `dialect.connect`, which is patched above. The application's own does not.
     has_own_creator = getattr(engine.pool._creator, "__module__", "") != "sqlalchemy.engine.create"
     if has_own_creator:
         catalogue.SQLALCHEMY_CREATOR.apply(engine.pool, create)
@@ -318,13 +349,16 @@ def can_block(engine: Engine) -> bool:
     """
     Return True if the caller can use the engine's blocking interface.
 
-    An asynchronous engine needs `greenlet_spawn`.
+    With an asynchronous engine, that interface works only inside `greenlet_spawn`, whose greenlet has a parent.
     """
     if not engine.dialect.is_async:
         return True
     from greenlet import getcurrent  # only asynchronous engines need this package
 
     return getcurrent().parent is not None
+
+
+# In these two functions, `adapted` is SQLAlchemy's DB-API wrapper around a connection of asyncpg.
 
 
 def begin_asyncpg(adapted: Any) -> Any:

@@ -1,13 +1,27 @@
 """
-The objects that the pool of a registered engine hands out.
+The objects that the pool of a registered engine hands out, through which sessions join transactions automatically.
 
-Every session and connection gets a `Checkout`. Outside a transaction, it forwards everything to a pooled connection of
-its own. Inside one, it borrows the connection of the transaction's *branch*, which is the transaction's part in this
-database; see `sharing`. A checkout can pass from one mode to the other, because a session often outlives a transaction.
-It *follows the caller*: before each statement, it joins the current transaction of the code that runs the statement.
+An engine is *registered* once its resource has been passed to `Cluster.resource`. `RegisteredEngine` then patches its
+pool, so that every session and connection gets a `Checkout` instead of a pooled connection. Outside a transaction, a
+checkout forwards everything to a pooled connection of its own. Inside one, it borrows the connection that all sessions
+of that transaction share. It can pass from one mode to the other, because a session often outlives a transaction.
 
-Invariant: a checkout uses a branch's connection only under its lock, and only while the transaction is open. So once
-the commit protocol has acquired that lock, it has the connection to itself.
+The module uses these terms:
+
+* A *transaction* is one of coordlib's distributed transactions, and its *branch* is its part in this database. A
+  *database transaction* is what a session believes it has, from its first statement to its commit or rollback.
+* The *caller* is the current transaction of the running code, or None. A checkout *follows the caller*: before each
+  statement, it leaves any other transaction and joins that one.
+* A `Borrower` records what a checkout has done, as `Impact` flags such as writes, locks and settings. Its `impact`
+  covers the time since its last commit or rollback, and its `history` covers everything. It is *busy* while it has
+  unfinished work other than plain reads.
+* Borrowers take *turns* on the `SharedConnection`. A turn lasts from a statement until the commit or rollback, which
+  are only *provisional*: they move a savepoint, or return to it. The module `sharing` has the rules.
+* The *enlisted* session is the one that `Transaction.enlist` returns. It belongs to that transaction on any thread.
+* A *refusal* is a `UsageError` that also prevents the transaction from committing, even if the application catches it.
+
+Invariant: a checkout uses a branch's connection only under that connection's lock, and only while the transaction is
+open. So once the commit protocol has acquired that lock, it has the connection to itself.
 """
 
 from __future__ import annotations
@@ -63,7 +77,8 @@ class RegisteredEngine:
     The hooks on one engine, which serve all the cluster objects that it is registered with.
 
     Attributes:
-        address: The host, port and name of the database. It is None or "" if the engine's URL names no database.
+        address: The host, port and name of the database, by which two engines for one database are recognised. It is
+            None or "" if the engine's URL names no database.
         find_transaction: Returns the caller's transaction on any cluster object, or None.
         peek: A much faster test, which returns None only if `find_transaction` would too.
         extras: The source of connections beyond the pool's limit, once `allow_extras` has been called.
@@ -81,8 +96,9 @@ class RegisteredEngine:
         self.find_transaction = finder.innermost
         self.peek = finder.peek
         self.extras: ExtraConnections | None = None
-        self._resources: dict[TransactionFinder, _Resource] = {}
-        vars(engine.dialect)["_coordlib"] = self  # the copies that `execution_options()` makes share the dialect
+        self._resources: dict[TransactionFinder, _Resource] = {}  # each cluster object has a finder of its own
+        # Store this object on the dialect, because the copies of the engine that `execution_options()` makes share it.
+        vars(engine.dialect)["_coordlib"] = self
         internals.intercept_options(engine.dialect, _set_options)
         internals.intercept_connecting(engine)
         # A listener for any event of `Connection` would slow down every query, so only patches and the cheap events of
@@ -117,7 +133,8 @@ class RegisteredEngine:
 
     def _wrap_pool(self, pool: Pool) -> Pool:
         """Make `pool`, and any pool that later replaces it, hand out `Checkout` objects."""
-        self.extras = None
+        self.extras = None  # they belonged to the previous pool
+        # From now on, `pool.connect()` returns `Checkout(self, connect)`, where `connect` is the original method.
         catalogue.SQLALCHEMY_CHECKOUT.wrap(pool, lambda connect: partial(Checkout, self, connect))
         catalogue.SQLALCHEMY_RECREATE.wrap(pool, lambda recreate: partial(self._recreate_pool, recreate))
         return pool
@@ -141,7 +158,7 @@ class RegisteredEngine:
             checkout.note_stream(context)
         if isinstance(cursor, GuardedCursor):  # it records its own statements
             return
-        checkout.has_raw_cursor = False
+        checkout.has_raw_cursor = False  # the latest cursor was SQLAlchemy's, and not opened by the application
         statement = describe(sql, self.sql_dialect, parameters)
         if statement is not PLAIN_READ:
             checkout.note(statement.impact)
@@ -173,7 +190,7 @@ class _Membership(NamedTuple):
 
 class _State(Enum):
     """
-    The part that a checkout has in a transaction.
+    Whether a checkout is in a transaction, or has lost work by leaving one.
 
     ::
 
@@ -182,9 +199,9 @@ class _State(Enum):
           └────── commit or rollback ──────┘
 
     A transaction often ends on another thread, and does not notify its checkouts. Each one leaves SHARED when it is
-    next used. If its user was in the middle of something, that has ended with the transaction, although the session
-    believes otherwise. The next statement would silently run without it, so it is refused until the session has ended
-    its own database transaction.
+    next used. If its session had unfinished work, such as uncommitted writes or row locks, that work has ended with the
+    transaction, although the session believes otherwise. The next statement would silently run without that work, so
+    statements are refused until the session has ended its database transaction.
 
     A checkout can be closed in any state. It then never joins again, but still leaves its transaction in this way.
     """
@@ -196,8 +213,10 @@ class _State(Enum):
 
     @staticmethod
     def after_leaving(borrower: Borrower) -> _State:
+        """Return the state of a checkout that leaves its transaction, given what it has done there."""
         if borrower.impact & Impact.CHANGES:
             return _State.LOST_WRITES
+        # Session-level settings survive only if the branch has handed its connection on to this borrower.
         has_lost_settings = borrower.connection is None and borrower.history & Impact.SETS_SESSION
         if borrower.impact & UNFINISHED or has_lost_settings:
             return _State.LOST_CONTEXT
@@ -208,12 +227,19 @@ class Checkout:
     """
     A substitute for SQLAlchemy's `PoolProxiedConnection` that takes part in the caller's transaction, if any.
 
+    SQLAlchemy calls the methods of a pooled connection: `cursor`, `commit`, `rollback`, `close` and so on. The module
+    `sessions` calls `enlist` and `hand_to`, and reads the properties that describe unfinished work.
+
+    There are three ways to get the real pooled connection. `_pooled_if_any` never checks one out, and `_pooled` does so
+    if necessary. `_expose` is for handing it to the application, whose use of it coordlib cannot observe.
+
     Invariant: uncommitted work never crosses into or out of a transaction, and its loss never goes unnoticed.
 
     Attributes:
         has_raw_cursor: Whether its latest cursor is the driver's own, and SQLAlchemy has run nothing on it. The
             application may then have opened that cursor itself, and run statements that coordlib has not seen.
-        setting_names: The names of the settings that it has changed in a transaction. See `Assignment`.
+        setting_names: The names of the database settings that it has changed in a transaction, such as `search_path`.
+            It includes `UNKNOWN_SETTING` if a statement may have changed a setting without naming it.
     """
 
     _state = _State.PLAIN
@@ -225,6 +251,7 @@ class Checkout:
 
     def __init__(self, registered: RegisteredEngine, check_out: Callable[[], PoolProxiedConnection]) -> None:
         self._registered = registered
+        # `check_out` is the pool's original `connect`. `extras` can open another connection if the pool is exhausted.
         self._check_out = check_out if registered.extras is None else partial(registered.extras.check_out, check_out)
         self._borrower = Borrower()
         membership = None if registered.peek() is None else self._follow_caller()
@@ -243,7 +270,7 @@ class Checkout:
 
     @property
     def has_work(self) -> bool:
-        """Whether its user would lose something if another one committed it, rolled it back or took it away."""
+        """Whether it has unfinished work, which would be lost or misplaced if its session passed to another caller."""
         if self.is_shared:
             return self._borrower.is_busy
         unfinished = self._borrower.impact & (Impact.CHANGES | Impact.LOCKS_ROWS | Impact.SAVEPOINT)
@@ -265,8 +292,9 @@ class Checkout:
             self._join(transaction)
 
     def hand_to(self, caller: CurrentTransaction | None) -> None:
-        """Raise `UsageError` if the checkout has work that `caller` cannot take over."""
+        """Pass any unfinished work to `caller`, which is taking over the session, or else raise `UsageError`."""
         self._note_raw_cursor()
+        # Joining may run SQL to inspect that work, which an asynchronous engine cannot do outside `greenlet_spawn`.
         if self.has_work and not self.is_shared and not internals.can_block(self._registered.engine):
             raise refusal(caller, self.explain_earlier_work())
         if self.has_work:
@@ -282,6 +310,7 @@ class Checkout:
         return self._membership if self._current_state() is _State.SHARED else None
 
     def _leave(self) -> None:
+        """Stop using the branch's connection, and continue with a new `Borrower`."""
         former = self._borrower
         self._membership = None
         self._state = _State.after_leaving(former)
@@ -297,7 +326,12 @@ class Checkout:
         return caller != membership.transaction
 
     def _follow_caller(self) -> _Membership | None:
-        """Leave any other transaction, and join the caller's if it has one that the engine can take part in."""
+        """
+        Leave any other transaction, and join the caller's if it has one that the engine can take part in.
+
+        Return the resulting membership, or None if the checkout stays outside. Raise `UsageError` if another
+        transaction still needs the checkout, or if it has lost work.
+        """
         caller = self._registered.find_transaction()
         if self._belongs_to_another(caller):
             if self._borrower.is_busy or self._borrower.is_enlisted:
@@ -324,7 +358,7 @@ class Checkout:
             membership = _Membership(transaction, shared)
             self._state = _State.SHARED
             self._membership = membership
-        if needs_listeners:
+        if needs_listeners:  # the pool's listeners have not set the shared connection up for this checkout
             try:
                 internals.replay_checkout(self._registered.engine.pool, self)
             except BaseException:
@@ -359,14 +393,15 @@ class Checkout:
     # -- statements
 
     def cursor(self, *arguments: Any, **options: Any) -> Any:
-        """Return the driver's own cursor to plain code, and otherwise one that checks each statement."""
-        # A positional argument is a cursor's name in PostgreSQL, or its class in MySQL.
+        """Return the driver's own cursor if nothing needs checking, and otherwise one that checks each statement."""
+        # A server-side cursor is requested by a name in PostgreSQL, and by a class in MySQL. Either can be positional.
         is_server_side = arguments or (options and (options.get("name") or options.get("server_side")))
+        # While a projection applies a batch of events, writes on other connections than its own must be refused.
         if self._can_pass_through() and running_batch() is None:
             if is_server_side:
                 self.note(Impact.STREAMS)
-            self._note_raw_cursor()
-            self.has_raw_cursor = True
+            self._note_raw_cursor()  # for the previous cursor
+            self.has_raw_cursor = True  # until `RegisteredEngine._observe` sees SQLAlchemy use the new one
             pooled: Any = self._borrower.connection or self._pooled()
             return pooled.dbapi_connection.cursor(*arguments, **options)
         return self._guarded_cursor(methodcaller("cursor", *arguments, **options), bool(is_server_side))
@@ -398,7 +433,12 @@ class Checkout:
         return GuardedCursor(self, self._registered.sql_dialect, open_cursor, guard, check_fetch)
 
     def _can_pass_through(self) -> bool:
-        """Return True if neither the checkout nor its caller has anything to do with a transaction."""
+        """
+        Return True if calls can go to the driver unchecked, because no transaction is involved.
+
+        The checkout must be PLAIN, and the running code must be neither in a transaction nor in a job that a
+        transaction has submitted to a thread pool.
+        """
         return self._current_state() is _State.PLAIN and self._registered.peek() is None and current_job.get() is None
 
     def note(self, impact: Impact) -> None:
@@ -411,14 +451,18 @@ class Checkout:
 
     @contextmanager
     def locking_implicitly(self, table: str) -> Iterator[None]:
-        """Mark the block's row locks in `table` as coordlib's own. See `SharedConnection.note_implicit_lock`."""
+        """
+        Mark the block's row locks in `table` as taken by coordlib, for the option `locked_tables`.
+
+        Unlike the locks that the application asks for, these do not keep the transaction's other sessions out.
+        """
         self._locked_table = table
         try:
             yield
         finally:
             self._locked_table = None
         if not self.is_shared:
-            self._borrower.locked_table = table
+            self._borrower.locked_table = table  # so that the error can name it, if these locks prevent a later join
 
     def _note_raw_cursor(self) -> None:
         """Count a cursor that the application has opened outside a transaction as a use of the driver's connection."""
@@ -431,6 +475,7 @@ class Checkout:
         """Let the driver run `statement` in the block, or raise `UsageError`. Call `_follow_caller` first."""
         self._check_open()
         if self._membership is None:
+            # No abort could undo this statement. So refuse a write on behalf of a transaction or a projection's batch.
             outsider = self._as_outsider()
             with (
                 outsider.running(statement, self._registered.find_transaction()),
@@ -442,7 +487,9 @@ class Checkout:
         transaction, shared = self._membership
         with shared.lock():
             transaction.check_open()
+            # This refuses the statement if the transaction has written to the same database through another engine.
             note_statement(transaction, self._registered.engine.dialect, self._registered.address, statement)
+            # `before` begins the borrower's turn, or refuses the statement if another borrower is busy.
             if self._locked_table is None:
                 shared.before(self._borrower, statement)
             else:
@@ -450,8 +497,9 @@ class Checkout:
                 shared.note_implicit_lock(self._borrower, self._locked_table)
             for setting in statement.settings:
                 self.setting_names |= {setting.name}
+            # A bare call such as `SELECT f()` may change any setting, for example to select a tenant.
             if statement.impact & Impact.MAY_WRITE and not statement.is_table_query:
-                self.setting_names |= {UNKNOWN_SETTING}  # a stored function may select a tenant
+                self.setting_names |= {UNKNOWN_SETTING}
             if statement.impact & Impact.ANY_ADVISORY:
                 transaction.before_lock_statement(statement, shared)
             try:
@@ -481,7 +529,8 @@ class Checkout:
             self._follow_caller()
             with self._running(DRIVER_ACCESS):
                 return self._pooled()
-        # An asynchronous engine cannot run SQL from here, so an earlier statement must have begun the borrower's turn.
+        # Beginning a turn may take SQL, which an asynchronous engine cannot run outside `greenlet_spawn`. So allow the
+        # access only if an earlier statement has begun the borrower's turn.
         caller = self._registered.find_transaction()
         if self._belongs_to_another(caller):
             raise refusal(caller, IN_USE)
@@ -508,7 +557,8 @@ class Checkout:
 
     @property
     def autocommit(self) -> Any:
-        return self.__getattr__("autocommit")  # in the drivers for MySQL, it is a method
+        # In the drivers for MySQL, this is a method, so it needs the checks that `__getattr__` applies to methods.
+        return self.__getattr__("autocommit")
 
     @autocommit.setter
     def autocommit(self, value: bool) -> None:
@@ -523,7 +573,7 @@ class Checkout:
         """Forward to the pooled connection, without letting any of its methods run a statement unnoticed."""
         attribute = getattr(self._pooled(), name)
         is_statement_method = name in STATEMENT_METHODS  # a shortcut such as psycopg's `Connection.execute`
-        if is_statement_method and running_batch() is not None:
+        if is_statement_method and running_batch() is not None:  # in a batch, `cursor` checks even without transactions
             return getattr(self.cursor(), name)
         if not callable(attribute) or self._can_pass_through():
             return attribute
@@ -537,8 +587,9 @@ class Checkout:
         """
         Commit provisionally inside a transaction, and for real outside one.
 
-        The caller need not be the one that ran the statements. So a commit follows the caller as a statement does,
-        which refuses to commit another transaction's work, or writes from before the caller's transaction began.
+        The code that commits need not be the code that ran the statements. So a commit follows the caller, just as a
+        statement does. That refuses a commit of another transaction's work, and of writes that were made before the
+        caller's transaction began.
         """
         try:
             match self._current_state():
@@ -558,6 +609,7 @@ class Checkout:
         membership = self._membership
         if membership and self._belongs_to_another(self._registered.find_transaction()):
             if self._borrower.is_busy:
+                # Fail the branch whose work is being discarded. The error is not raised, so the rollback succeeds.
                 membership.shared.refuse(
                     "discarded-work", "code outside the transaction has rolled back one of its connections"
                 )
@@ -565,7 +617,7 @@ class Checkout:
         self._commit_or_roll_back(is_commit=False)
 
     def _commit_or_roll_back(self, *, is_commit: bool) -> None:
-        """End the database transaction that the checkout's user believes it has."""
+        """End the session's database transaction: for real on its own connection, or provisionally on a shared one."""
         membership = self._current_membership()
         borrower = self._borrower
         if membership is None:
@@ -590,7 +642,7 @@ class Checkout:
                     shared.rollback(borrower)
             finally:
                 borrower.impact = Impact.NONE
-                borrower.local = None
+                borrower.local = None  # the record of the database transaction that has just ended
             if borrower.history & Impact.UNOBSERVED and shared.failure is None and not borrower.is_enlisted:
                 # The application has the driver's connection and can use it without notice, so begin its next turn now.
                 with suppress(UsageError):  # a refusal is kept as the branch's failure
@@ -631,11 +683,14 @@ class Checkout:
             return
         self._is_closed = True
         if self._current_state() is _State.SHARED:
-            self._borrower.history &= ~Impact.UNOBSERVED  # otherwise the rollback would begin another turn
+            # With this flag, `_commit_or_roll_back` would begin another turn, which a closed checkout does not need.
+            self._borrower.history &= ~Impact.UNOBSERVED
             self.rollback()
             self._borrower.has_left = True
         elif self._borrower.connection is not None:
             pooled: Any = self._borrower.connection
             pooled._close_special(transaction_reset)
 
-    _close_special = close  # SQLAlchemy calls this if it has just rolled back
+    # SQLAlchemy closes through this name, with `transaction_reset=True`, if it has just rolled back. The pool then
+    # skips its own rollback.
+    _close_special = close

@@ -1,10 +1,16 @@
 """
 SQLAlchemy 2, over PostgreSQL (psycopg, psycopg2 or asyncpg) and over MySQL and MariaDB (PyMySQL or mysqlclient).
 
-The adapter attaches at the engine's pool, underneath the sessions, which run their own unmodified code. Inside a
-transaction, all sessions share one connection. The PostgreSQL or MariaDB adapter opens a *branch* on it, which is the
-transaction's part in this database. A session's `commit()` only moves a savepoint forward, and the commit protocol
-decides the fate of everything before that savepoint.
+coordlib attaches at the engine's pool, underneath the sessions, which run their own unmodified code. Inside a
+transaction, all sessions share one connection. An *adapter*, which is coordlib's PostgreSQL or MariaDB resource, opens
+a *branch* on that connection: the transaction's part in this database. A session's `commit()` is only *provisional*,
+which means that it moves a savepoint forward. At the end of the transaction the branch *votes* by preparing, and the
+commit protocol decides the fate of everything before that savepoint.
+
+The *enlisted session* is the one that `Transaction.enlist` returns. The application never commits it, so coordlib
+*flushes* it before the vote, by committing it provisionally. A *callee* is a process that has joined the transaction of
+another process. A *hosted service* is an object whose methods other processes call in their transactions, possibly
+several times in the same one.
 
 This module has the resources and their branches. From the top down, the other layers are:
 
@@ -94,10 +100,11 @@ class _EngineResource(OrmResource[C]):
 
     Attributes:
         sync_engine: The engine, or the blocking `Engine` inside an `AsyncEngine`.
+        early_listeners: Whether `after_commit` listeners may run at the provisional commit.
     """
 
-    _DRIVERS: ClassVar[tuple[str, ...]]
-    _OPTIONS: ClassVar[set[str]]
+    _DRIVERS: ClassVar[tuple[str, ...]]  # the supported engines, as "dialect+driver"; "mysql" includes MariaDB
+    _OPTIONS: ClassVar[set[str]]  # the names of the options that are passed on to the adapter
 
     def __init__(
         self, name: str, engine: Engine, connect_timeout: int, early_listeners: bool, options: Mapping[str, Any]
@@ -114,7 +121,8 @@ class _EngineResource(OrmResource[C]):
         self.early_listeners = early_listeners
         self._connect_timeout = connect_timeout
         self._driver = f"{engine.dialect.name}+{engine.dialect.driver}".replace("mariadb+", "mysql+")
-        # Any other engine, such as SQLite in the application's tests, still works outside transactions.
+        # An unsupported engine, such as SQLite in the application's tests, gets no adapter. It still works outside
+        # transactions, and `require_adapter` raises inside one.
         self._adapter = self._make_adapter(options) if self._driver in self._DRIVERS else None
 
     # -- implemented by the sync and async subclasses
@@ -139,7 +147,7 @@ class _EngineResource(OrmResource[C]):
     def attach(self, finder: TransactionFinder) -> None:
         """Make the engine join a cluster object's transactions automatically. `Cluster.resource` calls this."""
         check_driver(self.sync_engine.dialect.driver)
-        guard_engines(finder.innermost)
+        guard_engines(finder.innermost)  # refuse a transaction's writes through engines that are not registered
         watch_sessions(finder.innermost, finder.peek)
         self._registered = RegisteredEngine.of(self.sync_engine) or RegisteredEngine(self.sync_engine, finder)
         self._registered.add(finder, self)
@@ -150,6 +158,11 @@ class _EngineResource(OrmResource[C]):
             self._adapter.open(cluster)
 
     def rely_on(self, successor: Recoverable) -> bool:
+        """
+        Return True if this resource can still be used, now that `successor` has been registered under its name.
+
+        Recovery will look for its prepared branches through `successor`, so both must certainly reach one database.
+        """
         url = self.sync_engine.url
         if not isinstance(successor, _EngineResource):
             return False
@@ -174,6 +187,7 @@ class _EngineResource(OrmResource[C]):
         return self._adapter
 
     def _refuse_connection(self) -> UsageError:
+        """Return the error that the base class raises for `Transaction.enlist(using=...)`."""
         return UsageError(
             f"every session of {self.name!r} takes part in the transaction automatically. Remove the call of "
             "enlist(using=...), and call the session's commit() inside the transaction"
@@ -182,6 +196,11 @@ class _EngineResource(OrmResource[C]):
     # -- the engine's connections
 
     def capacity(self) -> int | None:
+        """
+        Return the limit of the engine's pool, or None if it has none or the engine is not supported.
+
+        This and `extend_pool` also enable *extras*: connections beyond that limit, for checkouts that must not wait.
+        """
         if not self._adapter:
             return None
         extras = self._registered.allow_extras()
@@ -284,6 +303,7 @@ class SQLAlchemy(_EngineResource[Session]):
         return make_adapter(self.engine.dialect.driver, self.name, self._connect_outside_pool, remedy, **options)
 
     def _call_creator(self, creator: Callable[[], Any]) -> Any:
+        # The second argument disposes of a connection that arrives after the timeout.
         return connect_in_time(creator, lambda late: late.close(), self._connect_timeout)
 
     def connection_in(self, transaction: CurrentTransaction) -> SharedConnection:
@@ -385,6 +405,11 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
     """
     A transaction branch on a connection from an engine's pool.
 
+    The base class forwards the commit protocol to the adapter's branch, which begins with the first statement.
+
+    Args:
+        lock: Returns a context manager that gives one thread or task exclusive use of the connection.
+
     Attributes:
         connection: The connection, which the sessions of the transaction share.
     """
@@ -405,20 +430,24 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
         self._enlisted: Any = None  # the Session or AsyncSession for `Transaction.enlist`
 
     def _begin_on(self, savepoint: Savepoint, first: Statement) -> Branch[Any]:
+        """Begin the adapter's branch. The shared connection calls this before `first`, its first statement."""
         self._branch = savepoint.begin(self.gtid, self.bqual, self._remaining_s, first)
         return self._branch
 
     # -- the session for `Transaction.enlist`
 
     def session_for(self, transaction: CurrentTransaction) -> Any:
+        """Return the enlisted session, which is created on first use."""
         if self._enlisted is None:
             refuse = partial(self.connection.refuse, "discarded-work")
             self._enlisted = self.resource.open_session(owner=transaction, refuse=refuse)
-        self._session.owner = transaction  # each call of a hosted service has a scope of its own
+        # Each call of a hosted service passes another object for the same transaction, so update the owner every time.
+        self._session.owner = transaction
         return self._enlisted
 
     @property
     def _session(self) -> EnlistedSession:
+        """The enlisted session, or the blocking session inside it if it is an `AsyncSession`."""
         session: EnlistedSession = getattr(self._enlisted, "sync_session", self._enlisted)
         return session
 
@@ -433,12 +462,13 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
     def flush(self) -> None:
         """Commit the enlisted session provisionally, or fail the branch if an error has rolled that session back."""
         if self._session.is_active:
-            with self.connection.keeping_settings():  # for the next call of a hosted service
+            # A commit would end the session's local settings, but the next call of a hosted service still expects them.
+            with self.connection.keeping_settings():
                 self._session.commit()
         else:
             self.connection.refuse("discarded-work", DISCARDED)
 
-    # -- advisory locks
+    # -- advisory locks, which must not pass to their next holder while the branch has uncommitted writes
 
     def has_written(self) -> bool:
         if self.needs_flush:
@@ -457,10 +487,12 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
 
     @property
     def has_unfinished_work(self) -> bool:
+        # The enlisted session's work does not count, because coordlib commits that session itself.
         return self.connection.has_unfinished_work and not self.needs_flush
 
     def prepare_stages(self) -> Stages | None:
-        # Dealing with a session that is still open takes further round trips.
+        # Stages let one thread prepare several databases at once, but each stage may wait for only one reply. Rolling
+        # back what an open session has left behind takes further round trips, so None asks for a plain `prepare`.
         return super().prepare_stages() if self.connection.is_idle else None
 
     def rollback(self) -> None:
@@ -472,6 +504,7 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
         return self.connection.history
 
     def _check(self) -> None:
+        """Leave only provisionally committed work in the branch, and raise `BranchFailed` if it cannot commit."""
         with self.connection.lock():
             self.connection.before_vote()
         cause = self.connection.failure
@@ -479,7 +512,9 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
             return
         name = self.resource.name
         failed = BranchFailed(f"the branch in {name!r} was rolled back: {text_of_error(cause)}")
-        if sqlstate_of(cause) in _SAVEPOINT_IS_GONE:  # TransactionAborted would claim that nothing has happened
+        if sqlstate_of(cause) in _SAVEPOINT_IS_GONE:
+            # Only a real commit or rollback removes coordlib's savepoint. Some work may therefore be committed, and
+            # the usual TransactionAborted would be untrue.
             failed.for_caller = HeuristicOutcome(
                 "the transaction is aborted, but the application committed or rolled back on the driver's connection "
                 f"to {name!r}, and what it committed stays committed",
@@ -496,14 +531,20 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
             if self._enlisted is not None:
                 Session.close(self._session)  # `EnlistedSession.close` would leave it open
         finally:
-            pooled = self.connection.pooled  # the pool resets it with a ROLLBACK, which a frozen server never answers
+            # The pool resets the connection with a ROLLBACK. A frozen server would never answer, so limit the wait.
+            pooled = self.connection.pooled
             time_limit = self.resource.watching(pooled.dbapi_connection) if is_usable and pooled else nullcontext()
             with time_limit:
                 self.connection.release(is_usable=is_usable, is_rolled_back=ending is Ending.ROLLED_BACK)
 
 
 class AsyncSQLAlchemyBranch(LoopBranch, SQLAlchemyBranch):
-    """A branch that runs the blocking methods of `SQLAlchemyBranch` in SQLAlchemy's greenlets."""
+    """
+    A branch that runs the blocking methods of `SQLAlchemyBranch` in SQLAlchemy's greenlets.
+
+    `LoopBranch` overrides those methods for other threads: its `prepare` runs `aprepare` in the event loop and waits.
+    The coroutines must therefore name `SQLAlchemyBranch.prepare` and the like explicitly, to reach the real work.
+    """
 
     def __init__(self, resource: AsyncSQLAlchemy, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> None:
         super().__init__(resource, partial(_holding, asyncio.Lock()), gtid, bqual, remaining_s)
@@ -513,14 +554,15 @@ class AsyncSQLAlchemyBranch(LoopBranch, SQLAlchemyBranch):
         return Do(partial(self._wait, self.aflush), self.aflush) if self.needs_flush else None
 
     def commit(self) -> None:
-        # A callee has returned its connection at the vote, so it no longer needs the loop.
+        # A callee returns its connection to the pool when it votes. Its branch is then finished on one of the
+        # adapter's own connections, which works on this thread and does not need the application's event loop.
         if self._is_released:
             OrmBranch.commit(self)
         else:
             super().commit()
 
     def rollback(self) -> None:
-        if self._is_released:
+        if self._is_released:  # as in `commit`
             OrmBranch.rollback(self)
         else:
             super().rollback()
