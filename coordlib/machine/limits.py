@@ -1,8 +1,22 @@
 """
-The limits on the replicated state. A command that would exceed a limit is rejected with an error that names it.
+The limits that keep the replicated state, which every member holds in memory, from growing without bound.
+
+A command that would exceed a limit is rejected with an error that names it. `too_large` builds the error for an
+argument that is too large in itself, and `exceeded` the error for a request that does not fit beside the existing data.
 
 Because limits affect the outcome of commands, they are themselves part of the state: they are set when the cluster
 forms and stored in every snapshot. Only the size of the history can be changed later, with `Maps.limit_history`.
+
+The limits use these terms:
+
+* A *session* is a client's lease with the cluster. It stores the reply to each request until the client acknowledges
+  that reply, and its *ephemeral* keys are deleted when it ends.
+* An *acquisition* is a request for a lock, which either holds the lock or is queued for it.
+* An id generator has numbered *workers*. A process leases a worker for a *window* of time, and mints ids within it.
+* A transaction's *participants*, or *branches*, are the databases and services that take part in it. A participant is
+  *pending* until it has carried out the decision. The *conditions* must hold at the commit, and the *guards* name the
+  locks that must still be held then.
+* A map's *history* is the list of its recent changes, which serves watches and reads of the past.
 """
 
 from __future__ import annotations
@@ -30,8 +44,9 @@ class Limits(NamedTuple):
     """
     The inclusive limits on a cluster's state. Sizes are in bytes, times are in milliseconds, and the rest are counts.
 
-    There is no limit on the total size of all sessions' replies. An idle session acknowledges its last reply only with
-    its next request, so with such a limit a few idle sessions could block all the others.
+    There is no limit on the total size of all sessions' replies. A client acknowledges a reply only with its next
+    request, so an idle session keeps its last reply. A few idle sessions could then use up such a limit, and block all
+    the others.
 
     The order of the fields is part of the snapshot format, so new fields go at the end. Defaults must never change,
     because a snapshot that predates a limit is given its default.
@@ -48,25 +63,26 @@ class Limits(NamedTuple):
     session_ttl_ms_min: int = 100
     session_ttl_ms_max: int = 24 * 60 * 60 * 1000
     replies_max: int = 1024  # kept for one session
-    replies_size_bytes_max: int = 1024 * 1024  # kept for one session; the last one may exceed it
-    # Held or queued, across all sessions; this also bounds the number of locks.
+    replies_size_bytes_max: int = 1024 * 1024  # kept for one session; the newest reply may exceed it
+    # Across all sessions. This also bounds the number of locks, because a lock exists only while it has an acquisition.
     acquisitions_max: int = 200_000
     session_acquisitions_max: int = 4096
-    lock_waiters_max: int = 10_000
-    ids_window_ms_max: int = 600_000  # also the amount of id time that a restore skips
+    lock_waiters_max: int = 10_000  # for one lock
+    ids_window_ms_max: int = 600_000  # a restore skips this much time, to get past any window that was leased
     id_generators_max: int = 1024
     id_workers_max: int = 100_000  # ever used, across all generators; beyond this, workers are only reused
-    tx_lifetime_ms: int = 600_000  # the deadline for committing, from when the gtid was minted
+    tx_lifetime_ms: int = 600_000  # the deadline for committing, from when the transaction's id was created
     tx_retention_ms: int = 86_400_000  # how long a commit is remembered after that deadline
     tx_outcomes_max: int = 200_000  # commits with a pending participant; the same limit applies to aborts
     tx_participants_max: int = 64
     tx_conditions_max: int = 4096  # also limits guards
-    tx_writes_max: int = 4096  # also limits the branches in one `forget`
+    tx_writes_max: int = 4096  # also limits the branches in one `Transactions.forget`
     services_max: int = 10_000  # registrations across all sessions
     session_services_max: int = 256
-    tx_finished_max: int = 4_000_000  # commits without a pending participant: 11 hours at 100/s
+    tx_finished_max: int = 4_000_000  # remembered commits without a pending participant: 11 hours at 100/s
     counters_max: int = 100_000  # non-zero counters
-    # Across all maps, and separate from `state_size_bytes_max`. The largest history is trimmed first.
+    # The histories of all maps together, which do not count towards `state_size_bytes_max`. At this limit, the largest
+    # history loses its oldest changes.
     history_size_bytes_max: int = 16 * 1024 * 1024
     history_changes_max: int = 100_000  # per map, unless the map has its own settings
     history_age_ms_max: int = 24 * 60 * 60 * 1000  # per map, unless the map has its own settings

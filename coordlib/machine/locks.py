@@ -1,9 +1,10 @@
 """
-The state of all kinds of lock: their holders, their waiters, and the fencing token of every grant.
+The replicated state of all kinds of lock: their holders, their waiters, and the fencing token of every grant.
 
-An *acquisition* is one `acquire` or `claim` command, identified by its session and sequence. It either holds its locks,
-is waiting for them, or no longer exists. Two acquisitions from the same session exclude each other like any others. A
-lock exists only while it has a holder or a waiter.
+An *acquisition* is one `acquire` or `claim` command. It is identified by the client's *session* (its lease with the
+cluster) and the command's *sequence* (its number within that session). An acquisition either holds its locks or is
+waiting for them. Two acquisitions from the same session exclude each other like any others. A lock exists only while it
+has a holder or a waiter.
 
 A single rule implements every kind of lock. Each acquisition states how many holders it permits, including itself: 1
 for a lock or a writer, n for a semaphore, and `SHARED` for a reader. It is granted when it is the first waiter for each
@@ -15,11 +16,21 @@ none. Tokens strictly increase across all grants of all locks, even across snaps
 recreated, because they come from a single replicated counter. Locks are granted only to live sessions (etcd #11456). A
 release names its acquisition, so a delayed release never frees a different one (etcd #22082).
 
-A prepared transaction branch *pins* the acquisitions that guard it. If a pinned acquisition is released or its session
-ends, it continues to block others until the branch has finished. Otherwise the next holder would read stale rows.
+An acquisition *ends* when it is released or its session ends. In two cases, it still blocks others after that:
+
+* It asked for a *lock delay*, and its session expired. Its process may still be running, so the lock stays blocked for
+  the duration of the delay. Listings show this as "delayed".
+* It is *pinned*. A transaction can name locks as its *guards*, which must be held for it to commit. Its work in each
+  database is a *branch*, and a prepared branch pins the guards until the database has carried out the decision.
+  Otherwise the next holder would read stale rows. Listings show this as "finishing".
+
+Another client can *break* a lock, which notifies the holders that they must stop relying on it. `revoke` then waits for
+them to release the lock, whereas `seize` takes it away at once.
 
 Acquisition timeouts are not replicated. Instead, the caller withdraws an acquisition that takes too long.
 Likewise, a lock's `ttl` is enforced by the holder's own process, in `node.client.lock_expiries`.
+
+The file has three parts: the types of the replies, the records of one acquisition and of one lock, and `Locks`.
 """
 
 from bisect import bisect_left, insort
@@ -54,14 +65,15 @@ __all__ = [
     "Terms",
 ]
 
-# A token has the restore epoch in its high bits, and the number of grants in this many low bits.
+# A token has the number of grants so far in this many low bits. Its high bits are the *epoch*, which is raised when a
+# backup is restored, so that new tokens exceed those that the original cluster issued after the backup was taken.
 GRANTS_BITS = 48  # enough for 8.9 years at a million grants per second
 
-# Log replay depends on the next four constants, so they must not change.
+# The next four constants must not change, or an existing log would have a different result when it is applied again.
 SHARED: Final = (1 << 32) - 1  # the permits of a reader, which are practically unlimited
 NAMES_MAX: Final = 256  # per acquisition
 DELAY_MS_MAX: Final = 3_600_000
-_DELAYS_ENDED_MAX: Final = 256  # per command
+_DELAYS_ENDED_MAX: Final = 256  # the number of elapsed lock delays that one `tidy` command removes
 
 _UNTIL_UNPINNED: Final = UINT_MAX  # the `until_ms` of an acquisition that has ended, but is still pinned
 
@@ -164,8 +176,8 @@ class LockObstacle(NamedTuple):
 class PinningBranch(NamedTuple):
     """A prepared transaction branch that pins an acquisition, in the reply to `Locks.pinning`."""
 
-    gtid: bytes
-    resource: str
+    gtid: bytes  # the id of the transaction
+    resource: str  # the name of the database or service
     node: str  # where the branch was prepared
     bqual: bytes  # identifies the branch within its transaction
 
@@ -181,14 +193,16 @@ class AcquisitionRecord:
     def __init__(self, session: int, sequence: int, names: list[bytes], terms: Terms) -> None:
         self.session = session
         self.sequence = sequence
-        self.names = tuple(names)  # sorted. The garbage collector does not track a tuple of bytes
+        # The names of its locks, sorted. Unlike a list, a tuple of bytes adds no work for the garbage collector.
+        self.names = tuple(names)
         self.terms = terms
         self.token = 0  # 0 while waiting
         self.since_ms = 0  # the time of the grant
         self.is_broken = False  # its process has been asked to stop relying on the lock and to release it
-        # An acquisition that has ended can still block others: until the end of its lock delay, or `_UNTIL_UNPINNED`.
-        self.until_ms = 0  # 0 if it has not ended
-        self.pins = 0  # derived: the number of branches that pin it
+        # This is 0 until the acquisition ends, so `if record.until_ms` means "if it has ended". After that, it is the
+        # time at which its lock delay elapses, or `_UNTIL_UNPINNED` if it only remains because it is pinned.
+        self.until_ms = 0
+        self.pins = 0  # the number of branches that pin it, derived from `Locks.pins`
 
     @property
     def state(self) -> _ContenderState:
@@ -203,7 +217,8 @@ class AcquisitionRecord:
         return "broken" if self.is_broken else "holding"
 
 
-# A shared queue that always stays empty. Few locks ever have a waiter, and extra objects slow garbage collection.
+# The queue that all locks share until their first waiter arrives. It always stays empty. Few locks ever have a waiter,
+# and a separate empty queue for each would slow garbage collection.
 _NO_WAITERS: Final[OrderedDict[AcquisitionRecord, None]] = OrderedDict()
 
 
@@ -216,7 +231,7 @@ class LockState:
         # Plain dicts are unsuitable, because finding their first item gets slower with every item removed before it.
         self.holders: OrderedDict[int, AcquisitionRecord] = OrderedDict()  # by token, oldest first
         self.waiters = _NO_WAITERS  # in order of arrival
-        self.permits: dict[int, int] = {}  # derived: permits -> number of holders with them
+        self.permits: dict[int, int] = {}  # each value of `Terms.permits` among the holders -> how many have it
 
     @property
     def holder(self) -> AcquisitionRecord | None:
@@ -239,7 +254,7 @@ class LockState:
             self.holders[acquisition.token] = acquisition
             self.permits[permits] = self.permits.get(permits, 0) + 1
         else:
-            if not self.waiters:  # which may be the shared `_NO_WAITERS`
+            if not self.waiters:  # an empty queue may be the shared `_NO_WAITERS`, which must not be modified
                 self.waiters = OrderedDict()
             self.waiters[acquisition] = None
 
@@ -257,7 +272,8 @@ class LockState:
 class _LockTable(Table[LockState]):
     __slots__ = ()
 
-    # A split copies the list of leaves, so smaller leaves are noticeably slow at 200,000 locks.
+    # A table divides its keys among small dicts, and splits one when it exceeds this size. Each split copies the list
+    # of all those dicts, so a smaller size would make insertions noticeably slow at 200,000 locks.
     KEYS_MAX = 128
 
 
@@ -278,24 +294,36 @@ def _pinning_branch(record: bytes) -> PinningBranch:
 
 
 class Locks(Kind):
-    """The replicated state of all locks that have a holder or a waiter."""
+    """
+    The replicated state of all locks that have a holder or a waiter.
+
+    The sections are: commands, the methods that other kinds of state call for guards, conditions and writes for
+    transactions, queries, loading and checking the state, and the steps that several commands share. The most important
+    of those steps are `_end`, which removes an acquisition, and `_pass_on`, which grants a lock to its next waiters.
+    """
 
     FIELDS = ("epoch", "grants", "seized")
     TABLES = ("table", "pins")
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.table = _LockTable(context, _freeze)
-        # gtid and branch -> the fields of a `PinningBranch`, followed by the [session, sequence] pairs that it pins
+        # Stored in snapshots.
+        self.table = _LockTable(context, _freeze)  # name -> `LockState`
+        # Maps a transaction's id plus a branch's id to a CBOR array. That has the fields of a `PinningBranch`, and then
+        # a list with the [session, sequence] of each acquisition that the branch pins.
         self.pins = BytesTable(context)
-        # Derived from the table: session -> sequence -> acquisition. Sorted before a command iterates it.
-        self._by_session: dict[int, dict[int, AcquisitionRecord]] = {}
-        self._delayed: list[tuple[int, int, int]] = []  # derived, and sorted: until ms, session, sequence
-        self._contended = Ranking()  # derived: the locks that have waiters, those with the most first
-        self.seized: list[list[int]] = []  # session, sequence, token: taken by force, and not released yet
-        self.acquisitions = 0  # each acquisition counts once per lock
+        # The [session, sequence, token] of each holder that `seize` has removed, until it confirms with a release.
+        self.seized: list[list[int]] = []
         self.grants = 0  # the number of tokens issued so far
-        self.epoch = 0  # number of the last restore from a backup
+        self.epoch = 0  # the high bits of every new token, see `GRANTS_BITS`
+
+        # Derived from the table. The order of `_by_session` may differ between members, so commands sort it first.
+        self._by_session: dict[int, dict[int, AcquisitionRecord]] = {}  # session -> sequence -> acquisition
+        self._delayed: list[tuple[int, int, int]] = []  # (until_ms, session, sequence) of each lock delay, sorted
+        self._contended = Ranking()  # the locks that have waiters, those with the most first
+        self.acquisitions = 0  # their number, in which an acquisition counts once for each of its locks
+
+        # The other kinds of state reach the locks through the context.
         context.check_guard = self.check_guard
         context.pin = self.pin
         context.unpin = self.unpin
@@ -308,7 +336,8 @@ class Locks(Kind):
         Acquire an exclusive lock, or join its queue if `wait` is true.
 
         The acquisition is identified by this command's session and sequence. Reply with whether it was granted, its
-        fencing token, and its place in the queue.
+        fencing token (0 if it was not granted), and its place in the queue (1 for the first waiter, or 0 if it was not
+        queued).
         """
         return self._enter([lock], wait, _PLAIN)
 
@@ -366,14 +395,14 @@ class Locks(Kind):
         self.acquisitions += len(names)
         if is_free:
             self._give_token(new)
-        place = 0
+        place = 0  # with several locks, the place in the longest queue
         for name in names:
             lock = self.table.get(name)
             if lock is None:
                 lock = LockState()
                 self.table.put(name, lock)
             else:
-                self.table.touch(name)
+                self.table.touch(name)  # a snapshot in progress must get the lock as it was
             lock.add(new)
             if not is_free:
                 place = max(place, len(lock.waiters))
@@ -397,7 +426,7 @@ class Locks(Kind):
         record = self._find(lock, self.context.session, acquisition)
         if record is not None and not record.until_ms:
             state = AcquisitionState.HELD if record.token else AcquisitionState.QUEUED
-            if not record.token:  # its caller may be waiting for it
+            if not record.token:  # the acquisition is queued, so tell any caller that is waiting for the grant
                 self.context.consequences.append(LockWithdrawn(record.session, record.sequence))
             if self._end(record):
                 self._pass_on(record.names)
@@ -410,7 +439,8 @@ class Locks(Kind):
                 if (session, sequence) != released
             ]
         if acquisition < self.context.sequence:
-            # The release may have overtaken the request, which must then be rejected when it arrives.
+            # This release may have reached the log before the earlier request that it cancels. That request must then
+            # be rejected when it arrives, or it would take a lock that its client no longer expects to hold.
             self.context.withdraw(acquisition)
         return state
 
@@ -427,7 +457,7 @@ class Locks(Kind):
         self.seized += [[holder.session, holder.sequence, holder.token] for holder in holders if not holder.until_ms]
         for holder in holders:
             self._break(holder)
-            holder.pins = 0
+            holder.pins = 0  # otherwise `_end` would keep the holder until its branches have finished
         self._evict(holders)
         return (True, holders[0].token) if holders else (False, 0)
 
@@ -444,7 +474,7 @@ class Locks(Kind):
         holders = self._holders(lock)
         for holder in holders:
             self._break(holder)
-        self._evict([holder for holder in holders if holder.until_ms])
+        self._evict([holder for holder in holders if holder.until_ms])  # these have ended, so they will not release
         newest_token = holders[-1].token if holders else 0
         return (newest_token,)
 
@@ -511,7 +541,10 @@ class Locks(Kind):
         """
         Prevent the locks in `guards` from passing to new holders until all the given transaction branches finish.
 
-        Each guard is a (lock, token) pair that must identify a current holder.
+        Args:
+            guards: (lock, token) pairs, each of which must identify a current holder.
+            gtid: The id of the transaction.
+            branches: The resource, node and id of each prepared branch, as in `PinningBranch`.
         """
         holders = [self.check_guard(lock, token) for lock, token in guards]
         pinned = [[holder.session, holder.sequence] for holder in holders]
@@ -546,6 +579,9 @@ class Locks(Kind):
         return [acquisition for acquisition in pinned if acquisition is not None]
 
     # --- in transactions ----------------------------------------------------------------------------------
+    #
+    # A commit first tests its conditions. Each write then adds to `changes`, which here is an ordered set of (lock,
+    # sequence) pairs to release. Finally, `growth` checks the size of the changes, and `change` applies them.
 
     @condition(4)
     def is_free(self, lock: Name) -> bool:
@@ -601,7 +637,7 @@ class Locks(Kind):
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> tuple[list[LockRow], bool]:
         """List the held locks in order of name, starting after `after`, and report whether more follow."""
         limit = max(1, min(limit, _LOCKS_SHOWN))
-        start = b"" if after is None else after + b"\0"
+        start = b"" if after is None else after + b"\0"  # the smallest possible name after `after`
         rows: list[LockRow] = []
         for name, lock in self.table.items(start):
             if len(rows) == limit:
@@ -698,9 +734,9 @@ class Locks(Kind):
                 acquisition.is_broken = is_broken
                 acquisition.until_ms = until_ms
                 of_session[sequence] = acquisition
-                if 0 < until_ms < _UNTIL_UNPINNED:
+                if 0 < until_ms < _UNTIL_UNPINNED:  # it is in its lock delay
                     insort(self._delayed, (until_ms, session, sequence))
-            acquisition.names += (key,)  # records are loaded in key order
+            acquisition.names += (key,)  # locks are loaded in order of name, so this stays sorted
             lock.add(acquisition)
             self.acquisitions += 1
         self.table.put(key, lock)
@@ -806,17 +842,17 @@ class Locks(Kind):
         """
         Remove an acquisition from its locks, and return True if it was removed.
 
-        An acquisition that guards an unfinished transaction branch is only marked for later removal. After a removal,
-        the caller must call `_pass_on` to grant the locks to the next waiters.
+        A pinned acquisition is only marked as ended, and `unpin` removes it later. After a removal, the caller must
+        call `_pass_on` to grant the locks to the next waiters.
         """
         session = acquisition.session
         sequence = acquisition.sequence
         self._touch(acquisition)
-        if 0 < acquisition.until_ms < _UNTIL_UNPINNED:
+        if 0 < acquisition.until_ms < _UNTIL_UNPINNED:  # it is in its lock delay
             del self._delayed[bisect_left(self._delayed, (acquisition.until_ms, session, sequence))]
         if acquisition.pins:
             acquisition.until_ms = _UNTIL_UNPINNED
-            acquisition.is_broken = False
+            acquisition.is_broken = False  # it has ended, so stop asking its process to release it
             return False
         for name in acquisition.names:
             self._lock(name).remove(acquisition)

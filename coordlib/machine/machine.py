@@ -1,15 +1,24 @@
 """
-The replicated state machine, which turns log entries into replies and consequences identically on every member.
+The replicated state machine, which applies the commands in the log identically on every member.
 
-`KINDS` lists the kinds of state, and `Machine` dispatches each command to the kind that declares it. The machine has no
-clock, uses no randomness and performs no I/O. Time comes from the log, so the result of an entry depends only on the
-entries before it.
+A *command* changes the state and goes through the log, while a *query* only reads it. Applying a command produces a
+reply for the client, and *consequences*, such as "this lock was granted", for the node to act on. The state is divided
+into *kinds*, such as locks and maps, which `KINDS` lists. `Machine` passes each command or query to the kind that
+declares it. The kinds share a `Context`, which holds the limits and describes the command that is being applied.
+
+The machine has no clock, uses no randomness and performs no I/O. Each log entry carries the leader's *elapsed time*, a
+clock that never goes backwards, so the result of an entry depends only on the entries before it.
 
 A command is fully validated before it is appended (`check`), and again before it changes anything (`apply`). An invalid
 command produces an error reply, which is the same on every member. It never raises an exception, because an entry that
 did so would stop every member on every restart.
 
-Replies are stored so that retries can be answered, which makes error messages part of the persistent state too.
+A client sends commands within its *session*. Each has a number, its *sequence*, and says that the replies to all
+sequences below `acknowledged` have arrived. Until then a reply is stored, so that a retry is answered without being
+executed again. That makes error messages part of the persistent state too.
+
+`Machine` has five groups of methods: checking a command before it is appended, applying the log, reading, housekeeping,
+and writing and restoring snapshots.
 """
 
 from __future__ import annotations
@@ -106,14 +115,18 @@ class Machine:
         limits: The limits for a new cluster. A restored snapshot supplies its own.
         initial_members: The (node, endpoint, disk id) of each member of a new cluster, identical on every member. The
             disk id may be empty.
-        scan_items_max, scans_max, contacts: See `Context`.
+        scan_items_max: The maximum number of items in one page of a paginated query.
+        scans_max: The maximum number of cursors, which keep a map as it was for a scan that is in progress.
+        contacts: Returns the address of each member, and whether it responds. By default, it returns no members.
         events: The storage from which queries read the events reported by `EventsAppended`.
 
     Attributes:
         applied_index: The index of the last applied entry.
-        applied_commands: The numbers of the commands that this process has executed. Not replicated.
-        admit_events: See `Context`. It is not replicated, so only `check` uses it.
-        lookup: See `Sessions.lookup`.
+        applied_commands: The types of command, by number, that this process has executed. It is not replicated.
+        admit_events: A function that takes the size of new stream events, and raises an error if there is no room to
+            store them. Its answer does not come from the log, so only `check` uses it, and never `apply`.
+        sessions: The current `Sessions`.
+        lookup: Returns the stored reply to a request, if there is one. It is `sessions.lookup`.
     """
 
     def __init__(
@@ -129,12 +142,14 @@ class Machine:
         self.applied_index = 0
         self.applied_commands: set[int] = set()
         self.admit_events: Callable[[int], None] | None = None
-        self._reclaimer = Reclaimer()
+        self._reclaimer = Reclaimer()  # frees discarded data gradually, see `free_slice`
         # A cache of recently checked commands, so that a leader decodes each distinct command only once.
         self._decoded: dict[bytes, tuple[Command[...], list[Any], Guard]] = {}
-        self._duplicates = 0
-        self._errors = 0
-        self._snapshots = 0
+        # Statistics for `counters`.
+        self._duplicates = 0  # repeated requests that were answered with a stored reply
+        self._errors = 0  # commands that were answered with an error
+        self._snapshots = 0  # snapshots that are currently open
+        # This member's own settings, which `_install` passes to each new state.
         self._scan_items_max = scan_items_max
         self._scans_max = scans_max
         self._events = events
@@ -147,11 +162,11 @@ class Machine:
         context.scan_items_max = self._scan_items_max
         context.scans_max = self._scans_max
         context.contacts = self._contacts
-        context.recent_changes.reset(context.index)
+        context.recent_changes.reset(context.index)  # a snapshot does not say what changed recently
         if self._events is not None:
             context.events = self._events
         self._context = context
-        self._decoded.clear()
+        self._decoded.clear()  # those commands were validated against the limits of the previous state
         self.sessions = self.kind(Sessions)
         self.lookup = self.sessions.lookup
 
@@ -177,10 +192,12 @@ class Machine:
 
     @property
     def date_offset_ms(self) -> int:
+        """The wall-clock date minus the elapsed time."""
         return self._context.date_offset_ms
 
     @property
     def date_ms(self) -> int:
+        """The wall-clock date of the last applied command, in ms since 1970."""
         return self._context.date_ms
 
     # --- before append ------------------------------------------------------------------------------------
@@ -219,7 +236,7 @@ class Machine:
         declared, args, _guard = decoded
         if declared.is_internal:
             raise UsageError("this command is the cluster's own; it cannot be sent")
-        if declared.needs_session != bool(session):
+        if declared.needs_session != bool(session):  # session 0 means that the command was sent without one
             raise RemoteProtocolError(f"command {declared.number} in session {session}")
         if session:
             self.sessions.check(session, sequence, acknowledged, pending)
@@ -231,7 +248,11 @@ class Machine:
             declared.check(context.kinds[declared.kind], *args)
 
     def is_out_of_range(self, command: bytes) -> bool:
-        """Return True if `check` rejects `command` because of its arguments alone, whatever the state."""
+        """
+        Return True if `check` rejects `command` because of its arguments alone, whatever the state.
+
+        No attempt to send such a command can have succeeded, so the leader can report that it definitely failed.
+        """
         try:
             decode_command(command, self.limits)
         except CoordError as error:
@@ -249,10 +270,11 @@ class Machine:
             InvariantViolation: A bug was detected. The state can no longer be trusted, and the node must stop.
         """
         entry_ms, session, sequence, acknowledged, command = unpack_entry(data)
-        if index <= self.applied_index:  # tested here, which saves a call for every entry
+        if index <= self.applied_index:  # testing this outside `invariant` saves a call for every entry
             invariant(False, "entry %d applied after %d", index, self.applied_index)
 
-        # Decode the command. A refusal is kept for later, because the session must record it like any other reply.
+        # Decode the command. If it is invalid, keep the error in `refusal` and raise it where the command would be
+        # executed, because the session must store it like any other reply.
         decoded = self._decoded.get(command)
         refusal: CoordError | None = None
         try:
@@ -262,7 +284,7 @@ class Machine:
         except CoordError as error:
             refusal = error
 
-        # Advance to this entry. Nothing has been changed above this line.
+        # Advance to this entry. This must follow the decoding, so that an `UnknownCommand` leaves the state unchanged.
         context = self._context
         self.applied_index = index
         context.index = index
@@ -279,8 +301,9 @@ class Machine:
             try:
                 reply = self.sessions.begin(session, sequence, acknowledged)
             except Overloaded as error:
-                refusal = error
+                refusal = error  # it is stored as the reply, so that a retry is not executed either
             except CoordError as error:
+                # The session has ended, or the sequence is invalid or already acknowledged, so no reply is stored.
                 return Applied(session, sequence, encode_error(error), tuple(context.consequences))
             else:
                 if reply is not None:
@@ -294,7 +317,7 @@ class Machine:
             self.applied_commands.add(declared.number)
             if declared.needs_session != bool(session):
                 raise RemoteProtocolError(f"command {declared.number} in session {session}")
-            if guard is not None:
+            if guard is not None:  # a lock and a fencing token: the command fails unless that grant is still held
                 context.check_guard(*guard)
             reply = encode((0, *declared.function(context.kinds[declared.kind], *args)))
         except FatalError:
@@ -316,6 +339,10 @@ class Machine:
         self._context.index = index
 
     # --- reading ------------------------------------------------------------------------------------------
+    #
+    # `query` answers at once. Some queries can instead wait until there is something to report, such as a change to a
+    # watched key. For those, the node calls `wait_condition`. If the query must wait, the node asks for its `topics`,
+    # and tests it again with `is_pending` when `news` shows that one of those topics has changed.
 
     def query(
         self, query: bytes, leader_clock: Callable[[], int] | None = None, quiet: MachineProgress = BEGINNING
@@ -323,11 +350,12 @@ class Machine:
         """
         Run a query and return its encoded reply, which may report an error. The replicated state is not changed.
 
-        An empty result means that this member cannot answer the query yet.
+        The result is b"" if the query needs a stream event that this member is still fetching from another member.
 
         Args:
-            leader_clock: Returns the elapsed time that the leader would log now. See `Context`.
-            quiet: The revision and position up to which the query is known to have no relevant changes. See `Context`.
+            leader_clock: Returns the elapsed time that the leader would log now. It is None on other members.
+            quiet: The log index and event position up to which the query is known to have no relevant changes. The
+                query can start from there, even if older changes have been dropped.
         """
         self._context.leader_clock = leader_clock
         self._context.quiet = quiet
@@ -375,6 +403,7 @@ class Machine:
 
     @property
     def progress(self) -> MachineProgress:
+        """The index of the last applied entry, and the position of the newest stream event."""
         return MachineProgress(self.applied_index, self.kind(Streams).newest)
 
     def topics(self, query: bytes) -> Topics:
@@ -391,9 +420,9 @@ class Machine:
     @property
     def news(self) -> dict[object, list[bytes]] | None:
         """
-        The recent changes that may wake waiting queries (see `Context.news`).
+        The topics that commands have changed, each with its changed keys, or None if changes are not being recorded.
 
-        The caller must reset this after reading it.
+        After reading this, the caller must set it to an empty dict, or to None if no query is waiting.
         """
         return self._context.news
 
@@ -433,8 +462,8 @@ class Machine:
         """
         Free a batch of discarded table data, and close idle or oversized cursors. Return True if more remains.
 
-        Call this between iterations of the node's loop. Freeing 32 leaves of a cleared table takes a millisecond or
-        two.
+        Call this between iterations of the node's loop. A table consists of small dicts, called *leaves*. Freeing a
+        large table at once would pause the node, whereas freeing 32 leaves takes a millisecond or two.
         """
         self.close_cursors(self.elapsed_ms - CURSOR_IDLE_MS_MAX)
         return self._reclaimer.free(leaves)
@@ -460,6 +489,7 @@ class Machine:
         kinds: list[KindView] = []
         for kind in self._context.kinds.values():
             fields = {name: getattr(kind, name) for name in kind.FIELDS}
+            # Omit the optional fields that are empty, so that versions that do not know them can read the snapshot.
             fields = {name: value for name, value in fields.items() if value or name not in kind.OPTIONAL_FIELDS}
             tables = [(name, table.view()) for name, table in kind.tables().items()]
             kinds.append((pack_block(Block.KIND, type(kind).__name__, fields), tables))
@@ -539,7 +569,7 @@ class _Restore:
         """Return the positions of the oldest event and of the next event in the state that has been loaded so far."""
         streams = self.context.kinds.get(Streams)
         if not isinstance(streams, Streams):
-            return 1, 1  # nothing has been loaded yet, so the range is empty
+            return 1, 1  # nothing has been loaded yet, so return an empty range; positions start at 1
         return streams.first, streams.next
 
     def load(self, block: Block, fields: list[Any]) -> None:
@@ -577,7 +607,7 @@ class _Restore:
         kind = self._kind
         if kind is None:
             raise RemoteProtocolError("a table of no kind in a snapshot")
-        if type(records) is bytes:  # a ledger packs its records into one string
+        if type(records) is bytes:  # only a `Ledger`, which holds transaction outcomes, packs its records this way
             ledger = kind.tables()[table]
             assert isinstance(ledger, Ledger)
             ledger.load(records)

@@ -1,4 +1,10 @@
-"""The argument types accepted by map commands and queries. See `commands.check_of`."""
+"""
+The argument types of the commands and queries in `maps`.
+
+The state machine validates each argument of a request against the annotation of its parameter (`commands.check_of`).
+`Annotated[type, "name"]` limits the argument's length to the field of `Limits` with that name, and
+`Annotated[type, function]` calls the function, which raises an error if the argument is invalid.
+"""
 
 from collections.abc import Mapping
 from typing import Annotated, Any, Final, TypeAlias
@@ -11,13 +17,13 @@ from coordlib.machine.request_limits import LIST_LENGTH_MAX
 
 __all__ = ["HISTORY_SIZES", "Bound", "HistorySize", "Key", "Names", "Pairs", "Value"]
 
-HISTORY_SIZES: Final = range(4 << 20, (1 << 30) + 1)  # in bytes
+HISTORY_SIZES: Final = range(4 << 20, (1 << 30) + 1)  # the valid values of `history_size_bytes_max`: 4 MiB to 1 GiB
 
 
 def _check_bound(value: Any, limits: Limits) -> None:
     if type(value) is not bytes:
         raise malformed("not bytes")
-    # A bound may be one byte longer than a key, because `key + b"\0"` is the successor of `key`.
+    # A bound may be one byte longer than a key, because a range that starts just after `key` starts at `key + b"\0"`.
     if len(value) > limits.key_size_bytes_max + 1:
         raise too_large("a bound of the range", "key_size_bytes_max", limits.key_size_bytes_max, len(value) - 1)
 
@@ -39,6 +45,6 @@ def _check_history_size(value: Any, limits: Limits) -> None:
 Key: TypeAlias = Annotated[bytes, "key_size_bytes_max"]
 Value: TypeAlias = Annotated[bytes, "value_size_bytes_max"]
 Pairs: TypeAlias = Annotated[Mapping[Key, Value], "update_pairs_max"]
-Bound: TypeAlias = Annotated[bytes, _check_bound]  # of a range of keys
-Names: TypeAlias = Annotated[bytes, _check_names]  # of maps, joined by `NAME_SEPARATOR`
+Bound: TypeAlias = Annotated[bytes, _check_bound]  # the start or the end of a range of keys
+Names: TypeAlias = Annotated[bytes, _check_names]  # the names of several maps, joined by `NAME_SEPARATOR`
 HistorySize: TypeAlias = Annotated[int, _check_history_size]

@@ -1,13 +1,19 @@
 """
 The members' side of a watch: finding the changes to maps after a revision, and waking the queries that wait.
 
-A waiting query names the *topics* that it is interested in, and each write announces itself under its topics (see
-`commands.Topics`). Maps use four kinds of topic:
+A client watches maps by repeating the query `Maps.changes`, which asks for the changes after a *revision* (log index)
+and waits if there are none yet. `find` reads those changes from each map's *history*, the list of its recent changes.
+
+A member may have thousands of waiting queries, and must not run them all again after every write. So each query names
+the *topics* that it is interested in (`topics`), and each write is announced under its own topics in `Context.news`
+(`announce`). The member then runs only the queries whose topics and keys match. Maps use four kinds of topic:
 
 * `(name, key)`: one key of a map has changed.
 * `name`: some keys of a map have changed, and the announcement lists them.
-* `(name, None)`: a large map has been cleared, which affects all of its keys.
+* `(name, None)`: all keys of a map are gone. `Maps.clear` announces this if there are too many keys to list.
 * `"maps"`: some maps have changed, and the announcement lists their names.
+
+A range of keys is given as start <= key < stop, so `stop == start + b"\\0"` selects the single key `start`.
 """
 
 from collections import deque
@@ -26,7 +32,7 @@ from coordlib.machine.restore_gaps import check_not_lost
 __all__ = ["NAME_SEPARATOR", "MapChanges"]
 
 NAME_SEPARATOR = b"\xff"  # this byte never occurs in UTF-8
-_RECENT_MAX = 1024  # changes; a query that is further behind must check each of its maps
+_RECENT_MAX = 1024  # the changes in `MapChanges._recent`; a query that is further behind must check each of its maps
 _TOPICS_MAX = 16  # a query on more maps than this uses the single topic "maps"
 
 
@@ -60,15 +66,16 @@ class MapChanges:
         self._context = context
         self._histories = histories
         self._was_unchanged = was_unchanged
+        # The latest changes to any map, which let a query on many maps skip those that have not changed.
         self._recent: deque[tuple[int, bytes]] = deque(maxlen=_RECENT_MAX)  # revision, map
 
     def announce(self, name: bytes, key: bytes | None) -> None:
         """Record a change so that `changes` queries notice it. A `key` of None means that a large map was cleared."""
         self._recent.append((self._context.index, name))
         news = self._context.news
-        if news is not None:
+        if news is not None:  # it is None while no query is waiting
             news.setdefault("maps", []).append(name)
-            news[name, key] = []
+            news[name, key] = []  # the topic itself says what has changed, so there is nothing to list
             if key is not None:
                 news.setdefault(name, []).append(key)
 
@@ -79,7 +86,7 @@ class MapChanges:
             return {"maps": wanted}
         topics: Topics = {}
         for name in sorted(wanted):
-            topics[name, None] = None
+            topics[name, None] = None  # a value of None means that any announcement of the topic wakes the query
             if stop == start + b"\0":  # a single key
                 topics[name, start] = None
             else:
@@ -88,7 +95,9 @@ class MapChanges:
 
     def find(self, names: bytes, since: int, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, ChangeFields]]:
         """Return the matching (map name, change) pairs in log order. See `Maps.changes` for the errors."""
-        check_not_lost(self._histories.gaps, "revision", since)
+        check_not_lost(self._histories.gaps, "revision", since)  # restoring a backup may have lost that revision
+        # If the query has been waiting, it is known to have no matches up to `quiet`. Starting there keeps it valid
+        # even if writes to other keys have pushed `since` out of the history in the meantime.
         since = max(since, self._context.quiet.revision)
         is_single_key = stop == start + b"\0"
         per_map: list[Iterator[tuple[bytes, ChangeFields]]] = []
@@ -96,6 +105,8 @@ class MapChanges:
         for name in sorted(self._changed_since(_split_names(names), since)):
             history = self._histories.readable(name)
             oldest = self._histories.oldest(name)
+            # If the history begins after `since`, changes may be missing. That does not matter to a query for a single
+            # key that is known not to have changed in the missing part.
             if since < oldest and not (is_single_key and self._was_unchanged(name, start, since)):
                 lost[name] = oldest
             elif history is not None:
@@ -113,10 +124,12 @@ class MapChanges:
 
     def _changed_since(self, names: frozenset[bytes], since: int) -> frozenset[bytes]:
         """Return the subset of `names` that may have changed after `since`, usually without examining every map."""
+        # If `since` precedes `unreadable`, a discarded history may have had later changes. `find` must then examine
+        # every map, in order to report those whose changes are unknown.
         if len(names) > 1 and self._histories.unreadable <= since:
             changed: set[bytes] = set()
             for revision, name in reversed(self._recent):
-                if revision <= since:
+                if revision <= since:  # `_recent` reaches back far enough, so `changed` is complete
                     return names & changed
                 changed.add(name)
         return names  # the recent changes do not show which maps can be ruled out

@@ -1,10 +1,21 @@
 """
-The histories of all maps, which share one size limit. `history` implements the history of a single map.
+The histories of all maps, and the rules that keep them within their limits. `Maps` owns the only instance.
 
-A history outlives its map. It is *defunct* while the map has neither keys nor custom limits, and only then may it be
-discarded. After that, `MapHistories.forgotten` shows which revisions are unknown.
+A map's *history* (a `History`) lists its recent changes, each with its *revision* (log index). Watches and reads of the
+past use it, and so does a commit that checks whether a range of keys has changed. Each history has its own limits on
+the number and age of its changes, and all histories together share one size limit. The rules for dropping changes
+decide whether transactions conflict, so every version of coordlib must apply the same ones.
 
-The rules for dropping changes decide whether transactions conflict, so every version must apply the same ones.
+Data leaves in three ways:
+
+* A change is *dropped* from the replicated history, at the same log entry on every member. Commands no longer see it.
+* A change that was dropped because of the shared size limit may stay for a while in this member's *overflow*, so that
+  watches can still fetch it. Only queries read the overflow. A change is *freed* when it leaves the overflow too.
+* A whole history is *forgotten*, or discarded. That can only happen to a *defunct* history, whose map has neither keys
+  nor custom limits.
+
+A discarded history leaves no trace of its map. So if a map has no history, it has either never changed, or last changed
+no later than the newest revision in any discarded history. `MapHistories.forgotten` is that revision.
 """
 
 from collections.abc import Container
@@ -23,7 +34,10 @@ __all__ = ["MapHistories"]
 
 class MapHistories:
     """
-    The replicated history of each map. Commands use `by_name` and `forgotten`, and queries `readable` and `oldest`.
+    The history of each map.
+
+    Commands must have the same result on every member, so they read only `by_name` and `forgotten`. Queries use
+    `readable` and `oldest` instead, which include this member's overflow.
 
     Args:
         maps: A live view of the names of the maps that have keys.
@@ -33,9 +47,11 @@ class MapHistories:
         self.by_name: dict[bytes, History] = {}  # including those of maps that are now empty
         self.size_bytes = 0  # of all histories together
         self.forgotten = 0  # the latest revision in any history that has been discarded
-        self.unreadable = 0  # the same, but only for histories whose overflow is gone too
+        # What `forgotten` is to commands, this is to queries. It can be lower, because it ignores the discarded
+        # histories that can still be read from the overflow.
+        self.unreadable = 0
         self.overflow = Overflow(context)
-        self.gaps: Gaps = []  # the ranges of revisions that were lost in a restore
+        self.gaps: Gaps = []  # the ranges of revisions that were lost by restoring a backup
         self._context = context
         self._maps = maps
         self._by_size = Ranking()  # the names of the maps, by the size of their history
@@ -64,13 +80,13 @@ class MapHistories:
         self._shrink()
 
     def reset(self, name: bytes) -> None:
-        """Restart a map's history at the current revision, and keep its limits."""
+        """Replace a map's history with an empty one that has the same limits. `Maps.clear` does so for a large map."""
         history = self.by_name[name]
         self.size_bytes -= history.size_bytes
         self.by_name[name] = History(self._context.index, history.changes_max, history.age_ms_max)
         self._unranked.add(name)
         self.overflow.update(name, self.by_name[name])
-        self._context.reclaimer.add(history.parts())
+        self._context.reclaimer.add(history.parts())  # free the old changes gradually, to avoid a long pause
 
     def configure(self, name: bytes, changes_max: int | None, age_ms_max: int | None) -> None:
         """Set the limits of a map's history. None selects the default."""
@@ -83,7 +99,7 @@ class MapHistories:
             self.check_may_configure(name)
         history = self.by_name.get(name) or self._begin(name)
         if changes_max < history.changes_max or age_ms_max < history.age_ms_max:
-            self._free_overflow(name)
+            self._free_overflow(name)  # it has the oldest changes, which the lower limits may not allow
         history.configure(changes_max, age_ms_max)
         self._unranked.add(name)
         if not history.count and self._is_defunct(name):
@@ -107,7 +123,7 @@ class MapHistories:
         return min(times, default=None)
 
     def tidy(self) -> None:
-        """Drop one batch of the changes that exceed a limit."""
+        """Drop one batch of the changes that exceed the shared size limit, and then of those beyond a map's limits."""
         self._shrink()
         self._shrink_overflow()
         self._rank()
@@ -138,7 +154,11 @@ class MapHistories:
             )
 
     def load(self, name: bytes, key: bytes, record: bytes, current: bytes | None) -> None:
-        """Load one record from a snapshot. `current` is the record that the map has for `key`."""
+        """
+        Load one record of a map's history from a snapshot. The first is a header, and each later one is a change.
+
+        `current` is the record that the map itself has for `key`.
+        """
         self._unranked.add(name)
         history = self.by_name.get(name)
         if history is None:
@@ -161,6 +181,8 @@ class MapHistories:
         """Start the history of a map that has none. It continues the map's overflow, if this member still has one."""
         if len(self.by_name) >= 3 * self._context.limits.maps_max:
             self._forget_oldest_defunct()
+        # The map may have had an earlier history that was discarded, so the new one is not complete from revision 0.
+        # It is complete after `unreadable` for queries, and after `forgotten` for commands (`History.compacted`).
         history = self.overflow.by_name.get(name) or History(self.unreadable, *self._default_limits)
         history.compacted = self.forgotten
         self.by_name[name] = history
@@ -184,13 +206,16 @@ class MapHistories:
         return name not in self._maps and (history.changes_max, history.age_ms_max) == self._default_limits
 
     def _forget(self, name: bytes) -> None:
-        """Discard the history of a map that no longer exists. An overflow stays readable if it has the last change."""
+        """Discard a defunct history. If its newest change is in the overflow, queries can continue to read it there."""
         history = self.by_name[name]
         if history.count:
+            # The newest changes are being discarded, and the older ones in the overflow are useless without them.
             self._free_overflow(name)
             self.unreadable = max(self.unreadable, history.revision)
         elif not history.overflow_bytes:
+            # All changes have been freed already, up to the revision `oldest`.
             self.unreadable = max(self.unreadable, history.oldest)
+        # Otherwise the overflow has the newest change, and `_shrink_overflow` advances `unreadable` when it is freed.
         self.forgotten = max(self.forgotten, history.revision)
         self.size_bytes -= history.size_bytes
         del self.by_name[name]
@@ -199,7 +224,7 @@ class MapHistories:
         self._by_due_time.set(name, None)
 
     def _rank(self) -> None:
-        """Bring the rankings up to date. Writes put this off, because most of them drop nothing."""
+        """Update `_by_size` and `_by_due_time`. A write only adds to `_unranked`, because few writes need them."""
         for name in self._unranked:
             history = self.by_name[name]
             self._by_size.set(name, history.size_bytes)
@@ -207,7 +232,7 @@ class MapHistories:
         self._unranked.clear()
 
     def _drop_due(self, name: bytes) -> None:
-        """Drop a batch of the changes that exceed a map's own limits, which also apply to its overflow."""
+        """Drop a batch of the changes that exceed a map's own limits, and free its overflow, which is older still."""
         self.size_bytes -= self.by_name[name].drop_due(self._context.now_ms)
         self._unranked.add(name)
         self._free_overflow(name)
@@ -227,7 +252,7 @@ class MapHistories:
         target_bytes = max(maximum * 1023 // 1024, self.size_bytes - SHRINK_BYTES_MAX)
         while self.size_bytes > target_bytes:
             self._rank()
-            _, name = self._by_size.entries[-1]
+            _, name = self._by_size.entries[-1]  # the map with the largest history
             history = self.by_name[name]
             count = history.count_covering(self.size_bytes - target_bytes)
             self.size_bytes -= history.drop(count)
@@ -239,7 +264,7 @@ class MapHistories:
         self._shrink_overflow()
 
     def _shrink_overflow(self) -> None:
-        """Enforce the limits of the overflow, and note when that frees the last changes of a discarded history."""
+        """Enforce the overflow's limits, and advance `unreadable` past any discarded history that is now gone."""
         for name, history in self.overflow.shrink().items():
             if name not in self.by_name:
                 self.unreadable = max(self.unreadable, history.oldest)

@@ -1,14 +1,28 @@
 """
-Replicated maps from bytes to bytes. The revision of a change is the log index of its command.
+The replicated state behind `cluster.map()`: named maps from bytes to bytes, and the commands and queries that use them.
 
-Each method of a Python mapping corresponds to a single command, and is therefore atomic. A command's last result is the
-revision at which its effect can be read. A map exists only while it has a key, but its history is kept for longer.
+Each method of a Python mapping corresponds to a single command, and is therefore atomic. The *revision* of a change is
+the log index of its command. A command's reply ends with the revision at which its effect can be read.
 
 A map stores a *record* for each key, which consists of three numbers (``>QQQ``) followed by the value. The numbers are
 the revision that created the key, the revision that last modified it (its *mod revision*), and its version, which
 counts the writes since it was created. Values are compared as bytes.
 
-`map_histories` keeps the past changes, `map_changes` serves watches from them, and `cursor` supports paged reads.
+A map exists only while it has a key. Three things are kept beside the maps:
+
+* A map's *history* lists its recent changes, and can outlive the map (`map_histories`). It serves watches
+  (`map_changes`), reads at past revisions, and the check that a range that a transaction has read is unchanged.
+* A key may have an *expiry*: a deadline, or a session (a client's lease with the cluster) whose end deletes the key
+  (`expiry`). Deadlines are in the cluster's elapsed time, and the leader logs `tidy` when one has passed.
+* A *cursor* keeps a map as it was at one revision while a client reads it page by page (`cursor`). To read a past
+  revision, a cursor *rewinds* a copy of the map by undoing the changes in its history.
+
+Commands and transactions write in the same way. They collect their writes as `Changes`, which `growth` checks against
+the limits and `change` then applies. A method marked `before_append` lets the leader reject a command that would exceed
+a limit before it reaches the log.
+
+The file has the types of the replies, and then `Maps`, whose sections are: commands, conditions and writes for
+transactions, queries, and the state (snapshots, statistics and shared helpers).
 """
 
 import struct
@@ -52,7 +66,7 @@ _revisions_of = _REVISIONS.unpack_from
 
 PAGE_BYTES_MAX = 1024 * 1024  # the size at which a query ends its reply, and leaves the rest for another page
 ENDED_MAX = 256  # the number of expired keys that one `tidy` removes
-_LOOKBACK_MAX = 10_000  # changes that a condition may scan; takes about 1 ms
+_LOOKBACK_MAX = 10_000  # the number of changes that `range_is_at` may scan, which takes about 1 ms
 _CHANGE_BYTES = 32  # the size of a change in a reply, excluding its key and records
 
 
@@ -145,8 +159,9 @@ class Maps(Kind):
         self.maps: dict[bytes, BytesTable] = {}
         self.revisions: dict[bytes, int] = {}  # the revision of each map's last change
         self.histories = MapHistories(context, self.maps)
-        self.expiries = ExpiryIndex(context, RESERVED_MAPS)
-        # Clearing a large map leaves its expiries for `tidy` to remove. This holds the next key to check in each map.
+        self.expiries = ExpiryIndex(context, RESERVED_MAPS)  # expired keys of coordlib's own maps are removed first
+        # When `clear` empties a large map, it leaves the expiries of the deleted keys for `tidy` to remove in batches.
+        # This maps the name of each such map to the key at which the next batch starts.
         self.cleared: dict[bytes, bytes] = {}
         self._cursors = MapCursors(context, self.maps, self.histories)
         self._changes = MapChanges(context, self.histories, self._was_unchanged)
@@ -230,6 +245,8 @@ class Maps(Kind):
             if self.expiries.keys_of(name, start=b"", limit=1):
                 self.cleared[name] = b""
             self.histories.reset(name)
+            # The deleted keys are not recorded one by one, so transactions can no longer be told exactly what has
+            # changed, and every watch on this map must be woken.
             self.context.recent_changes.reset(index)
             self._changes.announce(name, key=None)
         return count, index
@@ -303,7 +320,9 @@ class Maps(Kind):
     ) -> None:
         context = self.context
         if is_new and self._record(name, key) is not None:
-            return  # the command will fail with KeyExists, and that reply must be stored
+            # The command adds nothing, so no limit applies. Let it reach the log, where it fails with `KeyExists` and
+            # that reply is stored for retries.
+            return
         expiry = self.expiries.get(name, key)
         is_ours_already = expiry is not None and expiry.session == context.session
         if ends_with_session and not is_ours_already:
@@ -366,7 +385,8 @@ class Maps(Kind):
         """
         Return a key's expiry, or None if it has none.
 
-        Obsolete entries left by `clear` on a large map are ignored.
+        After `clear` on a large map, the index still has the expiries of the deleted keys, and such a key may since
+        have been written again. An entry therefore counts only if it was made at the key's current mod revision.
         """
         expiry = self.expiries.get(name, key)
         record = self._record(name, key)
@@ -401,7 +421,7 @@ class Maps(Kind):
         for key in keys:
             if self._expiry(name, key) is None:
                 self.expiries.discard(name, key)
-        if len(keys) == ENDED_MAX:
+        if len(keys) == ENDED_MAX:  # the batch was full, so the next one continues just after its last key
             self.cleared[name] = keys[-1] + b"\0"
 
     def due_ms(self) -> int | None:
@@ -436,6 +456,9 @@ class Maps(Kind):
             self._check_put(name, key, new, ttl_ms)
 
     # --- in transactions ----------------------------------------------------------------------------------
+    #
+    # A commit tests its conditions to check that what the transaction has read is still true. If they hold, each of its
+    # writes adds to `changes`, which `growth` and `change` then handle together.
 
     @condition(0)
     def key_is_at(self, name: Name, key: Key, revision: Uint) -> bool:
@@ -454,7 +477,9 @@ class Maps(Kind):
         """
         history = self.histories.by_name.get(name)
         if history is None:
+            # The map may have had a history that was discarded, but no such history has a change after `forgotten`.
             return self.histories.forgotten <= revision
+        # The history is complete only after the revision `compacted`.
         if history.compacted > revision or history.count_after(revision) > _LOOKBACK_MAX:
             return False
         return not history.has_changed(revision, start, stop)
@@ -525,7 +550,7 @@ class Maps(Kind):
                 # These maps do not count towards `maps_max`, and may grow within their reserve even in a full state.
                 current_bytes = 0 if table is None else table.size_bytes
                 if current_bytes + records_bytes <= limits.reserve_size_bytes:
-                    records_bytes = min(records_bytes, 0)
+                    records_bytes = min(records_bytes, 0)  # growth is not counted, but space that is freed is
                     expiries_bytes = 0
             elif table is None:
                 if added_keys > 0:
@@ -542,6 +567,7 @@ class Maps(Kind):
             map_count = self.usage()["maps_max"] + added_maps
             if map_count > limits.maps_max:
                 raise exceeded("maps_max", limits.maps_max, map_count)
+        # One large map must not fill the whole state, or every other map would be unable to grow.
         if total_bytes > 0 and largest_bytes > limits.reserve_size_bytes:
             self._check_room_for_others(largest_bytes, total_bytes)
         return total_bytes
@@ -582,6 +608,7 @@ class Maps(Kind):
                 elif len(self.expiries):
                     self.expiries.discard(name, key)
                 self.revisions[name] = index
+                # Report the write to transactions, which identify a key by the query that reads it, and to watches.
                 self.context.recent_changes.add(index, (Maps.get_versioned.number, name, key))
                 self._changes.announce(name, key)
                 self.histories.add(name, key, new, old)
@@ -700,7 +727,8 @@ class Maps(Kind):
         Read one page of the items with start <= key < stop, in key order.
 
         The first request gives either no revision or a past one. Later requests give the revision from the first reply,
-        and start after the last key received. A page may be empty, with more to follow, while the map is being rewound.
+        and start after the last key received. Rewinding the map to a past revision can take several requests, each of
+        which gets an empty page that says that more follow.
 
         Args:
             limit: The maximum number of items. Once it is reached, the reply reports that no more pages follow.
@@ -708,12 +736,13 @@ class Maps(Kind):
             has_revisions: If true, return whole records instead of values.
 
         Raises:
-            UsageError, RevisionCompacted: See `versions`.
+            UsageError: `revision` is in the future.
+            RevisionCompacted: `revision` precedes the map's history, or was lost by restoring a backup.
         """
         latest = self.revisions.get(name, 0)
         wanted = latest if revision is None else revision
         source = self._cursors.as_of(name, wanted, latest)
-        if source is None:
+        if source is None:  # the map is still being rewound
             return ScanPage(wanted, has_more=True, flat=[])
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
         page: list[bytes] = []
@@ -735,7 +764,11 @@ class Maps(Kind):
 
     @query(9, KeyRole.READ_ONLY)
     def past_size(self, name: Name, revision: Uint) -> tuple[int | None]:
-        """Reply with the number of keys at `revision`, or None to ask for a retry. See `versions` for the errors."""
+        """
+        Reply with the number of keys at `revision`. The errors are the same as for `scan`.
+
+        The reply is None if the map is still being rewound, and the caller must then ask again.
+        """
         source = self._cursors.as_of(name, revision, self.revisions.get(name, 0))
         key_count = None if source is None else len(source)
         return (key_count,)
@@ -759,8 +792,9 @@ class Maps(Kind):
 
         Reply with the revision up to which the result is complete, and the changes (see `ChangeRow`).
 
-        A page may end in the middle of a log entry (see `split_page`). If this member has not applied `since` yet, the
-        page is simply empty.
+        A page may end in the middle of a log entry's changes. The revision in the reply then precedes that entry, and
+        the caller uses `skip` to get the rest (see `history.split_page`). If this member has not applied `since` yet,
+        the page is simply empty.
 
         Args:
             skip: The number of leading changes to omit, because earlier pages have already delivered them.
@@ -769,18 +803,18 @@ class Maps(Kind):
 
         Raises:
             RevisionCompacted: Changes after `since` have been dropped from the maps in the error's `names`, and its
-                `oldest` is the first revision that can be requested. Also raised if `since` was lost (see
-                `check_not_lost`).
+                `oldest` is the first revision that can be requested. Also raised if `since` was lost by restoring a
+                backup.
         """
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
         up_to = self.context.index if until is None else min(until, self.context.index)
         matches = self._changes.find(names, since, start, stop)
         rows: list[_PlainChangeRow] = []
         size = 0
-        for name, change in islice(matches, min(skip, INT_RANGE[-1]), None):
+        for name, change in islice(matches, min(skip, INT_RANGE[-1]), None):  # `islice` rejects a larger start
             revision, date_ms, key, new, old, _previous, _elapsed_ms = change
             if revision > up_to or (rows and size >= limit_bytes):
-                return min(up_to, revision - 1), rows
+                return min(up_to, revision - 1), rows  # this change is omitted, so its revision is incomplete
             rows.append((name, revision, date_ms, key, new, old))
             size += _CHANGE_BYTES + len(name) + len(key) + len(new or b"") + len(old or b"")
         return up_to, rows
@@ -789,12 +823,13 @@ class Maps(Kind):
     def _is_unchanged(
         self, names: bytes, since: int, start: bytes, stop: bytes | None, skip: int, until: int | None, _: int
     ) -> bool:
+        """Return True if a `changes` query has nothing to report yet."""
         if until is not None:
             return False
         try:
             return next(self._changes.find(names, since, start, stop), None) is None
         except RevisionCompacted:
-            return False
+            return False  # stop waiting, so that `changes` reports the error
 
     @changes.waits_for
     def _topics(self, names: bytes, since: int, start: bytes, stop: bytes | None, *_: object) -> Topics:
@@ -805,6 +840,8 @@ class Maps(Kind):
         history = self.histories.readable(name)
         if history is None:
             return False
+        # Look at the key as it was at the start of the history. If it was absent then, it may have been deleted after
+        # `since`, and nothing shows whether it was.
         _, _, record = next(history.versions(key, self._record(name, key), history.oldest))
         return record is not None and _revisions_of(record)[_MOD_REVISION] <= since
 
@@ -820,8 +857,8 @@ class Maps(Kind):
 
         Raises:
             UsageError: The revision `at` is in the future.
-            RevisionCompacted: The revision `at` was lost, or precedes the history, which begins at the error's
-                `oldest`.
+            RevisionCompacted: The revision `at` was lost by restoring a backup, or precedes the history, which begins
+                at the error's `oldest`.
         """
         if at is not None:
             self.histories.check_revision(name, at)
@@ -845,7 +882,8 @@ class Maps(Kind):
 
     # --- state --------------------------------------------------------------------------------------------
 
-    # Snapshots store these two values as `FIELDS` of this class.
+    # `forgotten` and `gaps` belong to `MapHistories`. A snapshot reads and sets the attributes in `FIELDS` on this
+    # class, so these properties forward them.
 
     @property
     def forgotten(self) -> int:
@@ -854,7 +892,7 @@ class Maps(Kind):
     @forgotten.setter
     def forgotten(self, revision: int) -> None:
         self.histories.forgotten = revision
-        self.histories.unreadable = revision
+        self.histories.unreadable = revision  # after loading a snapshot, queries can read no more than commands can
 
     @property
     def gaps(self) -> Gaps:
@@ -865,7 +903,11 @@ class Maps(Kind):
         self.histories.gaps = gaps
 
     def tables(self) -> Mapping[Any, Table[Any] | Ledger | History]:
-        """Return the maps keyed by name, their histories keyed by (name,), and the expiry index."""
+        """
+        Return the tables for a snapshot. The type of a table's name tells `load` what it contains.
+
+        A map has its own name, which is bytes. Its history has the tuple `(name,)`, and the expiry index is "endings".
+        """
         histories = {(name,): history for name, history in sorted(self.histories.by_name.items())}
         return {**dict(sorted(self.maps.items())), **histories, "endings": self.expiries.table}
 
@@ -917,8 +959,9 @@ class Maps(Kind):
         """
         Return a key's record, or None if it is absent. The value starts at `VALUE_AT`. Any thread may call this.
 
-        The result is valid only if `context.is_readable` is still true afterwards. Otherwise, query through the node
-        thread.
+        This lets application threads read the local copy of a map directly. The node's thread clears
+        `context.is_readable` while it changes a client's copy, so the result is valid only if that flag is true
+        afterwards. Otherwise, the caller must send a regular query.
         """
         table = self.maps.get(name)
         return None if table is None else table.get(key)

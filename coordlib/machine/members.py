@@ -1,19 +1,26 @@
 """
-The cluster's membership: its members, their disks, and the changes that have been requested.
+The replicated list of the cluster's members, their disks, and the changes to the membership that have been requested.
 
-A *voter* takes part in Raft's elections and majorities, while a *learner* only receives the log.
+A *voter* takes part in Raft's elections and majorities, while a *learner* only receives the log. The Raft
+*configuration* says who currently is which, and can only be changed in steps. So each member's record has both its
+current `role` and the `goal` that was requested.
 
-A command only records a requested change. The leader then changes the Raft configuration step by step, and reports each
-step with `settle`::
+An operator's `request` only records what is wanted. The leader then changes the Raft configuration step by step, and
+reports each committed step with `settle`, which updates the roles:
 
-   request ──▶ no role ──record_disk, settle──▶ learner ──settle──▶ voter
-                  ▲                                └──── settle ──────┤
-                  └── replaced: the name gets a new record ───────────┴──▶ leaving: the record is deleted
+* To *add* a member, `request` creates a record without a role. The leader records the member's disk (`record_disk`),
+  makes it a learner, and then makes it a voter if that is its goal.
+* To *remove* a member, `request` marks it as `LEAVING`. Once it is out of the configuration, its record is deleted.
+* To *replace* a member's disk, `request` marks it as `REPLACED`. Once it is out of the configuration, its name gets a
+  new record without a role or a disk, and it joins like an added member.
 
 A record's disk id is empty until the disk is first seen, and never changes after that. A member that returns with a
-different disk has forgotten its promises, so it must not be counted.
+different disk has forgotten its votes and the entries that it acknowledged, so it must not count towards a majority.
 
-Invariant: a name gets a new record only after a configuration without that name has been committed.
+Invariant: a name gets a new record only after a configuration without that name has been committed. The new disk
+therefore never inherits the role of the old one.
+
+`MemberRegistry` also has the command and the query for the cluster's date, `log_time` and `date`.
 """
 
 from collections.abc import Iterable, Sequence
@@ -96,9 +103,10 @@ class MemberRegistry(Kind):
 
     def found(self, members: Iterable[tuple[str, str, bytes]]) -> None:
         """
-        Set the founding members of a new cluster, each given as (node, endpoint, disk id).
+        Found a new cluster with the given members, each of which is (name, endpoint, disk id).
 
-        The disk id may be empty.
+        The disk id may be empty. This is not a command: every member calls it with the same list before it applies the
+        log.
         """
         self._store([MemberRecord(*member) for member in members], version=0)
 
@@ -139,7 +147,8 @@ class MemberRegistry(Kind):
         """
         Set the offset between the cluster's elapsed time and the wall-clock date.
 
-        Like any log entry, this command also records the current elapsed time durably.
+        *Elapsed time* is the cluster's own clock, which never jumps, and the date is that time plus the offset. Every
+        command carries the elapsed time, so the leader also logs this one when it only needs to record that time.
         """
         self.context.date_offset_ms = date_offset_ms
         return ()
@@ -159,7 +168,8 @@ class MemberRegistry(Kind):
                 f"{node!r} is known with disk {known.hex()}, not {disk_id.hex()}", node=node, known=known
             )
         records[node] = records[node]._replace(disk_id=disk_id)
-        # Seeing the disks of the founding members does not count as a change of the membership.
+        # While the version is 0, the cluster has only its founding members. Seeing their disks for the first time does
+        # not count as a change of the membership, so the version stays 0.
         version = self.context.index if self.version else 0
         return self._update(records, version)
 
@@ -236,9 +246,9 @@ class MemberRegistry(Kind):
                 records[name] = record._replace(role=VOTER)
             elif name in learners:
                 records[name] = record._replace(role=LEARNER)
-            elif not record.removal:
+            elif not record.removal:  # the member is waiting to be added to the configuration
                 records[name] = record._replace(role="")
-            elif record.removal == REPLACED:
+            elif record.removal == REPLACED:  # the old disk is out of the configuration, so the new one may join
                 records[name] = self._newcomer(name, record.next_endpoint, record.goal)
             # Otherwise the member has left, and its record is dropped.
         return records
@@ -284,6 +294,7 @@ def _check_membership(records: list[MemberRecord]) -> None:
         raise ConditionFailed("no voter would remain: add another member first")
     owners: dict[str, str] = {}
     for record in records:
+        # Compare the endpoints that will be in use after the changes. A member that is leaving will have none.
         endpoint = record.next_endpoint if record.removal else record.endpoint
         if not endpoint:
             continue

@@ -1,8 +1,10 @@
 """
-Compact storage for the outcomes of transactions that have no pending participants.
+Compact storage for the outcomes of finished transactions, which `transactions` keeps in order to answer late questions.
 
-A cluster remembers a great many of these, so a *ledger* packs each into a record of 24 bytes, and keeps the records
-sorted by gtid (the transaction's id). A record is big-endian:
+A transaction is finished when it has been decided, and no database or service still has to carry out the decision. A
+cluster remembers millions of these, so a *ledger* packs each into a record of 24 bytes, and keeps the records sorted by
+*gtid*, the transaction's id. A gtid begins with the time of its creation, so records arrive nearly in order, and the
+oldest are removed from the front. A record is big-endian:
 
 =======  ==========================================================
 size     field
@@ -13,8 +15,11 @@ size     field
 3 bits   kind of outcome, which `transactions` defines
 =======  ==========================================================
 
-Records are stored in immutable blocks of bytes, which are replaced rather than modified, so a view can keep the old
-blocks. The division of records into blocks depends on the order of past operations, and is not stored in snapshots.
+A *condition* is one of the checks that a transaction asked for at its commit, such as "this key is unchanged".
+
+Records are stored in *blocks*, which are immutable bytes and are replaced rather than modified. A snapshot can
+therefore keep a *view* of the old blocks while the ledger continues to change. The division of records into blocks
+depends on the order of past operations, so it may differ between members and is not stored in snapshots.
 """
 
 from __future__ import annotations
@@ -43,11 +48,11 @@ _KIND_MASK = (1 << 3) - 1
 
 
 class Line(NamedTuple):
-    """A transaction's outcome as stored in the ledger, without its gtid."""
+    """One line of the ledger: a decoded record, without its gtid."""
 
-    kind: int  # 0 to 7
+    kind: int  # 0 to 7; `transactions` defines the meanings
     revision: int  # the log index of the command that decided
-    failed: int  # the index of the failed condition, or -1
+    failed: int  # the index of the condition that failed, or -1 if none did
 
 
 class Ledger:
@@ -56,7 +61,8 @@ class Ledger:
     __slots__ = ("_blocks", "_count", "_firsts")
 
     def __init__(self) -> None:
-        # No block is empty. Apart from the first, a block that is not full never precedes another such block.
+        # No block is empty, and of any two neighbouring blocks at least one is full. The first block is an exception,
+        # because `remove_first` shrinks it.
         self._blocks: list[bytes] = []
         self._firsts: list[bytes] = []  # the first gtid of each block
         self._count = 0
@@ -66,7 +72,7 @@ class Ledger:
 
     def get(self, gtid: bytes) -> Line | None:
         """Return the outcome of a transaction, or None if it is not in the ledger."""
-        number = bisect_right(self._firsts, gtid) - 1
+        number = bisect_right(self._firsts, gtid) - 1  # the last block that begins at or before `gtid`
         if number < 0:
             return None
         block = self._blocks[number]
@@ -84,7 +90,7 @@ class Ledger:
         word = (line.revision << _REVISION_SHIFT) | ((line.failed + 1) << _FAILED_SHIFT) | line.kind
         record = _RECORD.pack(gtid, word)
         self._count += 1
-        number = max(0, bisect_right(self._firsts, gtid) - 1)
+        number = max(0, bisect_right(self._firsts, gtid) - 1)  # a gtid that precedes all others goes into block 0
         self._insert(number, record)
 
     def _insert(self, number: int, record: bytes) -> None:
@@ -101,8 +107,8 @@ class Ledger:
         invariant(block[offset : offset + _GTID_BYTES] != gtid, "transaction %r is in the ledger already", gtid)
         block = block[:offset] + record + block[offset:]
         if len(block) > _BLOCK_BYTES_MAX:
-            # Move the last record to the next block, or to a new one if that is full. Splitting the block in half
-            # would leave most blocks half empty, because records arrive nearly in order.
+            # The block is too large, so move its last record to the next block, or to a new block if the next is full.
+            # Splitting the block in half would leave most blocks half empty, because records arrive nearly in order.
             last = block[-RECORD_BYTES:]
             block = block[:-RECORD_BYTES]
             if number + 1 < len(blocks) and len(blocks[number + 1]) == _BLOCK_BYTES_MAX:
@@ -133,7 +139,9 @@ class Ledger:
         start = 0
         if gtid is not None:
             start = max(0, bisect_right(self._firsts, gtid) - 1)
-        stop = start + limit // 2 + 2  # these blocks are enough, because at least every other one is full
+        # Copy only part of the list of blocks. The block at `start` may have no gtid to return. Of the blocks after it,
+        # at least every other one is full, so `limit // 2 + 1` of them hold at least `limit` records.
+        stop = start + limit // 2 + 2
         for block in self._blocks[start:stop]:
             for offset in range(0, len(block), RECORD_BYTES):
                 candidate = block[offset : offset + _GTID_BYTES]

@@ -1,4 +1,8 @@
-"""An index that keeps names in order of a changing score."""
+"""
+An index that keeps names in order of a changing score, so that the lowest and the highest are found without a search.
+
+For example, `locks` ranks locks by their waiters, and `map_histories` ranks maps by the size of their history.
+"""
 
 from bisect import bisect_left, insort
 
@@ -32,5 +36,5 @@ class Ranking:
 
     def up_to(self, score: int) -> list[bytes]:
         """Return the names whose score is at most `score`."""
-        end = bisect_left(self.entries, (score + 1, b""))
+        end = bisect_left(self.entries, (score + 1, b""))  # this pair sorts before every entry with a higher score
         return [name for _, name in self.entries[:end]]

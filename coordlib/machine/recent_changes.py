@@ -1,9 +1,16 @@
 """
-A bounded log of recent changes, which lets a transaction check that its earlier reads are still valid.
+A bounded list of what has changed recently, which lets a transaction check cheaply that its reads are still valid.
 
-A change is identified by its *subject*, which is the query with which a transaction reads the changed key, counter,
-stream or receipt. The record is local to each member and is not in snapshots, so **no command or condition may read
-it**. See docs/internals/adr/0075-linear-reads-in-transactions.md.
+A transaction with many reads would otherwise have to send all of them to be checked, again and again. Instead it asks,
+with the query `Transactions.changes`, what has changed after a given *revision* (log index), and compares the answer
+with its reads.
+
+A change is identified by its *subject*, which is the query that a transaction would use to read the changed item, as a
+tuple of the query's number and arguments. For example, the subject of a write to a map is
+`(Maps.get_versioned.number, map name, key)`. Counters, streams and the receipts of appends have subjects too.
+
+The list is not in snapshots, so it may differ between members. Therefore **no command, and no condition of a commit,
+may read it**. See docs/internals/adr/0075-linear-reads-in-transactions.md.
 """
 
 from collections import deque
@@ -14,7 +21,9 @@ from coordlib.machine.commands import Part
 __all__ = ["RecentChanges"]
 
 CHANGES_MAX: Final = 4096
-REPLY_BYTES_MAX: Final = 192 * 1024  # small enough for one message even if such queries are nested
+# The most bytes of names and keys that `after` returns. One `Transactions.changes` query can embed another, and the
+# combined reply must still fit in one message.
+REPLY_BYTES_MAX: Final = 192 * 1024
 
 
 class RecentChanges:
@@ -26,16 +35,20 @@ class RecentChanges:
 
     def add(self, revision: int, subject: Part) -> None:
         if len(self._changes) == CHANGES_MAX:
-            self._complete_after, _ = self._changes.popleft()
+            self._complete_after, _dropped_subject = self._changes.popleft()
         self._changes.append((revision, subject))
 
     def reset(self, revision: int) -> None:
-        """Treat the changes up to and including `revision` as unknown."""
+        """Treat the changes up to and including `revision` as unknown, for example after a snapshot was loaded."""
         self._complete_after = revision
         self._changes.clear()
 
     def after(self, revision: int, limit: int) -> list[Part] | None:
-        """Return the subjects of all changes after `revision`, or None if some are unknown or there are too many."""
+        """
+        Return the subjects of all changes after `revision`, newest first.
+
+        Return None if some of those changes are unknown, or if they exceed `limit` or `REPLY_BYTES_MAX`.
+        """
         if revision < self._complete_after:
             return None
         subjects: list[Part] = []

@@ -1,12 +1,17 @@
 """
 The limits on the lists in a request, which bound the time that a member spends on it.
 
-One thread serves requests and sends heartbeats, so a request that takes longer than the election timeout deposes the
-leader, and its client then sends it to the next one. Decoding 4 MiB of tiny items is enough for that. These limits are
-therefore checked on the encoded request, where they cover every list of every command and query, at any depth.
+One thread serves requests and sends heartbeats. If a request takes longer than the election timeout, the other members
+elect a new leader, and the client then sends the same request to that leader. Merely decoding 4 MiB of tiny items takes
+long enough. `commands` therefore calls these checks before it decodes a request. They examine the *shape* of the
+encoded CBOR, meaning its number of items and its longest list, and so cover every list at any depth.
 
-Unlike `Limits`, they are not part of the state. They never apply to a command that is already in the log, because a
-leader of an earlier version may have accepted it. See docs/internals/adr/0069-limits-on-lists-and-server-errors.md.
+The checks also reject a large request that has a CBOR map whose keys are not strings (`check_keys`). An attacker could
+choose such keys so that their hashes collide, and building the dict would then take minutes.
+
+Unlike `Limits`, the limits here are not part of the state. They never apply to a command that is already in the log,
+because a leader of an earlier version may have accepted it. See
+docs/internals/adr/0069-limits-on-lists-and-server-errors.md.
 """
 
 from __future__ import annotations
@@ -25,7 +30,7 @@ QUERY_ITEMS_MAX: Final = 32_768
 """The maximum number of CBOR items in a query, at all depths. A transaction's largest read has about 29,000."""
 
 COMMAND_ITEMS_MAX: Final = 131_072
-"""The same for a command, apart from its events. The largest transaction has about 95,000."""
+"""The maximum number of CBOR items in a command, excluding stream events. The largest transaction has about 95,000."""
 
 # What an encoded stream event looks like, for estimating the number of events in a command without decoding it.
 _EVENT_PREFIX: Final = b"\x84\x50"  # an array of four fields, which begins with an id of 16 bytes
@@ -38,7 +43,8 @@ def check_command_shape(data: bytes) -> None:
     items_max = COMMAND_ITEMS_MAX
     shape = measure(data, items_max, LIST_LENGTH_MAX)
     if shape.items > items_max:
-        # A transaction may fill its 4 MiB with events. This estimate is never too low.
+        # A transaction may fill its 4 MiB with stream events, so allow extra items for them and measure again. Both
+        # estimates of the number of events can be too high but never too low, so no valid command is rejected.
         events = min(data.count(_EVENT_PREFIX), len(data) // _EVENT_SIZE_BYTES_MIN)
         if events:
             items_max += _EVENT_ITEMS * events
@@ -47,12 +53,14 @@ def check_command_shape(data: bytes) -> None:
 
 
 def check_query_shape(data: bytes) -> None:
-    """Check a query like `check_command_shape`."""
+    """Raise `UsageError` if a query has too many items, or `CBORError` if its keys are unsafe to decode."""
     _check(data, measure(data, QUERY_ITEMS_MAX, LIST_LENGTH_MAX), QUERY_ITEMS_MAX)
 
 
 def check_logged_shape(data: bytes) -> None:
-    """Check only the keys of a command from the log. Measuring it is much faster than `check_keys`."""
+    """Raise `CBORError` if the keys of a command from the log are unsafe to decode. Its lists are not limited."""
+    # `measure` is much faster than `check_keys`, so use it first to find out whether there is any map to check. Every
+    # item takes at least one byte, so only malformed data can exceed these two limits.
     shape = measure(data, items_max=len(data), length_max=len(data))
     has_stopped_early = shape.items > len(data)  # the part that was not measured may contain a map
     if shape.has_map or has_stopped_early:

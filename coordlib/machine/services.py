@@ -2,7 +2,8 @@
 The service registry, which records the sessions that host each service.
 
 A *service* is a named object whose methods other applications can call, and a *host* is a process that offers it.
-Callers look up the hosts here, and address their calls to a host's session. A registration expires with its session.
+A host is identified by its *session*, which is its lease with the cluster. Callers look up the hosts here, and address
+their calls to a host's session. A registration is removed when its session ends, so a dead host does not stay listed.
 """
 
 import struct
@@ -45,9 +46,10 @@ class Services(Kind):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.table = BytesTable(context)  # `_key(session, service)` -> (instance, date in ms)
-        # These indexes are derived from the table. Their values are used as sets, and sorted before they are iterated.
-        self._by_session: dict[int, dict[str, None]] = {}
-        self._by_name: dict[str, dict[int, None]] = {}
+        # Two indexes that are derived from the table. The inner dicts serve as sets. Their order differs on a member
+        # that has loaded a snapshot, so commands and queries sort them first.
+        self._by_session: dict[int, dict[str, None]] = {}  # session -> the services that it hosts
+        self._by_name: dict[str, dict[int, None]] = {}  # service -> the sessions that host it
 
     @command(72, KeyRole.CLIENT)
     def register(self, service: Word, instance: Text) -> tuple[bool]:
@@ -66,7 +68,7 @@ class Services(Kind):
         old_instance = None
         if record is not None:
             old_instance, _since_ms = decode(record)
-        if instance != old_instance:
+        if instance != old_instance:  # repeating a registration keeps its original date
             self.table.put(key, encode((instance, context.date_ms)))
             self._add_to_indexes(context.session, service)
         return (record is None,)
@@ -76,7 +78,7 @@ class Services(Kind):
         limits = self.context.limits
         hosted = self._by_session.get(self.context.session, {})
         if service in hosted:
-            return
+            return  # no registration is added, so no limit applies
         if len(hosted) >= limits.session_services_max:
             raise exceeded("session_services_max", limits.session_services_max, len(hosted) + 1)
         if len(self.table) >= limits.services_max:
@@ -109,6 +111,7 @@ class Services(Kind):
                     continue
                 if len(rows) == limit:
                     return rows, True
+                # Every entry of the index is in the table, so `or b""` only satisfies the type checker.
                 instance, since_ms = decode(self.table.get(_key(session, name)) or b"")
                 rows.append(ServiceRow(name, session, self.context.owner_of(session), instance, since_ms))
         return rows, False

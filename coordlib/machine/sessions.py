@@ -1,15 +1,22 @@
 """
-The live sessions, and the stored replies to their requests.
+The live sessions, and the stored replies that make it safe for a client to repeat a request.
 
 A *session* is a client's lease with the cluster. When it is closed, or expires after its time to live (TTL) without a
 sign of life, everything that it holds is released. Its id is the log index of the command that opened it.
 
-A session numbers its requests with a *sequence*. Each reply is stored, and is sent again if the request is repeated.
-Each request also carries the session's *mark*, which acknowledges the replies to all lower sequences so that they can
-be dropped. A request is rejected if it is below the mark or its session has ended. As a result, a request is executed
-at most once, however often it is sent.
+A client that gets no reply sends its request again, and the request must not be executed twice. So a session numbers
+its requests with a *sequence*, starting at 1. Each reply is stored, and is sent again if the request is repeated.
 
-This module has no clock, so a session ends only through a command. `live` supplies the data for the leader's timers.
+To let old replies be dropped, each request also carries the number `acknowledged`, which says that the client has the
+replies to all lower sequences. The session's *mark* is the highest such number that has been applied. A request below
+the mark is rejected, because its reply is gone, and so is a request whose session has ended.
+
+The leader calls `lookup` and `check` before it appends a request to the log. Every member then calls `begin` before it
+executes the request, and `finish` afterwards.
+
+This module has no clock. The leader times the sessions, starting from the data in `live`, and logs `expire` when a TTL
+runs out. If a session has been silent for a while, the leader also logs its remaining time as a *checkpoint*, so that a
+new leader continues from there instead of granting the full TTL again.
 """
 
 import struct
@@ -38,8 +45,9 @@ __all__ = ["LiveSession", "Session", "Sessions"]
 
 _ID = struct.Struct(">Q")
 
-# Requests beyond `replies_max` are rejected, and a session that keeps sending them is terminated at this multiple of
-# the limit. A correct leader never lets that happen, because it rejects such requests before appending them.
+# Once a session has `replies_max` stored replies, `begin` refuses its requests. Each refusal is stored as a reply too,
+# so to bound their number, the session is ended when it has this multiple of the limit. A correct leader never lets
+# that happen, because `check` rejects such requests before they reach the log.
 OVERLOAD_FACTOR = 4
 
 
@@ -61,7 +69,7 @@ class Session:
         self.id = id
         self.nonce = nonce  # chosen by the client, so that a repeated `open` finds this session
         self.ttl_ms = ttl_ms
-        self.owner = owner
+        self.owner = owner  # the name of the client's process, for display
         self.opened_ms = opened_ms
         self.remaining_ms: int | None = None  # the TTL that was left at the last checkpoint, or None for all of it
         self.mark = 0  # the replies to all lower sequences have been acknowledged
@@ -111,7 +119,7 @@ class Sessions(Kind):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.table: Table[Session] = Table(context, _freeze)
-        # Derived from the table, so that the hot path need not pack an id. Sorted before it is iterated.
+        # The same sessions as in the table, keyed by int, so that each request need not pack the id into bytes.
         self._live: dict[int, Session] = {}
         self._nonces: dict[bytes, int] = {}  # the id of each live session, by its nonce
         self.replies_bytes = 0  # of all sessions
@@ -178,7 +186,8 @@ class Sessions(Kind):
             del self._nonces[session.nonce]
             self.replies_bytes -= session.replies_bytes
             self.table.delete(_ID.pack(id))
-        # Remove all of the sessions first, so that none of them is granted a lock that another one releases.
+        # Release what the sessions hold only now that all of them are gone. Otherwise, a lock that one of them releases
+        # could be granted to another that is about to end.
         for kind in context.kinds.values():
             kind.end_sessions(ended)
         context.consequences.extend([SessionEnded(id, reason) for id in ended])
@@ -210,8 +219,9 @@ class Sessions(Kind):
 
         Raises:
             SessionExpired, StaleRequest: See `lookup`.
-            Overloaded: The session has too many unacknowledged replies. The oldest unanswered request is exempt,
-                because nothing more can be acknowledged until it has been answered.
+            Overloaded: The session has too many unacknowledged replies. The oldest unanswered request is exempt. The
+                client cannot acknowledge any later reply until that request is answered, so refusing it would block
+                the session for ever.
             RemoteProtocolError: The sequence or the acknowledgement is invalid.
         """
         session = self._live.get(id)
@@ -222,12 +232,12 @@ class Sessions(Kind):
         if sequence < session.mark:
             raise _stale(id, sequence, session.mark)
         if sequence == acknowledged:
-            return  # this is the oldest unanswered request
+            return  # the client has all earlier replies, so this is its oldest unanswered request
         limits = self.context.limits
         replies = session.replies
         if len(replies) + pending < limits.replies_max and session.replies_bytes < limits.replies_size_bytes_max:
             return
-        # The session is at a limit, but the replies that this request acknowledges are about to be dropped.
+        # The session is at a limit. Count again without the replies that this request allows `begin` to drop.
         kept = [reply for number, reply in replies.items() if number >= acknowledged]
         if len(kept) + pending >= limits.replies_max:
             raise _overloaded("replies_max", limits.replies_max)
@@ -255,11 +265,12 @@ class Sessions(Kind):
         replies = session.replies
         stored_reply = replies.get(sequence)
 
+        # Drop the replies that the client has newly acknowledged.
         if acknowledged > session.mark:
             if self.table.views:  # a snapshot in progress must get the session as it was
                 self.table.touch(_ID.pack(id))
             numbers: Sequence[int] = range(session.mark, acknowledged)
-            if len(numbers) > len(replies):  # the range may be huge, so go through whichever is shorter
+            if len(numbers) > len(replies):  # the range may be huge, and then it is faster to go through the replies
                 numbers = [number for number in replies if number < acknowledged]
             freed_bytes = 0
             for number in numbers:
@@ -268,6 +279,7 @@ class Sessions(Kind):
             session.replies_bytes -= freed_bytes
             self.replies_bytes -= freed_bytes
 
+        # Decide whether the request is a duplicate, may be executed, or exceeds the session's limits.
         if stored_reply is not None:
             return stored_reply
         if sequence == session.mark:
@@ -294,7 +306,8 @@ class Sessions(Kind):
         """
         Cancel the current session's request `sequence`, so that it is rejected if it arrives later.
 
-        This has no effect if the request has already been applied.
+        This works by storing an error as the request's reply, so that the request is treated as a duplicate. It has no
+        effect if the request has already been applied.
         """
         id = self.context.session
         session = self._live.get(id)

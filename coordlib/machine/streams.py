@@ -1,8 +1,9 @@
 """
-Append-only event streams.
+The replicated state of append-only event streams, and the commands and queries that append and read their events.
 
 Each event has a *version*, which numbers the events of its own stream, and a *position*, which numbers the events of
-all streams. Both start at 1 and are never reset, even when a stream is deleted or old events are dropped.
+all streams. Both start at 1 and are never reset, even when a stream is deleted or old events are dropped. A stream's
+*category* is the part of its name before the first "-", such as "order" for "order-17".
 
 The events themselves are not part of the state. A command emits them as a consequence (`EventsAppended`), and the
 member stores them in files, from which queries read them (`Context.events`). Memory therefore holds only the end of
@@ -10,16 +11,24 @@ each stream, meaning its version and its *trail*. For a deleted stream it holds 
 events up to that version.
 
 A trail is a backward skip list. It holds the position of the last event, then that of the last event whose version is a
-multiple of 32, then of 1024, and so on. Each stored event carries the trail of the events before it, so any version can
-be found in a few reads without an index of all events.
+multiple of 32, then of 1024, and so on. These are its *levels*. For example, at version 1100 the trail has the
+positions of versions 1100, 1088 and 1024. Each stored event carries the trail that the stream had just before it, so
+any version can be found in a few reads without an index of all events.
 
-Restoring a backup leaves a gap in the positions that applications see (see `restore_gaps`). The state, the trails and
-the files number the events consecutively instead, so positions are converted with `without_gaps` when they arrive in
-arguments, and with `with_gaps` when they leave in replies. A stored event has its position as applications see it.
+An append can be made idempotent. It then has an id, which is the id of its first event, and a *digest*, which is a hash
+of its events. The state keeps a *receipt* for it, so that a repetition gets the original result and appends nothing.
+
+When a backup is restored, the positions that the original cluster may have used since are skipped. That leaves a *gap*
+in the positions that applications see. The state, the trails and the files number the events consecutively instead, so
+positions are converted with `without_gaps` when they arrive in arguments, and with `with_gaps` when they leave in
+replies. The position field of a stored event is the exception: it has the number that applications see.
 
 On disk, a stored event is ``>QQQ16sHHIB`` (position, version, date in ms, id, sizes of stream, type and metadata,
 length of the trail), followed by the trail (8 bytes per level), stream, type, metadata and data. The end of a stream is
 ``>Q`` (version) followed by a trail.
+
+The file has the types of replies and arguments, and then `Streams`. Three of its queries return events: `read` pages
+through one stream, `feed` follows all streams as events arrive, and `scan` pages through a range of all streams.
 """
 
 import struct
@@ -75,8 +84,8 @@ EXISTS = -2
 """The special expected versions, which require a stream to have no events, any number of events, or at least one."""
 
 STRIDE = 32  # each level of a trail skips this many times more versions than the level below
-PAGE_EVENTS_MAX = 128  # per stream; each event costs two reads, of 0.2 ms if uncached
-SCAN_EVENTS_MAX = 1024
+PAGE_EVENTS_MAX = 128  # in one reply to `read`; each event costs two reads from disk, which take 0.2 ms if uncached
+SCAN_EVENTS_MAX = 1024  # examined by one `scan`
 PAGE_BYTES_MAX = 1024 * 1024
 APPEND_IDS_MAX = 50_000
 """The number of append ids that are remembered. They occupy about 20 MiB of the state."""
@@ -85,9 +94,9 @@ _TIMES_MAX = 1000  # samples in `Streams.times`
 _EVENT = struct.Struct(">QQQ16sHHIB")
 # Reads only the version, the size of the stream name and the length of the trail from an `_EVENT`.
 _ORIGIN = struct.Struct(">8xQ24xH6xB")
-_END_BYTES = 8 + 3 * 8  # the size of a long stream's version and trail
+_END_BYTES = 8 + 3 * 8  # the size that the limits assume for a stream's end: a version and a trail of three levels
 _RECEIPT = struct.Struct(">QQQ")  # the fields of an `AppendReceipt`
-_WORDS = {NO_STREAM: "no stream", EXISTS: "an existing stream"}
+_WORDS = {NO_STREAM: "no stream", EXISTS: "an existing stream"}  # how error messages describe these expectations
 
 
 class StoredEvent(NamedTuple):
@@ -190,10 +199,10 @@ class EventScan(NamedTuple):
 
 
 class _Place(NamedTuple):
-    """A point in a stream: an event's version, and the skip list (`trail`) that locates that event and earlier ones."""
+    """A point in a stream: an event's version, and the trail that locates that event and earlier ones."""
 
     version: int
-    trail: bytes
+    trail: bytes  # a position of 8 bytes for each level, starting with level 0, which is the event itself
 
     def position(self, level: int = 0) -> int:
         """Return the position of the last event whose version is a multiple of `STRIDE` ** `level`."""
@@ -248,9 +257,11 @@ class Streams(Kind):
         first: The position of the oldest retained event, without gaps.
         next: The position that the next appended event will have, without gaps.
         keep_events, keep_ms: The retention limits by count and by age. 0 means no limit.
-        times: The log times of a sample of positions, in ascending order and `step_ms` apart.
-        last_hidden: The position of the newest event that was hidden by deleting its stream.
-        next_slot: The next index in `slots`, which is a ring buffer of the keys of `receipts`.
+        times: Samples for retention by age, in ascending order. Each maps a position to an elapsed time at which all
+            earlier events had already been appended.
+        step_ms: The minimum time between two samples in `times`.
+        last_hidden: The position of the newest event that was hidden by deleting its stream, without gaps.
+        next_slot: The index in `slots` that the next receipt will use.
         gaps: The ranges of positions that restores have skipped.
     """
 
@@ -262,7 +273,8 @@ class Streams(Kind):
         # Maps each name to the stream's version and trail. A deleted stream is absent until it gets a new event.
         self.streams = BytesTable(context)
         self.deleted = BytesTable(context)  # name -> its version at the last delete
-        self.receipts = BytesTable(context)  # id of an append and stream -> `_RECEIPT`
+        self.receipts = BytesTable(context)  # an append's id followed by the stream's name -> `_RECEIPT`
+        # A ring buffer that shows which receipt is the oldest. It maps an index of 4 bytes to a key of `receipts`.
         self.slots = BytesTable(context)
         self.first = 1
         self.next = 1
@@ -281,7 +293,7 @@ class Streams(Kind):
 
     def skip_to(self, resumed: int) -> None:
         """Skip event positions after a backup is restored, so that the next event's position exceeds `resumed`."""
-        kept = with_gaps(self.gaps, self.next) - 1
+        kept = with_gaps(self.gaps, self.next) - 1  # the last position before the new gap
         if resumed > kept:
             self.gaps.append([kept, resumed])
 
@@ -303,10 +315,10 @@ class Streams(Kind):
             UsageError: Different events have already been appended with this id.
         """
         changes = _changes_of(stream, events, digest)
-        growth = self.growth(changes)
+        growth = self.growth(changes)  # this also rejects an empty list, so `events[0]` exists
         if digest:
             earlier = self._receipt(stream, id_of(events[0]))
-            if earlier.digest:
+            if earlier.digest:  # the id is known, so this append is a repetition
                 check_digest(earlier.digest, digest)
                 return StreamAppendReply(earlier.version, earlier.position, self.context.index)
         _check_version(self._version(stream), expected)
@@ -355,9 +367,10 @@ class Streams(Kind):
         """
         Drop the events that are past the retention limits.
 
-        This normally happens on each append. The leader logs this command while there is little room for events.
+        This normally happens on each append. When there is little room for events, appends may be refused, so the
+        leader logs this command instead.
         """
-        if self.next not in self.times:
+        if self.next not in self.times:  # replacing that sample would make the existing events seem younger
             self._note_time()
         self._drop_old()
         return ()
@@ -365,17 +378,26 @@ class Streams(Kind):
     @command(92, KeyRole.MEMBER, is_internal=True)
     def introduce(self) -> tuple[()]:
         """
-        Do nothing.
+        Do nothing. This command exists only to stop members that are too old to know it.
 
-        With the log in etcd, this precedes the first append, and stops members that would lose events.
+        When the log is in etcd, the snapshots must contain the events, and a member of version 0.1 would leave them
+        out. The leader therefore logs this command before the first append.
         """
         return ()
 
     # --- in transactions ----------------------------------------------------------------------------------
+    #
+    # A commit first tests its conditions. Each write then adds to `changes`, which `growth` validates and `change`
+    # applies. `append` uses those two methods as well.
 
     @condition(8)
     def is_at(self, stream: Name, expected: Expected, deleted: Uint = 0) -> bool:
-        """Return True if the stream matches `expected` and its last deleted version is `deleted` (0 for none)."""
+        """
+        Return True if the stream matches `expected` and its last deleted version is `deleted` (0 for none).
+
+        The second test detects a stream that has received events and been deleted since the transaction read it. Such
+        a stream matches `NO_STREAM` both before and after.
+        """
         return is_expected(self._version(stream), expected) and self._deleted(stream) == deleted
 
     @condition(9)
@@ -396,9 +418,9 @@ class Streams(Kind):
     @write(9)
     def remember(self, changes: Changes, stream: Name, id: Identity, digest: Uint, last: Identity) -> None:
         """
-        Record an append's id within a transaction, so that retries can be detected.
+        Keep a receipt for an append within a transaction, so that a repetition can be detected.
 
-        `last` is the id of its last event.
+        `id` and `last` are the ids of the append's first and last events, which `append_events` supplies.
         """
         _, appends = changes.setdefault(stream, ([], []))
         appends.append((id, digest, last))
@@ -490,20 +512,21 @@ class Streams(Kind):
         """
         end = self._end(stream)
         deleted = self._deleted(stream)
-        version = end.version if end.trail else 0
+        version = end.version if end.trail else 0  # a deleted stream has no trail, and is reported as version 0
         revision = self.context.index
         limit_events = max(1, min(limit_events, PAGE_EVENTS_MAX))
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
         after = max(after, deleted)
         last = min(end.version, before - 1)
         # Trails only point backwards, so every page is read from its last version, `stop`, back towards `after`. A
-        # forward page is only usable if the read gets all the way there. If it does not, try again with a shorter page.
+        # forward page must begin right after `after`. If `limit_bytes` stops the read before it gets there, try again
+        # with a lower `stop`.
         stop = last if is_backward else min(last, after + limit_events)
         while after < stop:
             events, rest = self._read_backwards(self._seek(end, stop), after, limit_events, limit_bytes)
             if is_backward and events:
                 return StreamPage(version, deleted, revision, is_more=rest.version > after, events=events)
-            if rest.version == after:
+            if rest.version == after:  # the forward page is complete
                 return StreamPage(version, deleted, revision, is_more=stop < last, events=events[::-1])
             if not self._is_kept(rest):
                 raise RevisionCompacted(
@@ -541,15 +564,18 @@ class Streams(Kind):
         every event in the page is filtered out, the list is empty but the position still advances.
 
         Args:
-            after: The position to read after. Unless `is_whole` is true, 0 starts at the oldest retained event.
+            after: The position to read after. 0 starts at the oldest retained event.
             category: If given, include only streams whose name is `category`, or starts with `category` followed by
                 "-".
             types: If not empty, include only events of these types.
+            is_whole: The caller needs every event that was ever appended. If any have been dropped, an `after` of 0
+                then raises `RevisionCompacted` instead of skipping them.
 
         Raises:
             RevisionCompacted: Events after this position have been dropped, or the position was lost in a restore.
         """
-        after = max(after, self.context.quiet.position)  # skip the events that are known not to match
+        # If this query has been waiting, the events up to `quiet` are known not to match it.
+        after = max(after, self.context.quiet.position)
         position = self._following(after, is_whole)
         if position >= self.next:
             return after, []
@@ -570,7 +596,7 @@ class Streams(Kind):
         try:
             return self._following(after, is_whole) >= self.next
         except RevisionCompacted:
-            return False
+            return False  # stop waiting, so that `feed` reports the error
 
     @query(90, KeyRole.READ_ONLY)
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> tuple[list[StreamRow], bool]:
@@ -602,7 +628,7 @@ class Streams(Kind):
         gaps = self.gaps
         first = self._following(after)
         stop = min(without_gaps(gaps, before), self.next)
-        if first >= stop:
+        if first >= stop:  # the range is exhausted, which `before=0` tells the caller
             return EventScan(self.context.index, after, before=0, events=[])
         count = min(max(1, count), SCAN_EVENTS_MAX, stop - first)
         if is_backward:
@@ -634,7 +660,7 @@ class Streams(Kind):
         if category is not None or types:
             wanted = set(types)
             events = [event for event in events if _is_wanted(event, category, wanted)]
-        if position > self.last_hidden:
+        if position > self.last_hidden:  # all of these events are newer than any that a deletion has hidden
             return events
         visible = []
         deleted: dict[bytes, int] = {}  # a cache of `_deleted`
@@ -653,6 +679,7 @@ class Streams(Kind):
         check_not_lost(self.gaps, "position", after)
         first = self._oldest
         following = without_gaps(self.gaps, after) + 1
+        # An `after` of 0 asks for whatever is still retained, so dropped events are only an error then if `is_whole`.
         if following < first and (after or is_whole):
             first = with_gaps(self.gaps, first)
             raise RevisionCompacted(
@@ -664,7 +691,11 @@ class Streams(Kind):
 
     @property
     def _oldest(self) -> int:
-        """The position of the oldest readable event. It can exceed `first` while a snapshot is replacing this state."""
+        """
+        The position of the oldest readable event, without gaps.
+
+        This is normally `first`. While a snapshot is replacing this state, the stored events may already begin later.
+        """
         return max(self.first, self.context.events.first)
 
     def _is_kept(self, place: _Place) -> bool:
@@ -672,9 +703,10 @@ class Streams(Kind):
         return place.version > 0 and place.position() >= self._oldest
 
     def _seek(self, place: _Place, version: int) -> _Place:
-        """Follow the stream's skip list back from `place` to `version`, stopping early if older events were dropped."""
+        """Follow the stream's trails back from `place` to `version`, stopping early if older events were dropped."""
         while place.version > version:
-            # Take the longest jump that neither passes `version` nor lands on a dropped event.
+            # Each level points to the event with the version `target`. Reading that event gives its trail, which is the
+            # place `target - 1`. Take the longest jump that neither passes `version` nor needs a dropped event.
             for level in reversed(range(len(place.trail) // 8)):
                 target = place.version - place.version % STRIDE**level
                 if target > version and place.position(level) >= self._oldest:
@@ -704,6 +736,7 @@ class Streams(Kind):
         return events, place
 
     def _stored(self, position: int) -> bytes:
+        """Return the stored event at `position`. A read always returns its first event, whatever the size limit."""
         return self.context.events.read(position, 1, 0)[0]
 
     # --- state --------------------------------------------------------------------------------------------
@@ -727,9 +760,9 @@ class Streams(Kind):
 
     def _end(self, stream: bytes) -> _Place:
         """
-        Return the version and skip list of a stream's last event.
+        Return the version and trail of a stream's last event.
 
-        The skip list is empty if the stream is absent or deleted.
+        If the stream is absent or deleted, the trail is empty, and the version is the last deleted one or 0.
         """
         record = self.streams.get(stream)
         if record is None:
@@ -781,15 +814,16 @@ class Streams(Kind):
         self._note_receipt_change(key)
 
     def _note_receipt_change(self, key: bytes) -> None:
+        """Let transactions that have read a receipt find out that it has been added or removed."""
         append_id = key[:16]
         stream = key[16:]
         self.context.recent_changes.add(self.context.index, Streams.receipt.part(stream, append_id))
 
     def _note_time(self) -> None:
         """
-        Record the time at which the next event is appended, for age-based retention.
+        Add a sample to `times`, which says that all events before the position `next` exist by now.
 
-        This is sampled once per `step_ms`.
+        Do nothing if the previous sample is less than `step_ms` old.
         """
         times = self.times
         now_ms = self.context.now_ms
@@ -822,7 +856,7 @@ class Streams(Kind):
 
 
 def version_query(stream: bytes) -> Part:
-    """Build a query that reads only the version of `stream`."""
+    """Build a query that reads only the version of `stream`, by asking for the events after the highest version."""
     return Streams.read.part(stream, UINT_MAX)
 
 
@@ -871,7 +905,7 @@ def _check_version(version: int, expected: int) -> None:
 
 
 def _levels(version: int) -> int:
-    """Return the number of skip list levels that point to the event with this version."""
+    """Return the number of trail levels that point to the event with this version."""
     levels = 1
     while version % STRIDE**levels == 0:
         levels += 1
