@@ -77,6 +77,8 @@ _DELAYS_ENDED_MAX: Final = 256  # the number of elapsed lock delays that one `ti
 
 _UNTIL_UNPINNED: Final = UINT_MAX  # the `until_ms` of an acquisition that has ended, but is still pinned
 
+_PINNED_PAIRS: Final = -1  # the field of a record in `Locks.pins` that lists the pinned acquisitions
+
 # The maximum numbers of rows in the replies to queries.
 _CONTENDERS_SHOWN = 100
 _LOCKS_SHOWN = 1000
@@ -364,18 +366,18 @@ class Locks(Kind):
         limits = self.context.limits
         session = self.context.session
         is_free = True
-        waiting = 0
+        longest_queue = 0
         for name in names:
             lock = self.table.get(name)
             if lock is not None:
-                waiting = max(waiting, len(lock.waiters))
+                longest_queue = max(longest_queue, len(lock.waiters))
                 if lock.waiters or not lock.has_room(terms.permits):
                     is_free = False
         if not is_free:
             if not wait:
                 return False  # the acquisition will be refused, so it uses no quota
-            if waiting >= limits.lock_waiters_max:
-                raise exceeded("lock_waiters_max", limits.lock_waiters_max, waiting + 1)
+            if longest_queue >= limits.lock_waiters_max:
+                raise exceeded("lock_waiters_max", limits.lock_waiters_max, longest_queue + 1)
         if self.acquisitions + len(names) > limits.acquisitions_max:
             raise exceeded("acquisitions_max", limits.acquisitions_max, self.acquisitions + len(names))
         of_session = self._by_session.get(session)
@@ -552,7 +554,7 @@ class Locks(Kind):
             before = self.pins.get(gtid + branch)
             pairs = pinned
             if before is not None:
-                earlier_pairs = decode(before)[-1]
+                earlier_pairs = decode(before)[_PINNED_PAIRS]
                 pairs = earlier_pairs + pinned
             self.pins.put(gtid + branch, encode((gtid, resource, node, branch, pairs)))
         for holder in holders:
@@ -574,7 +576,7 @@ class Locks(Kind):
 
         Acquisitions that `seize` has removed are omitted.
         """
-        pairs = decode(record)[-1]
+        pairs = decode(record)[_PINNED_PAIRS]
         pinned = [self._by_session.get(session, {}).get(sequence) for session, sequence in pairs]
         return [acquisition for acquisition in pinned if acquisition is not None]
 
@@ -753,7 +755,7 @@ class Locks(Kind):
         for name, lock in self.table.items():
             invariant(bool(lock.holders or lock.waiters), "lock %r has no holder or waiter", name)
             invariant(sum(lock.permits.values()) == len(lock.holders), "permits of lock %r", name)
-            invariant(lock.waiter is None or not self._is_due(lock.waiter), "lock %r was not passed on", name)
+            invariant(lock.waiter is None or not self._can_be_granted(lock.waiter), "lock %r was not passed on", name)
             for acquisition in (*lock.holders.values(), *lock.waiters):
                 names_of.setdefault(acquisition, []).append(name)
         pins: Counter[AcquisitionRecord] = Counter()
@@ -818,7 +820,7 @@ class Locks(Kind):
         score = -waiters if waiters else None  # negated, so that the longest queue comes first
         self._contended.set(name, score)
 
-    def _is_due(self, waiter: AcquisitionRecord) -> bool:
+    def _can_be_granted(self, waiter: AcquisitionRecord) -> bool:
         """Return True if `waiter` is first in the queue of each of its locks, and they all have room for it."""
         for name in waiter.names:
             lock = self._lock(name)
@@ -890,7 +892,7 @@ class Locks(Kind):
             elif not context.is_alive(waiter.session):
                 # Waiters are removed when their session ends, so this is only a second line of defence (etcd #11456).
                 self._evict([waiter])
-            elif self._is_due(waiter):
+            elif self._can_be_granted(waiter):
                 self._touch(waiter)
                 self._give_token(waiter)
                 for granted_name in waiter.names:
@@ -903,7 +905,8 @@ class Locks(Kind):
 
 
 def _check_terms(names: Sequence[bytes], terms: Terms) -> None:
-    if not 1 <= len(set(names)) == len(names) <= NAMES_MAX:
+    has_duplicates = len(set(names)) != len(names)
+    if has_duplicates or not 1 <= len(names) <= NAMES_MAX:
         raise UsageError(f"an acquisition needs 1 to {NAMES_MAX} different locks")
     if not (1 <= terms.permits <= SHARED and terms.delay_ms <= DELAY_MS_MAX):
         raise UsageError("the permits or the delay of an acquisition are out of range")

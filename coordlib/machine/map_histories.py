@@ -31,6 +31,10 @@ from coordlib.machine.restore_gaps import Gaps, check_not_lost
 
 __all__ = ["MapHistories"]
 
+# Two bounds on the number of histories, as multiples of `maps_max`.
+_IN_USE_FACTOR = 2  # once this many maps have keys or custom limits, no further map may get custom limits
+_TOTAL_FACTOR = 3  # once there are this many histories, defunct ones are discarded to make room for a new one
+
 
 class MapHistories:
     """
@@ -108,7 +112,7 @@ class MapHistories:
     def check_may_configure(self, name: bytes) -> None:
         """Raise `QuotaExceeded` if too many other maps have keys or custom limits."""
         others = len([other for other in self.by_name if other != name and not self._is_defunct(other)])
-        if others >= 2 * self._context.limits.maps_max:
+        if others >= _IN_USE_FACTOR * self._context.limits.maps_max:
             raise exceeded("maps_max", self._context.limits.maps_max, others + 1)
 
     def due_ms(self) -> int | None:
@@ -179,7 +183,7 @@ class MapHistories:
 
     def _begin(self, name: bytes) -> History:
         """Start the history of a map that has none. It continues the map's overflow, if this member still has one."""
-        if len(self.by_name) >= 3 * self._context.limits.maps_max:
+        if len(self.by_name) >= _TOTAL_FACTOR * self._context.limits.maps_max:
             self._forget_oldest_defunct()
         # The map may have had an earlier history that was discarded, so the new one is not complete from revision 0.
         # It is complete after `unreadable` for queries, and after `forgotten` for commands (`History.compacted`).
@@ -191,7 +195,7 @@ class MapHistories:
     def _forget_oldest_defunct(self) -> None:
         """Make room for new histories by discarding a batch of the defunct ones that changed longest ago."""
         defunct = [(history.revision, name) for name, history in self.by_name.items() if self._is_defunct(name)]
-        batch_size = 1 + self._context.limits.maps_max // 16
+        batch_size = 1 + self._context.limits.maps_max // 16  # many at once, because the search above is slow
         for _, name in nsmallest(batch_size, defunct):
             self._forget(name)
 

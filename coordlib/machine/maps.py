@@ -600,7 +600,7 @@ class Maps(Kind):
                     created = index
                     version = 0
                 else:
-                    created, _, version = _revisions_of(old)
+                    created, _mod_revision, version = _revisions_of(old)
                 new = _pack_revisions(created, index, version + 1) + value
                 table.put(key, new)
                 if expiry is not None:
@@ -820,7 +820,7 @@ class Maps(Kind):
         return up_to, rows
 
     @changes.waits_while
-    def _is_unchanged(
+    def _must_wait_for_changes(
         self, names: bytes, since: int, start: bytes, stop: bytes | None, skip: int, until: int | None, _: int
     ) -> bool:
         """Return True if a `changes` query has nothing to report yet."""
@@ -842,7 +842,7 @@ class Maps(Kind):
             return False
         # Look at the key as it was at the start of the history. If it was absent then, it may have been deleted after
         # `since`, and nothing shows whether it was.
-        _, _, record = next(history.versions(key, self._record(name, key), history.oldest))
+        _revision, _date_ms, record = next(history.versions(key, self._record(name, key), history.oldest))
         return record is not None and _revisions_of(record)[_MOD_REVISION] <= since
 
     @query(8, KeyRole.READ_ONLY)

@@ -105,8 +105,7 @@ class MemberRegistry(Kind):
         """
         Found a new cluster with the given members, each of which is (name, endpoint, disk id).
 
-        The disk id may be empty. This is not a command: every member calls it with the same list before it applies the
-        log.
+        The disk id may be empty. This is not a command, but sets the state to which the log is then applied.
         """
         self._store([MemberRecord(*member) for member in members], version=0)
 

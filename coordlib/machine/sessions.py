@@ -120,6 +120,7 @@ class Sessions(Kind):
         super().__init__(context)
         self.table: Table[Session] = Table(context, _freeze)
         # The same sessions as in the table, keyed by int, so that each request need not pack the id into bytes.
+        # Sort it before iterating, wherever the order matters.
         self._live: dict[int, Session] = {}
         self._nonces: dict[bytes, int] = {}  # the id of each live session, by its nonce
         self.replies_bytes = 0  # of all sessions

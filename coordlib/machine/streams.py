@@ -90,10 +90,12 @@ PAGE_BYTES_MAX = 1024 * 1024
 APPEND_IDS_MAX = 50_000
 """The number of append ids that are remembered. They occupy about 20 MiB of the state."""
 
+_ID_BYTES = 16  # the size of the id of an event or an append
+_SLOT_BYTES = 4  # the size of a key of `Streams.slots`
 _TIMES_MAX = 1000  # samples in `Streams.times`
 _EVENT = struct.Struct(">QQQ16sHHIB")
 # Reads only the version, the size of the stream name and the length of the trail from an `_EVENT`.
-_ORIGIN = struct.Struct(">8xQ24xH6xB")
+_VERSION_AND_SIZES = struct.Struct(">8xQ24xH6xB")
 _END_BYTES = 8 + 3 * 8  # the size that the limits assume for a stream's end: a version and a trail of three levels
 _RECEIPT = struct.Struct(">QQQ")  # the fields of an `AppendReceipt`
 _WORDS = {NO_STREAM: "no stream", EXISTS: "an existing stream"}  # how error messages describe these expectations
@@ -233,7 +235,11 @@ def _check_events(value: Any, limits: Limits) -> None:
             id, type_name, data, metadata = event
             if not (type(id) is type(data) is type(metadata) is bytes and type(type_name) is str):
                 break
-            if len(id) != 16 or not 0 < len(type_name) <= type_length_max or len(data) + len(metadata) > size_max:
+            if (
+                len(id) != _ID_BYTES
+                or not 0 < len(type_name) <= type_length_max
+                or len(data) + len(metadata) > size_max
+            ):
                 break
         else:  # all events are typical
             return
@@ -398,7 +404,7 @@ class Streams(Kind):
         The second test detects a stream that has received events and been deleted since the transaction read it. Such
         a stream matches `NO_STREAM` both before and after.
         """
-        return is_expected(self._version(stream), expected) and self._deleted(stream) == deleted
+        return is_expected(self._version(stream), expected) and self._deleted_version(stream) == deleted
 
     @condition(9)
     def has_receipt(self, stream: Name, id: Identity, digest: Uint) -> bool:
@@ -452,9 +458,9 @@ class Streams(Kind):
             raise malformed("an append ends with an event that is not there")
         if len(self.slots) >= APPEND_IDS_MAX:
             return 0  # each new receipt replaces an old one
-        key_size = 16 + len(stream)
+        key_size = _ID_BYTES + len(stream)
         receipt_size = ENTRY_OVERHEAD_BYTES + key_size + _RECEIPT.size
-        slot_size = ENTRY_OVERHEAD_BYTES + 4 + key_size
+        slot_size = ENTRY_OVERHEAD_BYTES + _SLOT_BYTES + key_size
         return len(appends) * (receipt_size + slot_size)
 
     def change(self, changes: Changes) -> None:
@@ -511,7 +517,7 @@ class Streams(Kind):
             RevisionCompacted: The first event of the page has been dropped.
         """
         end = self._end(stream)
-        deleted = self._deleted(stream)
+        deleted = self._deleted_version(stream)
         version = end.version if end.trail else 0  # a deleted stream has no trail, and is reported as version 0
         revision = self.context.index
         limit_events = max(1, min(limit_events, PAGE_EVENTS_MAX))
@@ -576,7 +582,7 @@ class Streams(Kind):
         """
         # If this query has been waiting, the events up to `quiet` are known not to match it.
         after = max(after, self.context.quiet.position)
-        position = self._following(after, is_whole)
+        position = self._first_after(after, is_whole)
         if position >= self.next:
             return after, []
         events = self.context.events.read(position, self.next - position, min(limit_bytes, PAGE_BYTES_MAX))
@@ -594,7 +600,7 @@ class Streams(Kind):
         self, after: int, category: bytes | None, types: Sequence[str], limit_bytes: int, is_whole: bool
     ) -> bool:
         try:
-            return self._following(after, is_whole) >= self.next
+            return self._first_after(after, is_whole) >= self.next
         except RevisionCompacted:
             return False  # stop waiting, so that `feed` reports the error
 
@@ -626,7 +632,7 @@ class Streams(Kind):
             count: The maximum number of events to examine.
         """
         gaps = self.gaps
-        first = self._following(after)
+        first = self._first_after(after)
         stop = min(without_gaps(gaps, before), self.next)
         if first >= stop:  # the range is exhausted, which `before=0` tells the caller
             return EventScan(self.context.index, after, before=0, events=[])
@@ -663,18 +669,18 @@ class Streams(Kind):
         if position > self.last_hidden:  # all of these events are newer than any that a deletion has hidden
             return events
         visible = []
-        deleted: dict[bytes, int] = {}  # a cache of `_deleted`
+        deleted: dict[bytes, int] = {}  # a cache of `_deleted_version`
         for event in events:
-            version, stream_size, levels = _ORIGIN.unpack_from(event)
+            version, stream_size, levels = _VERSION_AND_SIZES.unpack_from(event)
             stream_start = _EVENT.size + 8 * levels
             stream = event[stream_start : stream_start + stream_size]
             if stream not in deleted:
-                deleted[stream] = self._deleted(stream)
+                deleted[stream] = self._deleted_version(stream)
             if version > deleted[stream]:
                 visible.append(event)
         return visible
 
-    def _following(self, after: int, is_whole: bool = False) -> int:
+    def _first_after(self, after: int, is_whole: bool = False) -> int:
         """Return the position, without gaps, of the first readable event after `after`. See `feed` for the errors."""
         check_not_lost(self.gaps, "position", after)
         first = self._oldest
@@ -710,7 +716,7 @@ class Streams(Kind):
             for level in reversed(range(len(place.trail) // 8)):
                 target = place.version - place.version % STRIDE**level
                 if target > version and place.position(level) >= self._oldest:
-                    place = _before(self._stored(place.position(level)))
+                    place = _place_before(self._read_event(place.position(level)))
                     break
             else:  # even the event at `place` has been dropped
                 break
@@ -727,15 +733,15 @@ class Streams(Kind):
         events: list[bytes] = []
         size = 0
         while place.version > after and self._is_kept(place) and len(events) < limit_events:
-            event = self._stored(place.position())
+            event = self._read_event(place.position())
             size += len(event)
             if events and size > limit_bytes:
                 break
             events.append(event)
-            place = _before(event)
+            place = _place_before(event)
         return events, place
 
-    def _stored(self, position: int) -> bytes:
+    def _read_event(self, position: int) -> bytes:
         """Return the stored event at `position`. A read always returns its first event, whatever the size limit."""
         return self.context.events.read(position, 1, 0)[0]
 
@@ -754,7 +760,7 @@ class Streams(Kind):
             trail = [end.position(level) for level in range(len(end.trail) // 8)]
             levels = [level for level in range(len(trail) + 1) if STRIDE**level <= end.version]
             invariant(0 < len(trail) <= len(levels), "the trail of %r does not fit to its version", name)
-            invariant(end.version > self._deleted(name), "the versions of %r have begun again", name)
+            invariant(end.version > self._deleted_version(name), "the versions of %r have begun again", name)
             invariant(trail == sorted(trail, reverse=True), "the trail of %r goes forward", name)
             invariant(trail[-1] > 0 and trail[0] < self.next, "the trail of %r leads nowhere", name)
 
@@ -766,7 +772,7 @@ class Streams(Kind):
         """
         record = self.streams.get(stream)
         if record is None:
-            return _Place(self._deleted(stream), b"")
+            return _Place(self._deleted_version(stream), b"")
         return _Place(int.from_bytes(record[:8]), record[8:])
 
     def _version(self, stream: bytes) -> int:
@@ -774,7 +780,7 @@ class Streams(Kind):
         record = self.streams.get(stream)
         return 0 if record is None else int.from_bytes(record[:8])
 
-    def _deleted(self, stream: bytes) -> int:
+    def _deleted_version(self, stream: bytes) -> int:
         """Return the version up to which `stream` has been deleted, or 0 if it has never been deleted."""
         return int.from_bytes(self.deleted.get(stream) or b"")
 
@@ -804,7 +810,7 @@ class Streams(Kind):
 
         Only the newest `APPEND_IDS_MAX` results are kept.
         """
-        slot = self.next_slot.to_bytes(4)
+        slot = self.next_slot.to_bytes(_SLOT_BYTES)
         self.next_slot = (self.next_slot + 1) % APPEND_IDS_MAX
         if oldest := self.slots.get(slot):
             self.receipts.delete(oldest)
@@ -815,8 +821,8 @@ class Streams(Kind):
 
     def _note_receipt_change(self, key: bytes) -> None:
         """Let transactions that have read a receipt find out that it has been added or removed."""
-        append_id = key[:16]
-        stream = key[16:]
+        append_id = key[:_ID_BYTES]
+        stream = key[_ID_BYTES:]
         self.context.recent_changes.add(self.context.index, Streams.receipt.part(stream, append_id))
 
     def _note_time(self) -> None:
@@ -912,9 +918,9 @@ def _levels(version: int) -> int:
     return levels
 
 
-def _before(event: bytes) -> _Place:
+def _place_before(event: bytes) -> _Place:
     """Return the place in the stream that immediately precedes a stored event."""
-    version, _stream_size, levels = _ORIGIN.unpack_from(event)
+    version, _stream_size, levels = _VERSION_AND_SIZES.unpack_from(event)
     return _Place(version - 1, event[_EVENT.size : _EVENT.size + 8 * levels])
 
 
