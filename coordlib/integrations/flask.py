@@ -1,8 +1,12 @@
 """
-Flask: noticing the exceptions that become responses, and giving hooks an application context.
+The patches of Flask, which solve two problems.
 
-`coordlib.integrations.views` explains the first. The second is needed because the `on_commit` and `on_abort` hooks of a
-joined request run after that request, when `current_app` and `g` would no longer work.
+* Flask turns the exception of a view into a response, so a transaction around the request would not notice the failure.
+  We report the exception to the transaction first. See `coordlib.integrations.views`.
+* A *joined* request, which runs in the transaction of the process that sent it, finishes before that transaction does.
+  Its *hooks*, the functions that it has passed to `on_commit` and `on_abort`, therefore run when `current_app` and `g`
+  no longer work. We give each hook a new application context. Its `g` has the values that the application has
+  *declared*, by listing their names in the `flask_g` argument of `WSGIMiddleware`.
 """
 
 from __future__ import annotations
@@ -51,7 +55,8 @@ def _wrap_request(dispatch: Function) -> Function:
 
     def record_and_dispatch(app: Flask, /, *arguments: Any, **options: Any) -> Any:
         scope = request_scope()
-        # If the scope has a state already, this is a view's subrequest.
+        # Only a joined request has a scope. If the scope has a state already, a view is dispatching another request
+        # inside its own, and the outer request's state stays. The key is set by `WSGIMiddleware`.
         if scope is not None and scope.request_state is None and HOOK_NAMES_KEY in request.environ:
             scope.request_state = _AppState(app, request.environ[HOOK_NAMES_KEY])
         return dispatch_and_report(app, *arguments, **options)
@@ -62,7 +67,7 @@ def _wrap_request(dispatch: Function) -> Function:
 @dataclass(frozen=True)
 class _AppState:
     """
-    What the hooks of a request need from Flask. This implements `HookState`.
+    What the hooks of a request need from Flask. This implements `coordlib.txn.frameworks.HookState`.
 
     Attributes:
         app: The application that serves the request.
@@ -94,7 +99,8 @@ class _AppState:
 
 
 def _names_in_g() -> list[str]:
-    return list(g) if has_app_context() else []  # `call_on_close` runs after the context has ended
+    # A function that was passed to `Response.call_on_close` may add a hook after the application context has ended.
+    return list(g) if has_app_context() else []
 
 
 @contextmanager

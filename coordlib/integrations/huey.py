@@ -1,8 +1,14 @@
 """
-Holding back huey's tasks until the commit. See `coordlib.defer_until_commit`.
+Holding back huey's tasks until the transaction that sends them commits. `coordlib.defer_until_commit` installs this.
 
-huey still serialises each task when the application sends it, and only the write to huey's storage waits. The storage
-sees nothing but bytes, so one patch notes which task is being sent, and another defers the write.
+Such a task is *deferred*: it is written to huey's storage after the commit, and dropped after an abort. huey still
+serialises it when the application sends it. The storage sees nothing but bytes, so one patch notes which task is being
+sent, and another defers the write.
+
+Further patches defer the revoking and restoring of tasks. The last three refuse to wait for the result of a deferred
+task, because the task cannot start before the commit, and the commit cannot happen while the caller waits.
+
+Each `_wrap_*` function receives one of huey's methods, and returns its replacement.
 """
 
 from __future__ import annotations
@@ -55,7 +61,7 @@ def _wrap_store(store: Function) -> Function:
 
 
 def _task_ids(task: Task) -> Iterator[str]:
-    """Yield the id of `task`, and those of the tasks that are to follow it."""
+    """Yield the id of `task`, and those of the tasks that follow it, whose results also depend on the commit."""
     yield task.id
     chord = getattr(task, "chord_config", None)  # huey 2 has no chords
     chord_callback = None if chord is None else chord.callback
@@ -67,6 +73,7 @@ def _task_ids(task: Task) -> Iterator[str]:
 @DEFERRAL.wrapper("huey.api", "Huey.revoke", "Huey.revoke_all", reason="Defers the change until the commit.")
 def _wrap_revoke(revoke: Function) -> Function:
     def revoke_or_defer(huey: Huey, /, *arguments: Any, **options: Any) -> None:
+        # In immediate mode, huey runs a task as soon as it is sent, so a revocation has to apply at once too.
         if should_defer(huey) and not huey.immediate:
             defer("huey.revoke", partial(revoke, huey, *arguments, **options))
         else:
@@ -81,7 +88,8 @@ def _wrap_restore(restore: Function) -> Function:
         if not should_defer(huey) or huey.immediate:
             return restore(huey, *arguments, **options)
         defer("huey.restore", partial(restore, huey, *arguments, **options))
-        # huey's own method returns whether there was a revocation to remove.
+        # huey's own method returns whether there was a revocation to remove, so work that out in advance. The argument
+        # is passed by position, because `restore` and `restore_all` have different names for it.
         return huey.is_revoked(*arguments, *options.values())
 
     return restore_or_defer

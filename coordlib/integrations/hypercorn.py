@@ -1,7 +1,9 @@
 """
-Letting a Hypercorn worker finish the transactions that it has joined before it stops.
+Letting a Hypercorn worker wait for the transactions that it has joined before it stops.
 
-Hypercorn kills its remaining workers with SIGTERM as soon as the first one has stopped, so we handle that signal.
+A worker *joins* a transaction by serving a request as part of the sender's transaction. It learns the outcome only
+after it has responded, and then runs the request's `on_commit` or `on_abort` hooks. Hypercorn kills its remaining
+workers with SIGTERM as soon as the first one has stopped, which would lose those hooks. So we handle that signal.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ def delay_termination() -> bool:
     """
     In a worker, delay the effect of SIGTERM until the joined transactions have finished.
 
-    Return False if that cannot be arranged from this thread, so that the next trigger tries again.
+    Return False if that cannot be arranged from this thread. `coordlib.system.triggers` then calls this again later.
     """
     if not is_multiprocessing_child() or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
         return True  # this is not a worker, or the signal already has a handler
@@ -33,7 +35,7 @@ def delay_termination() -> bool:
 
 def _handle_signal(*_: object) -> None:
     with suppress(RuntimeError):  # the interpreter is already shutting down
-        # Use a thread, because the transactions may need the event loop.
+        # A signal handler blocks the main thread, whose event loop the transactions may need. So wait in another one.
         DaemonThread(_finish_and_exit, name="coordlib-shutdown").start()
 
 

@@ -1,4 +1,8 @@
-"""The point at which `coordlib.testing` learns that a request has joined a transaction."""
+"""
+The point at which `coordlib.testing` learns that an HTTP request has joined the transaction of its sender.
+
+The middlewares call every function in `join_observers`. The check for side effects adds itself while it is turned on.
+"""
 
 from __future__ import annotations
 

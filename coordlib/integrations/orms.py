@@ -1,8 +1,12 @@
 """
 Guarding the ORMs of a process that has transactions, even if it registers no database.
 
-A guard refuses a write that would be committed outside the current transaction. See `coordlib.databases.outside`. Each
-function imports its adapter only when it is called, because the other ORM may not be installed.
+A database that is not registered with coordlib commits on its own, so an abort would not undo a write to it. A *guard*
+is a patch of the ORM that refuses such a write inside a transaction. See `coordlib.databases.outside`. The guard finds
+the caller's transaction, if there is one, by calling `AutoEnlisterFinder.innermost`.
+
+The table in `coordlib.integrations` calls these functions once the application has imported the ORM. Each function
+imports its adapter only when it is called, because the other ORM may not be installed.
 """
 
 from __future__ import annotations
@@ -19,7 +23,12 @@ def guard_django() -> None:
 
 
 def guard_configured_django() -> None:
-    """Guard Django in a project that registers its databases, even if this process has no middleware to do so."""
+    """
+    Guard Django if the project's settings register any database with coordlib.
+
+    This is called before a projection writes to a database. The process may serve no requests, in which case no
+    middleware has installed the guard.
+    """
     from coordlib.databases.django.settings import configured_aliases
 
     if configured_aliases():

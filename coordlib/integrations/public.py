@@ -28,7 +28,7 @@ ADAPTERS: Final = {
     "huey": "huey",
     "django-mail": "django.mail",
 }
-"""The module in this package that defers the messages of each library."""
+"""For each library, the module in this package whose patches, called `DEFERRAL`, hold back its tasks or mail."""
 
 
 def defer_until_commit(library: LibraryName, /, *others: LibraryName) -> None:
@@ -59,6 +59,7 @@ def defer_until_commit(library: LibraryName, /, *others: LibraryName) -> None:
 
     .. versionadded:: 0.3
     """
+    # Import all the adapters before installing any, so that a wrong name or a missing library changes nothing.
     adapters = {}
     for name in (library, *others):
         if name not in ADAPTERS:
@@ -71,7 +72,7 @@ def defer_until_commit(library: LibraryName, /, *others: LibraryName) -> None:
     for name, adapter in adapters.items():
         adapter.DEFERRAL.install()
         queues.record_choice(name, defers=True)
-    patches.check()
+    patches.check()  # raises ConfigError if a necessary patch does not fit the installed library
 
 
 @overload
@@ -107,7 +108,7 @@ def independent(target: object = ..., /) -> object:
 
     .. versionadded:: 0.3
     """
-    if target is ...:
+    if target is ...:  # no argument was given
         return IndependentBlock()
     if isinstance(target, ThreadPoolExecutor):
         independent_executors.add(target)

@@ -1,9 +1,14 @@
 """
-What the adapters for task queues have in common.
+What the adapters for Celery, Dramatiq, huey and RQ have in common.
 
-The application makes a *choice* for each library. With `coordlib.defer_until_commit`, its tasks are *deferred*, which
-means that they wait for the commit. With `coordlib.independent`, they are sent at once. This module records those
-choices, and warns if a process joins transactions without having made one.
+A task that is sent inside a transaction would normally be published at once, and so would survive an abort. The
+application makes a *choice* about that for each library:
+
+* With `coordlib.defer_until_commit`, the library's tasks are *deferred*, which means that they wait for the commit.
+* With `coordlib.independent`, it marks a queue or a class of queues, whose tasks are then sent at once on purpose.
+
+This module records those choices, and the adapters ask `should_defer` about each task. It also warns if a process
+*joins* transactions, by serving calls inside the transactions of other processes, without having made a choice.
 """
 
 from __future__ import annotations
@@ -38,11 +43,12 @@ log = logging.getLogger("coordlib")
 QUEUE_CLASSES: Final = {"celery": "Celery", "dramatiq": "Broker", "huey": "Huey", "rq": "Queue"}
 """For each library, the class whose instances and subclasses `coordlib.independent` can mark."""
 
-# The mark is an attribute, so that instances inherit it, and because RQ's queues compare equal by name.
+# The attribute that marks a queue or a class as independent. We do not keep a set of marked objects, because instances
+# must inherit the mark of their class, and because a set would confuse two RQ queues that have the same name.
 _MARK: Final = "_coordlib_is_independent"
 
 _decided: Final[dict[str, bool]] = {}  # the libraries with a choice, and whether their tasks are deferred
-_early_steps: Final[set[str]] = set()  # the methods that have been warned of
+_early_steps: Final[set[str]] = set()  # the methods that `warn_of_early_step` has already reported
 
 
 def record_choice(library: str, *, defers: bool) -> None:
@@ -51,6 +57,7 @@ def record_choice(library: str, *, defers: bool) -> None:
 
 
 def is_deferred(library: str) -> bool:
+    """Return True if the application has passed `library` to `coordlib.defer_until_commit`."""
     return _decided.get(library, False)
 
 
@@ -59,9 +66,10 @@ def has_choice(library: str) -> bool:
 
 
 def mark_as_independent(target: object) -> bool:
-    """Mark a queue or a class of queues. Return False if `target` is neither."""
+    """Mark a queue or a class of queues, so that its tasks are never deferred. Return False if `target` is neither."""
     for library, class_name in QUEUE_CLASSES.items():
-        base = getattr(sys.modules.get(library), class_name, ())  # () matches nothing if it is not imported
+        # If the library has not been imported, `base` is an empty tuple, which no class or instance matches.
+        base = getattr(sys.modules.get(library), class_name, ())
         is_subclass = isinstance(target, type) and issubclass(target, base)
         if is_subclass or isinstance(target, base):
             setattr(target, _MARK, True)
@@ -92,7 +100,12 @@ def warn_of_commit_hooks() -> None:
 
 
 def warn_of_early_step(owner: type, method: str, task_name: str) -> None:
-    """Warn, once for each method, that the application's code has run for a task that an abort may still drop."""
+    """
+    Warn, once for each method, of an *early step* in the sending of a deferred task.
+
+    That is a method of the class `owner`, such as an override of Celery's `apply_async`, which runs at once although an
+    abort may still drop the task.
+    """
     step = f"{owner.__module__}.{owner.__qualname__}.{method}"
     if step not in _early_steps:
         _early_steps.add(step)
@@ -114,7 +127,8 @@ def check_poll(task_id: str) -> None:
     """
     Refuse a query for the state of a deferred task once the transaction has timed out.
 
-    A single query is ordinary code, but a loop that polls until the task has finished would never end.
+    A single query is harmless, so it is allowed until then. But a loop that polls until the task has finished would
+    never end, because the task only starts after the commit.
     """
     scope = deferring_scope()
     if scope is not None and scope.node.clock() >= scope.work.expires_ms:

@@ -1,9 +1,17 @@
 """
-Holding back RQ's jobs until the commit. See `coordlib.defer_until_commit`.
+Holding back RQ's jobs until the transaction that queues them commits. `coordlib.defer_until_commit` installs this.
 
 A job is a record in Redis, which the application may still read and change after queueing it. Until the commit, the job
-is *held*: a copy in memory stands in for that record, so that an abort leaves nothing behind. The patches hold new
-jobs, redirect the methods of a held job to its copy, and refuse to cancel or remove a job that is already in Redis.
+is *held*: a copy in memory stands in for that record, so that an abort leaves nothing behind.
+
+After `_HeldJob` and its helpers, the module has three groups of patches:
+
+1. Those that hold a new job instead of writing it to Redis.
+2. Those that refuse to *withdraw* (cancel, delete or remove) a job that is in Redis, because an abort cannot undo that.
+3. Those that redirect the methods of a held job to its copy.
+
+Each `_wrap_*` function receives one of RQ's methods, and returns its replacement. A `Scope` is coordlib's state of the
+caller's transaction. `Scope.refuse` prevents the commit, and returns the error to raise.
 """
 
 from __future__ import annotations
@@ -38,7 +46,16 @@ COMMIT_MODE: Final = PrivateName(
 
 
 class _HeldJob:
-    """A job that is waiting for the commit. The methods that take a `Job` replace its methods of the same name."""
+    """
+    A job that is waiting for the commit, with the copy that stands in for its record in Redis.
+
+    Every method but `publish` runs in place of the method of `Job` that has the same name, and receives the
+    application's own object as `job`.
+
+    Args:
+        status: The status that the job reports while it is held.
+        send: The function that writes the copy to Redis after the commit. `cancel` and `delete` replace it.
+    """
 
     def __init__(self, job: Job, status: JobStatus, send: Callable[[Job], object]) -> None:
         self._saved = _snapshot(job)
@@ -61,6 +78,7 @@ class _HeldJob:
         vars(job).update(vars(_snapshot(self._saved)))
 
     def latest_result(self, job: Job, timeout: int = 0) -> None:
+        # A held job has no result. With a timeout, RQ would wait for one, which cannot arrive before the commit.
         if timeout:
             check_not_deferred(job.id)
 
@@ -79,6 +97,7 @@ class _HeldJob:
         self._send = save_as_cancelled
 
     def delete(self, job: Job, *_: object, **__: object) -> None:
+        # `publish` is still called after the commit, so leave it nothing to do.
         self._send = lambda saved: None
         _held_jobs().pop(job.id, None)
 
@@ -105,7 +124,11 @@ def _snapshot(job: Job) -> Job:
 
 
 def _hold(job: Job, status: JobStatus, send: Callable[[Job], object], *, is_unique: bool) -> Job:
-    """Hold `job`, and call `send` with its copy after the commit. Until then, the job reports `status`."""
+    """
+    Hold `job`, and call `send` with its copy after the commit. Until then, the job reports `status`.
+
+    `is_unique` is RQ's option `unique`. We check for a duplicate now, while the sender can still get the error.
+    """
     if is_unique and (job.id in _held_jobs() or job.exists(job.id, job.connection)):
         raise exceptions.DuplicateJobError(f"Job with ID '{job.id}' already exists")
     held = _HeldJob(job, status, send)
@@ -115,6 +138,7 @@ def _hold(job: Job, status: JobStatus, send: Callable[[Job], object], *, is_uniq
 
 
 def _refuse_pipeline(pipeline: object) -> None:
+    """Raise an error if a job that has to be held is being queued through a Redis pipeline."""
     if pipeline is None:
         return
     scope = deferring_scope()
@@ -139,12 +163,13 @@ def _has_unmet_dependencies(job: Job) -> bool:
 @DEFERRAL.wrapper("rq.queue", "Queue.enqueue_job", reason="Defers jobs.")
 def _wrap_enqueue(enqueue: Function) -> Function:
     def enqueue_job(queue: Queue, /, job: Job, pipeline: object = None, *arguments: Any, **options: Any) -> Any:
+        # A queue with `is_async=False` runs the job at once in this process, so there is nothing to hold.
         if not should_defer(queue) or not queue.is_async:
             return enqueue(queue, job, pipeline, *arguments, **options)
         _refuse_pipeline(pipeline)
         job.origin = queue.name
         if _has_unmet_dependencies(job):
-            status = JobStatus.DEFERRED
+            status = JobStatus.DEFERRED  # RQ's word for a job that waits for other jobs, and not for the commit
         else:
             status = JobStatus.QUEUED
             job.enqueued_at = now()
@@ -165,6 +190,7 @@ def _wrap_enqueue_many(enqueue: Function) -> Function:
         scope = deferring_scope()
         if scope is None or not should_defer(queue) or not queue.is_async:
             return enqueue(queue, job_datas, pipeline, *arguments, **options)
+        # `group_id` is the only further parameter that we know. It may be given by position or by name.
         group_id = arguments[0] if arguments else options.pop("group_id", None)
         if arguments[1:] or options:
             raise scope.refuse(
@@ -179,6 +205,7 @@ def _wrap_enqueue_many(enqueue: Function) -> Function:
             at_front = fields.pop("at_front")
             job = queue.create_job(**fields, group_id=group_id)
             jobs.append((_snapshot(job), at_front))
+        # `Queue.enqueue_job` is patched above, so it holds each job.
         return [Queue.enqueue_job(queue, job, at_front=at_front) for job, at_front in jobs]
 
     return enqueue_many
@@ -204,7 +231,8 @@ def _wrap_schedule(schedule: Function) -> Function:
 @DEFERRAL.wrapper("rq.registry", "BaseRegistry.requeue", reason="Defers jobs.")
 def _wrap_requeue(requeue: Function) -> Function:
     def requeue_or_defer(registry: Any, /, job_or_id: Job | str, *arguments: Any, **options: Any) -> Any:
-        if not should_defer(Queue):  # a registry only knows the name of its queue
+        # A registry only knows the name of its queue, so we can only ask whether all queues are marked as independent.
+        if not should_defer(Queue):
             return requeue(registry, job_or_id, *arguments, **options)
         job = job_or_id
         if not isinstance(job, Job):
@@ -224,8 +252,10 @@ def _wrap_requeue(requeue: Function) -> Function:
     in_subclasses=True,
 )
 def _wrap_enqueue_call(enqueue: Function) -> Function:
-    # django-rq postpones a job, and returns None, either in atomic() or until the end of the request. A transaction
-    # always looks like an atomic() block, and the end of the request comes before the outcome.
+    # Depending on its commit mode, django-rq postpones a job until the end of Django's atomic() block or of the
+    # request, and returns None instead of the job. Neither suits a coordlib transaction. That always looks like an
+    # atomic() block, so the sender would never get its job, and a request may end before the outcome is known. So we
+    # call `original_enqueue_call`, with which django-rq queues a job at once, and the patches above then hold the job.
     def enqueue_call(queue: Any, /, *arguments: Any, **options: Any) -> Any:
         if is_deferring() and not _waits_for_atomic_block(queue):
             return queue.original_enqueue_call(*arguments, **options)
@@ -237,13 +267,17 @@ def _wrap_enqueue_call(enqueue: Function) -> Function:
 
 
 def _waits_for_atomic_block(queue: Queue) -> bool:
-    """Return True if django-rq would pass the job to Django's `on_commit` even in a request without a transaction."""
+    """
+    Return True if django-rq is set to wait for `atomic()` blocks, and the application has opened such a block itself.
+
+    django-rq would then postpone the job even without a coordlib transaction, so we let it do so.
+    """
     with fork.importing:
         from django.db import connections
 
         from coordlib.databases.django.internals import Connection
 
-    predates_commit_modes = "_autocommit" in vars(queue)
+    predates_commit_modes = "_autocommit" in vars(queue)  # only older versions of django-rq have this attribute
     if predates_commit_modes or COMMIT_MODE.read(queue) != "on_db_commit":
         return False
     connection = Connection.of(connections["default"])
@@ -256,7 +290,8 @@ def _waits_for_atomic_block(queue: Queue) -> bool:
 
 def _refuse_withdrawal(queue: object, job: Job | str, connection: Any, pipeline: object) -> None:
     """Refuse to cancel or remove an existing job in a transaction. `queue` is its queue, or `Queue` if unknown."""
-    # RQ's own housekeeping must pass. It either uses a pipeline, or removes the ids of jobs that no longer exist.
+    # RQ also calls these methods for its own housekeeping, which we must not refuse. Those calls either use a pipeline,
+    # or remove the ids of jobs that no longer exist.
     if pipeline is not None:
         return
     scope = deferring_scope()
@@ -321,7 +356,11 @@ def _wrap_job_method(replacement: Function, method: Function) -> Function:
 
 
 def _declare_job_methods(wrap: Function, replacements: list[Function], *, reason: str) -> None:
-    """For each of these methods of `_HeldJob`, declare a patch of the method of `Job` that has the same name."""
+    """
+    For each method of `_HeldJob` in `replacements`, declare a patch of the method of `Job` that has the same name.
+
+    For example, `Job.save` is replaced with the result of `wrap(_HeldJob.save, Job.save)`.
+    """
     for replacement in replacements:
         declare = DEFERRAL.wrapper("rq.job", f"Job.{replacement.__name__}", reason=reason)
         declare(partial(wrap, replacement))

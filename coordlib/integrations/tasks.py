@@ -1,5 +1,8 @@
 """
-Recognising the tasks of Celery, Dramatiq and huey, whose workers would bypass a decorator that is put above them.
+Recognising the tasks of Celery, Dramatiq and huey, so that coordlib's decorators can refuse to wrap them.
+
+If such a decorator is written above `@app.task`, it wraps the task object, but a worker calls the function inside that
+object. The decorator would silently have no effect in the worker.
 
 RQ's `@job` is different. Its worker imports the function by name, and so calls it through every decorator.
 """
@@ -23,9 +26,10 @@ _TASK_CLASSES: Final = (
 
 def is_task(target: object) -> bool:
     """Return True if `target` is the result of a task's decorator. This imports nothing, and resolves no proxy."""
-    kind = type(target)  # isinstance() would finalise a Celery application
+    # Do not use isinstance(). It would make Celery's proxy look up its task, which finalises the application.
+    kind = type(target)
     if kind is FunctionType:
-        return hasattr(target, "call_local")  # huey's @on_commit_task for Django
+        return hasattr(target, "call_local")  # huey's @on_commit_task for Django returns a function that has this
     for module, name in _TASK_CLASSES:
         task_class = getattr(sys.modules.get(module), name, None)  # None unless the application has imported it
         if task_class in kind.__mro__:

@@ -7,7 +7,8 @@ application's `receive()` and `send()` (https://github.com/python/cpython/issues
 inherited transaction from one that an outer middleware has begun, so we clear the context as each request starts.
 
 **Shutdown.** After a SIGTERM, uvicorn finishes its requests and then raises the signal again. That kills the process
-without running its exit handlers, so we wait for the outcomes of joined transactions at the end of `Server.shutdown`.
+without running its exit handlers. But a request may have *joined* the transaction of its sender, whose outcome arrives
+only after the response, and its `on_commit` hooks would be lost. So we wait for such outcomes in `Server.shutdown`.
 """
 
 from __future__ import annotations
@@ -47,7 +48,8 @@ def _isolate_requests(protocol: str) -> PatchSet:
     return patches
 
 
-# Each implementation of HTTP needs a package of its own, so only those that are in use can be patched.
+# Each of these modules of uvicorn imports a different HTTP library, which may not be installed. So each has a patch set
+# of its own, which `coordlib.integrations` installs only if uvicorn has imported that module.
 H11: Final = _isolate_requests("h11_impl")
 HTTPTOOLS: Final = _isolate_requests("httptools_impl")
 ZTTP: Final = _isolate_requests("zttp_impl")
@@ -63,10 +65,12 @@ ZTTP_H2: Final = _isolate_requests("zttp_h2_impl")
 def _wrap_shutdown(original: Function) -> Function:
     async def shutdown(server: Any, *arguments: Any, **options: Any) -> None:
         await original(server, *arguments, **options)
-        # Do not close anything, because a program that embeds the server may continue to use its cluster object.
+        # After a SIGTERM the process is about to die, so also stop its services, consumers and watches. Never close the
+        # cluster object, because a program that embeds the server may continue to use it.
         is_terminated = signal.SIGTERM in SIGNALS.read(server, default=())
         finish = stop_handlers if is_terminated else wait_for_outcomes
-        executor = ThreadPoolExecutor(1, "coordlib-shutdown")  # the loop's own threads may all be busy
+        # `finish` blocks, so it needs a thread. Those of the event loop's default executor may all be busy.
+        executor = ThreadPoolExecutor(1, "coordlib-shutdown")
         finished = executor.submit(finish)
         executor.shutdown(wait=False)
         await asyncio.wrap_future(finished)

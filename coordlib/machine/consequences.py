@@ -1,7 +1,11 @@
 """
-Records of the consequences that a command has caused.
+The results of applying a command: its reply, and its *consequences*, on which the member has to act.
 
-The state machine only reports them, and the member acts on them.
+For example, releasing a lock may grant it to a waiting client, which has to be told. The state machine performs no I/O,
+so it only returns these records from `Machine.apply`.
+
+A *session* is a client's lease with the cluster, and numbers its requests with a *sequence*. An *acquisition* is one
+request for a lock, so `session` and `sequence` identify it. `token` is the fencing token that it was granted.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ class LockGranted(NamedTuple):
 
 
 class LockBroken(NamedTuple):
-    """A lock has been broken, so its holder must stop relying on it and release it."""
+    """A lock is being taken away from its holder, which must stop relying on it and release it."""
 
     session: int
     sequence: int
@@ -40,7 +44,7 @@ class LockBroken(NamedTuple):
 
 
 class LockWithdrawn(NamedTuple):
-    """A waiting acquisition was removed, or a granted one was removed by something other than its own release."""
+    """An acquisition has stopped waiting without a grant, or has lost its lock other than by its own release."""
 
     session: int
     sequence: int
@@ -63,7 +67,7 @@ class MembersChanged(NamedTuple):
 class EventsAppended(NamedTuple):
     """Events have been appended to streams. Every member must store them, because snapshots do not include events."""
 
-    position: int  # the position of the first event; the rest are consecutive
+    position: int  # the first event's number among the events of all streams; the rest are consecutive
     events: Sequence[bytes]
 
 

@@ -1,4 +1,11 @@
-"""Named, signed 64-bit counters. Every counter starts at 0, and counters that are 0 are not stored."""
+"""
+Named, signed 64-bit counters. Every counter starts at 0, and counters that are 0 are not stored.
+
+A counter is changed either by a command of its own, or by a *write* within a transaction. Both describe their effect as
+`changes`, a mapping from each counter's name to its new value. `growth` checks the changes against the limits, and
+`change` applies them. `coordlib.machine.commands` explains the decorators, whose numbers identify the methods in the
+log and in requests.
+"""
 
 import struct
 from collections.abc import Mapping
@@ -59,8 +66,8 @@ class Counters(Kind):
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> tuple[list[tuple[bytes, int]], bool]:
         """List the counters that are not 0 by name. Reply with [name, value] rows, and whether more follow."""
         limit = max(1, min(limit, self.context.scan_items_max))
-        start = b"" if after is None else after + b"\0"
-        items = islice(self.table.items(start), limit + 1)
+        start = b"" if after is None else after + b"\0"  # the lowest name that sorts after `after`
+        items = islice(self.table.items(start), limit + 1)  # an extra item shows whether more follow
         rows = [(name, _VALUE.unpack(record)[0]) for name, record in items]
         return rows[:limit], len(rows) > limit
 
@@ -81,8 +88,8 @@ class Counters(Kind):
         changes[name] = value
 
     def growth(self, changes: Mapping[bytes, int]) -> int:
-        """Return the number of bytes that setting these values would add. Raise QuotaExceeded if that is refused."""
-        added = 0  # the number of counters, which is negative if more are removed
+        """Return the number of bytes that setting these values would add. Raise QuotaExceeded at a limit."""
+        added = 0  # the number of counters that are created, minus the number that return to 0
         size = 0
         for name, value in changes.items():
             if value not in INT_RANGE:
@@ -108,6 +115,7 @@ class Counters(Kind):
 
     def change(self, changes: Mapping[bytes, int]) -> None:
         for name, value in changes.items():
+            # Let a transaction that has read this counter, with the query `value`, find out that it has changed.
             self.context.recent_changes.add(self.context.index, Counters.value.part(name))
             if value:
                 self.table.put(name, _VALUE.pack(value))
@@ -120,6 +128,7 @@ class Counters(Kind):
         return {"counters_max": len(self.table)}
 
     def counters(self) -> dict[str, int]:
+        """Return statistics for monitoring. Every `Kind` has this method, in whose name "counters" means metrics."""
         return {"counters": len(self.table)}
 
     def _value(self, name: bytes) -> int:

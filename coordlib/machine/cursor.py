@@ -1,9 +1,13 @@
 """
 The state that a member keeps during a scan of a map, so that every page comes from the same revision.
 
+A client reads a large map with one request per page, and the map may change between them. A *revision* is the log index
+of a change, and so names one state of the map. `Maps` asks `MapCursors.as_of` for that state on every request.
+
 A *cursor* holds a copy-on-write view of the map. If the map has changed since the wanted revision, the cursor also
-*rewinds* that view with the map's history, one step per request. Cursors are only a cache: if one has been closed, the
-next request rebuilds it, provided that the history still reaches back far enough.
+*rewinds* that view, by undoing the later changes in the map's history. It undoes one batch per request, so that the
+member never pauses for long. Cursors are only a cache: if one has been closed, the next request rebuilds it, provided
+that the history still reaches back far enough.
 """
 
 from collections import OrderedDict
@@ -26,7 +30,7 @@ class MapCursor:
 
     def __init__(self, view: TableView, used_ms: int, rewind: Rewind | None = None) -> None:
         self.view = view
-        self.used_ms = used_ms
+        self.used_ms = used_ms  # the cluster's elapsed time when the cursor was last used
         self.rewind = rewind  # set if the map changed between that revision and the opening of the cursor
 
     @property
@@ -34,7 +38,8 @@ class MapCursor:
         """The memory that this cursor keeps alive."""
         if self.rewind is None:
             return self.view.held_bytes
-        (rewind_view,) = self.rewind.table.views  # see `TableView.to_table`
+        # The rewind's table has exactly one view, which `TableView.to_table` opened to make it copy-on-write.
+        (rewind_view,) = self.rewind.table.views
         return self.view.held_bytes + rewind_view.held_bytes
 
     def close(self) -> None:
@@ -65,7 +70,8 @@ class MapCursors:
             latest: The revision of the map's last change, or 0 if the map is empty.
 
         Raises:
-            UsageError, RevisionCompacted: See `Maps.versions`.
+            UsageError: The revision is in the future.
+            RevisionCompacted: The map's history no longer reaches back to the revision.
         """
         cursor = self._cursors.get((name, revision))
         if cursor is None and revision != latest:
@@ -73,7 +79,8 @@ class MapCursors:
             history = self._histories.readable(name)
             if history is not None and history.revision > revision:
                 cursor = self._open(name, revision, history)
-        if cursor is None:  # the map has not changed since that revision
+        if cursor is None:
+            # The map has not changed since that revision. An empty map has no table, so make one up for it.
             return self._maps.get(name) or BytesTable(self._context)
         self._cursors.move_to_end((name, revision))
         cursor.used_ms = self._context.now_ms
@@ -82,7 +89,7 @@ class MapCursors:
         is_done = cursor.rewind.step()
         if is_done is None:  # the history no longer has the changes that the rewind needs
             self._cursors.pop((name, revision)).close()
-            self._histories.check_revision(name, revision)
+            self._histories.check_revision(name, revision)  # if this does not raise, the retry opens a new cursor
         return cursor.rewind.table if is_done else None
 
     def keep(self, name: bytes, revision: int) -> None:
@@ -107,7 +114,11 @@ class MapCursors:
         return cursor
 
     def close(self, unused_since_ms: int | None) -> None:
-        """Close the cursors that are unused or retain too much memory, or all of them if no time is given."""
+        """
+        Close the cursors that have not been used since `unused_since_ms`, or all cursors if that is None.
+
+        Also close the least recently used ones, until the others retain at most `CURSORS_BYTES_MAX` together.
+        """
         held_bytes = 0
         for key, cursor in reversed(list(self._cursors.items())):  # most recently used first
             held_bytes += cursor.held_bytes

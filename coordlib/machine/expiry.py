@@ -1,9 +1,17 @@
 """
-An index of expiring keys: keys with a ttl are ordered by deadline, and ephemeral keys are grouped by session.
+An index of the keys in maps that have a limited lifetime, with which `Maps` finds the keys that it has to delete.
+
+A key with a TTL expires at a deadline. An *ephemeral* key is deleted when its *session*, the lease of the client that
+wrote it, ends. A key can have both limits.
 
 The index identifies a key by its *place*, which is the length of the map's name, the name and the key, joined together.
-One table holds the expiry of each place. A second table lists the same places in order, in three *sections*: the
-deadlines of urgent maps, the other deadlines, and the sessions.
+One table holds the expiry of each place. A second table has no values, and only serves to list the places in order. It
+has three *sections*:
+
+1. The keys with a deadline in *urgent* maps, by deadline. These are the maps behind coordlib's own primitives, such as
+   elections and leases, whose keys must not wait behind a backlog of the application's expired keys.
+2. The other keys with a deadline, by deadline.
+3. The ephemeral keys, by session.
 """
 
 from __future__ import annotations
@@ -33,11 +41,11 @@ class ExpiryEntry(NamedTuple):
     """
     The deadline or session that limits a key's lifetime.
 
-    The entry applies to the value written at `revision`, and is obsolete if the key has been written again since.
+    The entry applies to the value written at the log index `revision`. It is obsolete once the key is written again.
     """
 
     revision: int
-    deadline_ms: int  # in elapsed time, or 0 for no deadline
+    deadline_ms: int  # on the cluster's monotonic clock (`Context.now_ms`), or 0 for no deadline
     session: int  # 0 if the key is not ephemeral
 
 
@@ -55,7 +63,8 @@ class ExpiryIndex:
     def __init__(self, space: Space, urgent: frozenset[bytes]) -> None:
         self._urgent = urgent
         self.table = BytesTable(space)
-        # A derived index, sorted by deadline and by session. It has its own space because it is not part of snapshots.
+        # The ordered table is derived from `table`, and is not part of snapshots. A `Space` adds up the sizes of its
+        # tables, so a separate one keeps this table from counting towards the size of the replicated state.
         self._order = BytesTable(Space(space.reclaimer))
         self._counts: dict[int, int] = {}  # session -> the number of its ephemeral keys
 
@@ -115,6 +124,7 @@ class ExpiryIndex:
         """Return up to `limit` keys of the map `name` that have an expiry, beginning at `start`."""
         prefix = _place(name, b"")
         places = [place for place, _ in islice(self.table.items(prefix + start), limit)]
+        # The items may have run on into the next map.
         return [place[len(prefix) :] for place in places if place.startswith(prefix)]
 
     def due(self, now_ms: int, limit: int) -> list[tuple[bytes, bytes]]:
@@ -123,6 +133,7 @@ class ExpiryIndex:
 
         Keys in the maps that were passed to the constructor as `urgent` come first.
         """
+        # The end of a range is exclusive, so add 1 to include the keys that expire exactly at `now_ms`.
         urgent = self._places(_ORDER.pack(_URGENT, 0), _ORDER.pack(_URGENT, now_ms + 1))
         others = self._places(_ORDER.pack(_TIME, 0), _ORDER.pack(_TIME, now_ms + 1))
         return list(islice(chain(urgent, others), limit))

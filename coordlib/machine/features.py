@@ -1,6 +1,9 @@
 """
 Feature sets, which let members that run different versions check that they can all apply a command.
 
+A *feature* is a command, or one of the conditions and writes of which a transaction's command is made up. Each has a
+number (see `coordlib.machine.commands`), and a new version of coordlib may add more.
+
 A member stops if its log contains a command that it does not know. So each member announces its `known_features`, and
 the leader compares them with the `needed_features` of a command before it appends that command.
 """
@@ -24,8 +27,8 @@ _WRITE: Final = 2
 class Feature(NamedTuple):
     """A command, transaction condition or transaction write that a log entry can use."""
 
-    sort: int  # 0 for a command, 1 for a condition, 2 for a write
-    number: int
+    sort: int  # which sort of feature this is: `_COMMAND`, `_CONDITION` or `_WRITE`
+    number: int  # unique only among the features of the same sort
 
 
 def known_features() -> frozenset[Feature]:
@@ -38,12 +41,14 @@ def needed_features(command: bytes, limits: Limits) -> frozenset[Feature]:
     declared, args, _guard = decode_command(command, limits)
     if declared.name != "Transactions.decide":  # the only command that contains conditions and writes
         return _features([declared.number], conditions=(), writes=())
+    # These are the last three parameters of `decide`. `otherwise` holds the writes for a failed condition, or None.
     *_, conditions, writes, otherwise = args
     all_writes = writes + (otherwise or [])
     return _features([declared.number], _numbers_of(conditions), _numbers_of(all_writes))
 
 
 def _numbers_of(parts: Iterable[Part]) -> list[int]:
+    """Return the number of each condition or write, which is encoded as `[number, *arguments]`."""
     return [part[0] for part in parts]
 
 

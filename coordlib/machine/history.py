@@ -1,17 +1,23 @@
 """
 The change history of a map, oldest first. It feeds watches and client-side copies, and serves reads at old revisions.
 
-Each change refers to the record that it wrote and the record that it replaced. These objects are shared with the map's
-table and with the key's other changes, so no value is copied. `MapHistories` decides when changes are dropped.
+The *revision* of a change is the log index of its command, so the changes of one command share a revision. A *record*
+is what a map stores for a key: a header, followed by the value. Each change refers to the record that it wrote and the
+record that it replaced. These objects are shared with the map's table and with the key's other changes, so no value is
+copied. A change has two times: the *date* is the wall-clock time, and the *elapsed time* never jumps or goes backwards.
 
 An old change leaves in two steps. First it is *dropped* from the replicated state, at the same log entry on every
-member. It may then stay in this member's *overflow* for a while (see `history_overflow`), until it is *freed*::
+member. It may then stay in this member's *overflow*, where a slow watch can still read it, until it is *freed* from
+memory. `MapHistories` decides when each step happens. Two revisions in `History` mark the boundaries::
 
     freed │ overflow: for queries only │ replicated: also for commands and snapshots
        `oldest`                   `compacted`
 
 Changes have consecutive *serial numbers*, which are local to each member. Each change holds the number of the previous
 change to its key, so the versions of a key can be listed without a search.
+
+`History` is the main class. `Rewind` uses it to rebuild an earlier state of the map, and `HistoryView` writes it to a
+snapshot.
 """
 
 from __future__ import annotations
@@ -61,7 +67,7 @@ _FREED: Final[ChangeFields] = (0, 0, b"", None, None, -1, 0)  # takes the place 
 LOOKAHEAD: Final = 1000  # changes that `History.versions` scans forwards; takes about 0.05 ms
 REWOUND_MAX: Final = 4096  # changes in one step of a `Rewind`
 DROPS_MAX: Final = 512  # changes dropped by one command; takes about 0.2 ms
-SHRINK_BYTES_MAX: Final = 2 << 20  # bytes freed per step, which exceeds the size of the largest change
+SHRINK_BYTES_MAX: Final = 2 << 20  # the most that `MapHistories` aims to drop at once; more than the largest change
 
 # The layout of a history in snapshots.
 _HEADER = struct.Struct(">QQQ")  # compacted, changes_max, age_ms_max
@@ -69,7 +75,7 @@ _CHANGE = struct.Struct(">QQQ")  # revision, date in ms, elapsed time in ms; the
 
 _revision_of = itemgetter(REVISION)
 _elapsed_of = itemgetter(ELAPSED_MS)
-_revision_of_row = itemgetter(1)  # see `maps.ChangeRow`
+_revision_of_row = itemgetter(1)  # the field `revision` of a `maps.ChangeRow`
 
 
 def _size_of(change: ChangeFields) -> int:
@@ -113,8 +119,15 @@ class History:
     """
     The changes made to one map after the revision `compacted`.
 
+    The methods fall into these groups:
+
+    * `add` appends a change, `drop` and `drop_due` move old changes to the overflow, and `free` discards them.
+    * `since` serves watches, `versions` lists the past of one key, and `has_changed` checks a transaction's range for
+      conflicts. `first_after`, `take` and `end` let a `Rewind` read by serial number.
+    * `view`, `from_header` and `load` write and read snapshots.
+
     Args:
-        compacted: The revision at or before which changes are missing or incomplete.
+        compacted: The revision up to which changes may have been dropped. All later changes are still replicated.
         changes_max: The number of changes to keep, or 0 to keep none. Older changes are dropped in batches, so the
             history can temporarily hold more.
         age_ms_max: How long to keep changes, in elapsed time.
@@ -154,7 +167,7 @@ class History:
         self.overflow_bytes = 0
         # The list holds the slots of freed changes, then the overflow, and then the replicated changes.
         self._changes: list[ChangeFields] = []
-        self._overflow_start = 0
+        self._overflow_start = 0  # an index into the list, like the next attribute
         self._replicated_start = 0
         self._base_number = 0  # the serial number of the first slot in the list
         self._last_numbers: dict[bytes, int] = {}  # the serial number of each key's last change
@@ -167,6 +180,8 @@ class History:
         """Set the retention limits. Changes that exceed the new limits are dropped later, not by this call."""
         self.changes_max = changes_max
         self.age_ms_max = age_ms_max
+        # Let the history exceed its limit by a quarter, so that changes are dropped in batches and not one per write.
+        # The excess stays well below `DROPS_MAX`, so that a single batch removes all of it.
         self.count_due = changes_max + 1 + min(DROPS_MAX // 2, changes_max // 4)
 
     @property
@@ -226,13 +241,14 @@ class History:
         """
         Free the oldest changes in the overflow, until at most `keep_bytes` remain.
 
-        The overflow's changes of one revision are freed together.
+        The overflow's changes of one revision are freed together, so less than `keep_bytes` may remain.
         """
         changes = self._changes
         for position in range(self._overflow_start, self._replicated_start):
             change = changes[position]
             revision = change[REVISION]
             key = change[KEY]
+            # `oldest` is the revision that was freed last, so a change with a higher one begins a new revision.
             if self.overflow_bytes <= keep_bytes and revision > self.oldest:
                 break
             if self._last_numbers[key] == self._base_number + position:
@@ -256,7 +272,8 @@ class History:
         """
         if revision >= self.revision:
             return
-        if stop == start + b"\0":  # a single key, so its last change shows whether there is anything to find
+        if stop == start + b"\0":
+            # The range holds only the key `start`, whose last change shows whether there is anything to find.
             number = self._last_numbers.get(start, -1)
             if number < 0 or self._changes[number - self._base_number][REVISION] <= revision:
                 return
@@ -271,15 +288,16 @@ class History:
         """
         Return True if any key with start <= key < stop has changed after `revision`, which is at least `compacted`.
 
-        A transaction may check thousands of ranges, so the second call sorts the changed keys and later calls use
-        bisection.
+        The first call since the map last changed simply scans the changes. But a transaction may check thousands of
+        ranges, so the second call sorts the changed keys, and later calls search those by bisection.
         """
         if self._sorted_count < 0:
             self._sorted_count = 0
             return next(self.since(revision, start, stop), None) is not None
         first = self.first_after(revision)
         if self.end - first > self._sorted_count:
-            # At least double the number of sorted changes, because each call may ask about an older revision.
+            # The sorted keys do not reach back to `revision`. Each call may ask about a slightly older one, so cover at
+            # least twice as many changes as before, to avoid sorting again every time.
             self._sorted_count = min(self.count, max(self.end - first, 2 * self._sorted_count))
             keys = {change[KEY] for change in self._changes[-self._sorted_count :]}
             self._sorted = _SortedKeys(keys, self._last_numbers)
@@ -318,14 +336,15 @@ class History:
         number = self._last_numbers.get(key, -1)
         first_number = self._base_number + self._overflow_start
         if at is not None:
-            # For a frequently changed key, a short forward scan avoids walking back through its many later changes.
+            # Walking back from the key's last change is slow if it has changed often since `at`. So first look a short
+            # way ahead for its first change after `at`. If there is one, the walk can start just before that change.
             begin = self.first_after(at) - self._base_number
             for change in self._changes[begin : begin + LOOKAHEAD]:
                 if change[KEY] == key:
                     record = change[OLD_RECORD]
                     number = change[PREVIOUS]
                     break
-        while number >= first_number:
+        while number >= first_number:  # until the previous change has been freed, or there is none
             change = self._changes[number - self._base_number]
             record = change[OLD_RECORD]
             number = change[PREVIOUS]
@@ -359,7 +378,7 @@ class History:
         return len(self._changes) - bisect_right(self._changes, revision, self._replicated_start, key=_revision_of)
 
     def parts(self) -> list[list[ChangeFields]]:
-        """Split the changes into small lists, so that they can be freed incrementally."""
+        """Split the changes of a discarded history into small lists, so that freeing them causes no long pause."""
         return [self._changes[first : first + DROPS_MAX] for first in range(0, len(self._changes), DROPS_MAX)]
 
     # --- in snapshots: a header, then the changes without their new records -------------------------------
@@ -376,10 +395,12 @@ class History:
     def load(self, key: bytes, record: bytes, present: bytes | None) -> None:
         """Append the next change from a snapshot. `present` is the key's current record in the map."""
         revision, date_ms, elapsed_ms = _CHANGE.unpack_from(record)
-        old = record[_CHANGE.size :] or None
+        old = record[_CHANGE.size :] or None  # a map's record is never empty, so no bytes mean that the key was absent
         number = self._last_numbers.get(key)
         if number is not None:
-            # Snapshots omit the new records. What the key's previous change wrote is what this change replaced.
+            # Snapshots omit the new records. Each change is first loaded as if it were its key's last, with `present`
+            # as its new record. Now we know better: the previous change wrote the record that this one replaced.
+            # Nothing has been freed during a load, so a serial number is also an index into the list.
             earlier = self._changes[number]
             self._changes[number] = (
                 earlier[REVISION],
@@ -446,7 +467,7 @@ class Rewind:
         Undo the next batch of changes, which takes a few milliseconds at most.
 
         Return True if the rewind is complete, False if more steps are needed, or None if the changes it needs have been
-        dropped.
+        freed.
         """
         if self._next < self._end:
             changes = self._history.take(self._next, min(self._end, self._next + REWOUND_MAX))
@@ -479,7 +500,7 @@ class HistoryView:
 
     def chunks(self) -> Iterator[list[bytes]]:
         """Yield the history as [key, record, key, record, ...] lists of roughly `CHUNK_BYTES` each."""
-        chunk = [b"", self._header]
+        chunk = [b"", self._header]  # the header is stored as the first record, with an empty key
         size = 0
         for change in self._changes:
             key = change[KEY]
@@ -501,7 +522,8 @@ def split_page(rows: list[Any], up_to: int) -> tuple[list[Any], list[Any]]:
     """
     Split a page from `Maps.changes` into the rows with revisions up to and including `up_to`, and the remaining rows.
 
-    The remaining rows belong to a log entry whose changes continue on the next page.
+    `up_to` is the revision up to which the page is complete. The remaining rows belong to a log entry whose changes
+    continue on the next page, so the caller keeps them until it has the rest.
     """
     end = bisect_right(rows, up_to, key=_revision_of_row)
     return rows[:end], rows[end:]

@@ -1,9 +1,13 @@
 """
 The *overflow* of the maps' histories: recent changes that a member keeps for its readers after they have been dropped.
 
-The replicated histories of all maps share one size limit. When it is reached, each map is left with an equal share,
+A map's *history* lists its past changes, from which watches are served. The histories are replicated, and those of all
+maps share one size limit. When it is reached, old changes are *dropped* until each map is left with an equal share,
 which can be smaller than a single write. Without the overflow, such a write would drop its own changes before any watch
 could fetch them.
+
+Each `History` stores its own overflow. This module bounds their total size and their age, by choosing the changes to
+*free*, which removes them from memory. `MapHistories` calls it.
 
 Invariant: only queries read the overflow. It affects neither commands nor snapshots, so it may differ between members.
 See docs/internals/adr/0076-the-history-overflows-locally.md.
@@ -18,9 +22,9 @@ from coordlib.machine.ranking import Ranking
 
 __all__ = ["Overflow"]
 
-AGE_MS_MAX: Final = 300_000  # lets a slow watcher work through a large write
+AGE_MS_MAX: Final = 300_000  # how long a change may stay, which lets a slow watcher work through a large write
 FETCH_MS: Final = 5000  # the time within which a watch that is up to date has fetched a change
-BUSY_MAPS_MAX: Final = 16  # a map is busy if it has more than an equal share among this number of maps
+BUSY_MAPS_MAX: Final = 16  # a map is busy if its overflow exceeds the size limit divided by this number
 
 
 class Overflow:
@@ -56,7 +60,8 @@ class Overflow:
         emptied = {}
         while (name := self._next_to_shrink()) is not None:
             history = self.by_name[name]
-            history.free(keep_bytes=history.overflow_bytes - 1)  # only the oldest write
+            # `free` removes whole revisions, so asking for one byte less frees exactly the oldest write.
+            history.free(keep_bytes=history.overflow_bytes - 1)
             self.update(name, history)
             if not history.overflow_bytes:
                 emptied[name] = history
@@ -71,7 +76,8 @@ class Overflow:
         age_ms = self._context.now_ms - self.by_name[oldest].first_ms
         if self.size_bytes <= maximum and age_ms <= AGE_MS_MAX:
             return None
-        # A burst of writes to a few maps must not push out what the watches of the others have yet to fetch.
+        # Normally the oldest write goes. But if even that one is so recent that its watches may not have fetched it, a
+        # burst of writes has filled the overflow. Then a busy map gives up a write, so that quiet maps keep theirs.
         size_bytes, largest = self._by_size.entries[-1]
         if age_ms < FETCH_MS and size_bytes > maximum // BUSY_MAPS_MAX:
             return largest

@@ -1,8 +1,17 @@
 """
 The base class for each kind of replicated state, and the context that the state machine provides to it.
 
-A kind is a module with one subclass of `Kind`, plus an entry in `machine.machine.KINDS`. Kinds do not import each
-other. Anything that one needs from another is available through the `Context`.
+A *kind* is one part of the state, such as the locks or the maps. It is a module with one subclass of `Kind`, plus an
+entry in `machine.machine.KINDS`. Kinds do not import each other. Anything that one needs from another is available
+through the `Context`.
+
+These terms are used below:
+
+* A *command* changes the state, and every member applies it from the log. A *query* only reads one member's state.
+* A *revision* is a log index. A *position* is the number of an event among the events of all streams.
+* The *elapsed time* is the cluster's monotonic clock, which is recorded in the log. The *date* is its wall-clock time.
+* A *session* is a client's lease with the cluster, and numbers its requests with a *sequence*.
+* A *gtid* is the id of a transaction, and a *branch* is that transaction's work in one database.
 """
 
 from __future__ import annotations
@@ -61,36 +70,50 @@ class Context(Space):
     """
     The information and services that are shared by all the kinds of state in one state machine.
 
-    Attributes:
+    As a `Space`, it also adds up the sizes of the kinds' tables in `size_bytes`.
+
+    The state as a whole:
+        limits: The cluster's limits, which are the same on every member.
         kinds: The instance of each kind, keyed by its class.
-        index: The log index of the command that is being applied, or was applied last.
-        now_ms: The elapsed time of that command, for measuring durations. It never goes backwards or jumps.
+
+    The command that is being applied, or was applied last:
+        index: Its log index.
+        now_ms: Its elapsed time, for measuring durations. This never goes backwards or jumps.
         date_offset_ms: The date minus the elapsed time.
         session, sequence: The request to which the command belongs, or 0 if it was not sent within a session.
         consequences: The consequences that the command has caused, for the node to act on.
+
+    For the checks that run before a command is appended to the log:
         pending_bytes: The size of the commands that are in the log but not yet applied. It is 0 while a command is
             being applied.
         admit_events: Called with the size of new events, and raises an error if a disk has no room for them. It is None
             while a command is being applied.
+
+    For queries. These differ between members, so the result of a command must never depend on them:
         leader_clock: Returns the elapsed time that the leader would log now. It is None on other members.
-        news: The changes since the node last checked, as a mapping from each topic (see `Query.topics`) to its changed
-            keys in any order. It is None if no query is waiting.
-        recent_changes: The latest changes to anything that a transaction can read. Only queries may read them.
+        news: What has changed since the node last woke the waiting queries. It maps each *topic*, such as a map or a
+            stream, to its changed keys in any order. It is None if no query is waiting, and nothing is recorded then.
+        recent_changes: The latest changes to anything that a transaction can read.
         quiet: The revision and position up to which the current query is known to have no relevant changes. The query
             can resume from this point even if older changes have been dropped.
-        events: The events that earlier commands appended. For queries only.
-        contacts: Returns the address that this member uses for each member, and whether that member responds. For
-            queries only.
-        scan_items_max, scans_max: Limits for paginated queries, which may differ between nodes. See `Tuning`.
+        events: The events that earlier commands appended.
+        contacts: Returns the address that this member uses for each member, and whether that member responds.
+        scan_items_max: The maximum number of items in one page of a scan.
+        scans_max: The maximum number of scans for which a cursor is kept open.
         is_readable: False while a client is updating its copy of the maps, and after the client has stopped. It is
             always True on members.
-        is_alive: Returns True if a session is alive. `Sessions` provides this and the next two functions.
+
+    The functions that `Sessions` provides to the other kinds:
+        is_alive: Returns True if a session is alive.
         owner_of: Returns a session's owner name, or an empty string if the session has ended.
-        withdraw: Ensures that an earlier request of the current session is rejected if it arrives later.
-        check_guard: Raises `LockLost` unless a holder of the lock has the given token. `Locks` provides this and the
-            next two functions.
-        pin: Takes valid (lock, token) pairs, a gtid and its prepared branches. The locks are not granted to other
-            callers until `unpin` has been called for each branch.
+        withdraw: Takes the sequence of an earlier request of the current session, and ensures that the request is
+            rejected if it arrives later.
+
+    The functions that `Locks` provides to the other kinds:
+        check_guard: Takes a lock and a fencing token, and raises `LockLost` unless a holder of the lock has that token.
+        pin: Takes valid (lock, token) pairs, a gtid, and its prepared branches as (resource, node, branch name). The
+            locks are not granted to other callers until `unpin` has been called for each branch, because the next
+            holder would otherwise read rows that the transaction has yet to commit.
         unpin: Takes the gtid and the name of a branch that has finished.
     """
 
@@ -159,13 +182,18 @@ class Kind:
     A subclass declares its commands, queries, and transaction conditions and writes with the decorators in `commands`.
     Each of these methods must perform all its checks before changing anything, and must depend only on the log.
 
+    A kind that declares writes also implements `growth` and `change`. A transaction gives it an empty dict, in which
+    its writes collect their `changes` in a form of the kind's own choosing. The transaction passes that dict to
+    `growth` to check it, and then to `change` if it commits.
+
     The class names, and the names in `FIELDS` and `TABLES`, are stored in snapshots and must not change.
 
     Attributes:
         FIELDS: The names of attributes that are stored whole in a snapshot. These are numbers, or small lists or dicts
             of numbers.
         OPTIONAL_FIELDS: The fields that a snapshot omits while they are empty, so that older versions can read it.
-        TABLES: The names of attributes that are tables or ledgers, which are stored in a snapshot record by record.
+        TABLES: The names of attributes that are stored in a snapshot record by record. Each is a `Table`, or a
+            `Ledger`, which is the compact table for the outcomes of transactions.
     """
 
     FIELDS: ClassVar[Sequence[str]] = ()

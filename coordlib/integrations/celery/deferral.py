@@ -1,16 +1,21 @@
 """
-Holding back Celery's tasks until the commit. See `coordlib.defer_until_commit`.
+Holding back Celery's tasks until the transaction that sends them commits. `coordlib.defer_until_commit` installs this.
 
-Sending a task passes through `Task.apply_async`, `Celery.send_task` and kombu's `Producer.publish`. Only the last step
-waits, in which kombu publishes the task and its `task-sent` event. Celery still routes the task and sends its signals
-at once, so that their receivers can add the tenant or the trace to its headers. Further patches defer revocations and
-chords, and refuse to wait for the result of a task that has not been published yet.
+Such a task is *deferred*: it is published after the commit, and dropped after an abort. Sending a task passes through
+`Task.apply_async`, `Celery.send_task` and kombu's `Producer.publish`. We only defer the last step, in which kombu
+publishes the task and its `task-sent` event. Celery still routes the task and sends its signals at once, so that their
+receivers can add details of the current request, such as its trace, to the headers. Further patches defer revocations
+and chords, and refuse to wait for the result of a deferred task, which cannot arrive before the commit.
 
 An abort cannot undo what an override of `apply_async` has done before the last step. Most overrides only add headers,
 so they just cause a warning. The *unique tasks* of celery-once and celery-singleton take a lock there, so we refuse
 them before they do. Releasing the lock after an abort would be too late, because other requests may already have
 dropped their tasks as duplicates. Deferring the whole call would hide a duplicate from the sender, and give it the id
 of a task that never runs.
+
+Each `_wrap_*` function receives a method of Celery or kombu, and returns its replacement. A `scope` is the caller's
+transaction, and `scope.refuse` prevents its commit and returns the error to raise. Code in an `IndependentBlock` runs
+as if there were no transaction, so whatever it sends is published at once.
 """
 
 from __future__ import annotations
@@ -72,7 +77,8 @@ _SIGNATURE_KEYS: Final = ("options", "chain", "chord", "link", "link_error", "ta
 )
 def _wrap_apply_async(apply: Function) -> Function:
     if apply == Task.apply_async or not isfunction(apply):
-        return apply  # Celery's own method, perhaps wrapped by a tracing library, or a mock
+        # Only overrides need this patch. This is Celery's own method, perhaps wrapped by a tracing library, or a mock.
+        return apply
     takes_lock = apply.__module__ in _UNIQUE_TASK_MODULES
 
     def apply_async(task: Any, /, *arguments: Any, **options: Any) -> Any:
@@ -80,8 +86,11 @@ def _wrap_apply_async(apply: Function) -> Function:
         if scope is None:
             return apply(task, *arguments, **options)
         if _is_retry(task, options):
-            with IndependentBlock():  # the override may postpone the task in its own way, with Django's `on_commit`
+            # Leave the transaction before the override runs. Otherwise the override might pass the retry to Django's
+            # `on_commit`, and the abort would drop it.
+            with IndependentBlock():
                 return apply(task, *arguments, **options)
+        # With `task_always_eager`, Celery runs the task at once in this process, so an abort cannot drop it.
         if takes_lock and should_defer(task.app) and not task.app.conf.task_always_eager:
             raise scope.refuse(
                 "needs-commit",
@@ -95,7 +104,11 @@ def _wrap_apply_async(apply: Function) -> Function:
 
 
 def _is_retry(task: Any, options: dict[str, Any]) -> bool:
-    """Return True if `task` is sending its next attempt, which must survive the exception that `retry` then raises."""
+    """
+    Return True if `task` is running in a worker, and `Task.retry` is sending its next attempt with these `options`.
+
+    That attempt must not be deferred. `retry` then raises an exception, which would abort the transaction and drop it.
+    """
     request = task.request
     if request.called_directly or request.is_eager:
         return False
@@ -133,12 +146,14 @@ def _wrap_publish(publish: Function) -> Function:
         task = _sending.get()
         if task is None or not is_deferring():
             return publish(producer, body, *arguments, **options)
-        # Serialise the body and copy the headers now, because the sender may change them before the commit.
+        # Serialise the body and copy the headers now, because the sender may change them before the commit. kombu
+        # takes a body that has a content type to be serialised already.
         if not options.get("content_type"):
             serializer = options.get("serializer") or producer.serializer
             options["content_type"], options["content_encoding"], body = registry.dumps(body, serializer)
         options["headers"] = deepcopy(options.get("headers"))
-        broker = producer.connection.info()  # after the commit, this connection is closed or has another user
+        # Keep only the connection's settings. By the time of the commit, it will be closed or have another user.
+        broker = producer.connection.info()
 
         def publish_now() -> None:
             if _is_default_broker(task.app, broker):
@@ -148,7 +163,8 @@ def _wrap_publish(publish: Function) -> Function:
                 with Connection(**broker) as connection:
                     publish(task.app.amqp.Producer(connection, auto_declare=False), body, *arguments, **options)
 
-        task_id = options.get("correlation_id")  # events have none
+        # Record the ids, so that waiting for their results can be refused. A `task-sent` event has no correlation id.
+        task_id = options.get("correlation_id")
         ids = [task_id, *_task_ids(task.options)] if task_id else []
         defer(task.name, publish_now, ids)
         return None
@@ -213,7 +229,7 @@ def _wrap_chord(record: Function) -> Function:
         else:
             record(backend, *arguments, **options)
 
-    # Compare the module's name, because the module cannot be imported unless redis-py is installed.
+    # Only the Redis backend is patched. Compare its module's name, because it cannot be imported without redis-py.
     if record.__module__ == "celery.backends.redis":
         return record_or_defer
     return record
@@ -227,6 +243,7 @@ def _wrap_chord(record: Function) -> Function:
 )
 def _wrap_wait(wait: Function) -> Function:
     def check_and_wait(result: Any, /, *arguments: Any, **options: Any) -> Any:
+        # If a task's result is ignored, Celery returns at once instead of waiting, so there is nothing to refuse.
         if is_deferring() and (isinstance(result, ResultSet) or not result.ignored):
             timeout = arguments[0] if arguments else options.get("timeout")
             _check_result(result, has_timeout=bool(timeout))
@@ -241,6 +258,8 @@ def _check_result(result: Any, *, has_timeout: bool) -> None:
         for member in result.results:
             _check_result(member, has_timeout=has_timeout)
     else:
+        # The caller may catch `_ResultTimeout` and wait again in a loop. `check_poll` comes first so that it can end
+        # such a loop at the transaction's deadline.
         check_poll(result.id)
         check_not_deferred(result.id, _ResultTimeout if has_timeout else None)
 

@@ -1,8 +1,8 @@
 """
-Refusing `Task.replace` in a transaction, whether or not tasks are deferred.
+Refusing Celery's `Task.replace` in a transaction, whether or not tasks are held back until the commit.
 
-Celery sends the replacement and then raises `Ignore`. That would roll the transaction back, while the worker takes it
-for a normal end and the replacement runs without the rows.
+`replace` sends the task that takes over, and then raises `Ignore` to end the current one. That exception would roll the
+transaction back. The worker would report no failure, and the new task would run without the transaction's writes.
 """
 
 from __future__ import annotations

@@ -29,4 +29,5 @@ def _close(**_: object) -> None:
 
 def _close_before_other_exit_handlers(**_: object) -> None:
     # Do not close yet: later receivers of the signal, or a program that embeds the worker, may still use the cluster.
+    # Exit handlers run in reverse order, so one that is registered this late runs before Celery's.
     atexit.register(close_all)

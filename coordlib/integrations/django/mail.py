@@ -1,7 +1,12 @@
 """
-Holding back Django's mail until the commit. See `coordlib.defer_until_commit`.
+Holding back Django's mail until the transaction that sends it commits. `coordlib.defer_until_commit` installs this.
 
-Every way of sending mail ends in the `send_messages` method of a backend, so that is the method that we patch.
+Every way of sending mail ends in the `send_messages` method of a backend, so that is the method that we patch. It
+copies and validates the messages at once, and reports them as sent. The real method receives the copies after the
+commit, and is never called after an abort.
+
+Django's error reports to the administrators are the exception. They are sent at once, because the failure that they
+report also aborts the transaction.
 """
 
 from __future__ import annotations
@@ -49,13 +54,16 @@ def _wrap_send(send: Function) -> Function:
 
         def publish() -> None:
             sent = send(backend, messages, *arguments[1:], **options)
-            # The sender was told that the mail had been sent, so only the log can reveal the failure.
+            # With `fail_silently`, a backend only reveals a failure by returning a lower count. The sender has already
+            # been given the full count, so raise an error, which is logged.
             if isinstance(sent, int) and sent < len(messages) and getattr(backend, "fail_silently", False):
                 raise SMTPException(f"the backend sent {sent} of {len(messages)} messages, and hid the error")
 
-        if messages:  # subjects and addresses are personal data, so they stay out of the log
+        if messages:
+            # The log identifies the mail by its backend, because subjects and addresses are personal data.
             path = f"{type(backend).__module__}.{type(backend).__name__}"
-            # Unlike Django's own backends, another one may choose its server by the tenant.
+            # Django's own backends are self-contained: they need nothing from the request. Another backend may choose
+            # its server by the customer (the tenant) that the request is for.
             defer(f"mail through {path}", publish, is_self_contained=path.startswith("django.core.mail."))
         return len(messages)
 
@@ -70,7 +78,8 @@ def _snapshot(backend: object, message: mail.EmailMessage) -> mail.EmailMessage:
     """Return a copy of `message` in the current language, or raise the error that an invalid message would cause."""
     saved = copy(message)
     vars(saved).update(_resolve(vars(message)))
-    saved.message()  # only for its errors, such as an invalid header
+    # The results of the following calls are not needed. They raise an error if a header or an address is invalid.
+    saved.message()
     if isinstance(backend, smtp.EmailBackend):
         for address in (saved.from_email, *saved.recipients()):
             if hasattr(backend, "prep_address"):  # Django 6

@@ -1,4 +1,9 @@
-"""The exceptions that Django, REST framework and Ninja turn into responses. See `coordlib.integrations.views`."""
+"""
+Reporting to the current transaction the exceptions that Django, REST framework and Ninja turn into responses.
+
+Otherwise the transaction would see only the response, and could commit a half-finished request. See
+`coordlib.integrations.views`.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +50,8 @@ def _wrap_handler(handle: Function) -> Function:
 def _wrap_url_resolver(resolve: Function) -> Function:
     def resolve_and_patch(*arguments: Any, **options: Any) -> Any:
         match = resolve(*arguments, **options)
+        # Django imports the views when it first resolves a URL, which is after the middleware has begun or joined the
+        # transaction. They may have imported REST framework or Ninja, so install the patches that have become possible.
         triggers.TRANSACTION.fire()
         return match
 

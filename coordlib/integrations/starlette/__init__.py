@@ -1,8 +1,10 @@
 """
-Starlette and FastAPI.
+The patches of Starlette and FastAPI.
 
-`errors` notices the exceptions that become responses, and `background` makes background tasks wait for the commit, with
-the help of `sessions`. `threads` keeps a joined request from waiting for the worker threads of other requests.
+* `errors` reports to the current transaction the exceptions that become responses.
+* `background` makes background tasks wait for the commit.
+* `sessions` reopens a request's SQLAlchemy sessions for the background tasks that run after it.
+* `threads` keeps a request that holds database rows from waiting for the worker threads of other requests.
 """
 
 from typing import Final

@@ -2,8 +2,9 @@
 Making the background tasks of Starlette and FastAPI wait for the commit of the transaction that created them.
 
 Starlette runs a request's background tasks after it has sent the response, and before FastAPI closes the dependencies
-with `yield`. If the request has joined a caller's transaction, the outcome is not known yet at that point. So we patch
-`BackgroundTask`: a task remembers its transaction when it is created, and runs only if that transaction commits.
+with `yield`. A *joined* request runs in the transaction of its *caller*, the process that sent it. The caller commits
+only after it has the response, so the outcome is not known yet when the tasks would run. So we patch `BackgroundTask`:
+a task remembers its transaction when it is created, and runs only if that transaction commits.
 
 A task runs in one of two places:
 
@@ -13,6 +14,13 @@ A task runs in one of two places:
   or the release of a lock, may depend on the application returning first. See `_wait_in_request` and `_DetachedTasks`.
 
 A task that was created in `with coordlib.independent():` is *independent*, and runs whatever the outcome is.
+
+A task remembers its transaction in the attribute `_coordlib_outcome`, which has three states:
+
+* An `_Outcome`: the task was created in a transaction, and depends on it.
+* None: the task was created in a joined request, but is independent.
+* Absent: the task was created elsewhere, or has been called before. It depends on the transaction that calls it if
+  there is one.
 
 In this module, a `Scope` is coordlib's state of a transaction. The ASGI scope is always called `asgi_scope`.
 """
@@ -134,6 +142,7 @@ def _wrap_call(call: Function) -> Function:
 )
 def _wrap_call_all(call: Function) -> Function:
     async def call_all(task_list: Any, /, *arguments: Any, **options: Any) -> None:
+        # Once a joined request has responded, its transaction's block has ended, and only `request` still refers to it.
         scope = innermost_scope() or current_context.get().request
         await call(task_list, *arguments, **options)
         if scope in _detached:
@@ -155,7 +164,7 @@ def _subscribe_to_outcome(task: Any) -> _Outcome | None:
 
 
 def _take_outcome(task: Any) -> _Outcome | None:
-    """Return the outcome that this call of `task` depends on, or None if the task is independent."""
+    """Return the outcome that this call of `task` depends on, if any, and make the task forget it for later calls."""
     if "_coordlib_outcome" not in vars(task):
         # The task was created outside any transaction, or is being reused, so it belongs to the current transaction.
         return _subscribe_to_outcome(task)
@@ -185,7 +194,7 @@ async def _run_or_detach(start: _TaskCall, outcome: _Outcome | None) -> None:
 
 
 async def _wait_in_request(outcome: _Outcome) -> bool:
-    """Wait for the outcome if that holds nothing up. Return True if the task can now run in the request."""
+    """Wait for the outcome, unless waiting here could delay the commit. Return True if the outcome is now known."""
     request = _request.get()
     if request is None:
         # The application has begun the transaction itself, and may end it only after this call has returned.
@@ -207,8 +216,8 @@ async def _run_if_committed(start: _TaskCall, outcome: _Outcome | None) -> None:
         if not is_committed:
             return
     if not is_deferring():
-        # Leave for the rest of the request, and not only for the task, because a dependency with `yield` may still
-        # commit what the task has written.
+        # No transaction is pending any more. `IndependentBlock` would hide the finished one from the task alone. Leave
+        # it for the rest of the request too, because a dependency with `yield` may still commit the task's writes.
         leave_finished_transactions()
     with IndependentBlock():
         await start()
@@ -240,7 +249,7 @@ class _DetachedTasks:
 
     def __init__(self, scope: Scope, sessions: list[RequestSession]) -> None:
         self._queue: list[_TaskCall] = []
-        self._list_lengths: dict[Any, int] = {}  # see `note_end_of_list`
+        self._list_lengths: dict[Any, int] = {}  # by `BackgroundTasks` object; see `note_end_of_list`
         self._scope = scope
         self._sessions = sessions
         self._uploads = _take_uploads()
@@ -260,7 +269,8 @@ class _DetachedTasks:
         self._list_lengths[task_list] = len(task_list.tasks)
 
     async def _run_and_log(self) -> None:
-        hold_references.set(())  # this context is a copy of the request's, but does not hold the request's locks
+        # This asyncio task has a copy of the request's context, which lists the request's locks. It does not hold them.
+        hold_references.set(())
         try:
             with _logging_cancellation(), IndependentBlock(), _new_activity(self._scope):
                 await self._run_after_request()
@@ -270,10 +280,11 @@ class _DetachedTasks:
             del _detached[self._scope]
 
     async def _run_after_request(self) -> None:
+        """Wait for the end of the request and for the outcome, and run the tasks with the request's resources."""
         request = _request.get()
         if request is not None:
             await request.finished.wait()
-            _request.set(None)
+            _request.set(None)  # a task that these tasks add no longer belongs to a joined request
 
         closed_sessions = []
         for session in self._sessions:
@@ -286,7 +297,7 @@ class _DetachedTasks:
             if is_committed:
                 for session in closed_sessions:
                     await resources.enter_async_context(session.reopened())
-            # Do this even after an abort, for the independent tasks. Each of the others checks its own outcome.
+            # Go through the queue even after an abort, for the independent tasks. The others check their own outcome.
             for run in self._queue:
                 await run()
             await self._run_added_tasks()
@@ -319,6 +330,7 @@ def _take_uploads() -> AsyncExitStack:
         return AsyncExitStack()
     if not isinstance(request.asgi_scope.get("app"), fastapi.FastAPI):
         return AsyncExitStack()
-    attributes = SimpleNamespace(**request.asgi_scope)  # `read` looks for an attribute, and not for a key
+    # FastAPI keeps its exit stack under a key of the ASGI scope, but `UPLOADS.read` looks for an attribute.
+    attributes = SimpleNamespace(**request.asgi_scope)
     stack: AsyncExitStack = UPLOADS.read(attributes, default=AsyncExitStack())
     return stack.pop_all()

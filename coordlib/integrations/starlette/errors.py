@@ -1,4 +1,13 @@
-"""The exceptions that Starlette turns into responses. See `coordlib.integrations.views`."""
+"""
+Reporting to the current transaction the exceptions that Starlette turns into responses.
+
+Otherwise the transaction would see only the response, and could commit a half-finished request. See
+`coordlib.integrations.views`.
+
+Two of Starlette's middlewares hold the application's exception handlers. When a request passes through one of them in a
+transaction, we replace its handlers with wrappers that report the exception first. The wrappers then stay in place, and
+report nothing for a request that has no transaction.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +38,8 @@ SERVER_HANDLER: Final = _handlers("starlette.middleware.errors", "ServerErrorMid
 def install() -> None:
     """Install the patches, and check that Starlette's middlewares have the attributes that those rely on."""
     ERRORS.install()
-    # Only instances have these attributes. Check them now, so that a misfit shows before the first transaction.
+    # Only instances have these attributes, so create some. If `read` misses an attribute, it records that this version
+    # of Starlette is unsupported, which then shows before the first transaction instead of in the middle of one.
     routes = ExceptionMiddleware(Router())
     server = ServerErrorMiddleware(Router())
     STATUS_HANDLERS.read(routes)
@@ -48,6 +58,7 @@ class _ReportingHandler:
         if inspect.iscoroutinefunction(self._handler):
             return await self._handler(request, error)
         response = await run_in_threadpool(self._handler, request, error)
+        # `iscoroutinefunction` does not recognise every async handler, such as an object with an async `__call__`.
         if inspect.isawaitable(response):
             return await response
         return response

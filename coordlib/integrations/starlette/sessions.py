@@ -1,10 +1,13 @@
 """
-Reopening the SQLAlchemy sessions of a request for the background tasks that run after it. See `background`.
+Reopening the SQLAlchemy sessions of a request for the background tasks that run after it.
 
-In a plain request, the tasks run before a dependency commits and closes its session. A detached task runs later, and
-would find the session closed. Unlike a closed file, a closed session raises no error. It would ignore changes to its
-former objects, and would write without the request's *tenant*, which is the schema map and the database settings that
-the request has selected on its connection. So we record the objects and the tenant, and restore them for the tasks.
+In a *plain* request, which has no coordlib transaction, the tasks run before a FastAPI dependency commits and closes
+its session. A task that has to wait for a commit may be *detached* by the module `background`, which means that it runs
+after the request, and would find the session closed.
+
+Unlike a closed file, a closed session raises no error. It would ignore changes to its former objects, and would write
+without the request's *tenant*. By that we mean the schema map and the database settings with which the request has
+selected one customer's data on its connection. So we record the objects and the tenant, and restore them for the tasks.
 
 Invariant: a task finds the session as the handler left it, or gets `UsageError` from its first statement.
 """
@@ -35,7 +38,12 @@ from coordlib.sql.statements import UNKNOWN_SETTING
 __all__ = ["RequestSession"]
 
 _registries: Final[WeakKeyDictionary[Session, ScopedRegistry[Any] | None]] = WeakKeyDictionary()
-"""The sessions that are being watched, each with the `scoped_session` that has removed it, if any."""
+"""
+The sessions between `RequestSession.watch` and `end_request`.
+
+A *registry* is where a `scoped_session` keeps its current session. The value is the registry from which the request has
+removed the session, or None if it has not done so.
+"""
 
 
 class _Tenant(NamedTuple):
@@ -57,7 +65,7 @@ class RequestSession:
         self._session = session
         self._async_session = async_session(session)  # the AsyncSession that wraps it, if any
         self._objects = list(session)
-        self._identity_map = session.identity_map  # close() replaces it
+        self._identity_map = session.identity_map  # close() replaces this object, which is how we detect a close
         self._tenants: dict[Engine, _Tenant] = {}
         self._registry: ScopedRegistry[Any] | None = None
         self._was_committed = False
@@ -86,7 +94,7 @@ class RequestSession:
 
     @asynccontextmanager
     async def reopened(self) -> AsyncIterator[None]:
-        """Give the session its objects and its tenant back for the block, and then end it as the request did."""
+        """Give the session its objects and its tenant back for the block, and close it again afterwards."""
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._call, Session.close)
             event.listen(self._session, "after_begin", self._select_tenant)
@@ -97,6 +105,7 @@ class RequestSession:
                 stack.callback(self._registry.clear)
             self._add_former_objects()
             yield
+            # The request committed the session at its end. In a plain request, that would include the tasks' writes.
             if self._was_committed and self._session.in_transaction():
                 await self._call(Session.commit)
 
@@ -112,12 +121,14 @@ class RequestSession:
         if tenant is None:
             return
         if tenant.settings is None:
-            connection.invalidate()  # in case the task catches the error
+            connection.invalidate()  # so that a task that catches the error cannot continue without its tenant
             raise UsageError(
                 "this background task runs after its request has closed the session, whose connection may have had "
                 "settings that coordlib cannot restore. Open and configure a new session in the task"
             )
-        del self._tenants[connection.engine]  # only once, because in a plain request it would also end at a commit
+        # Restore the tenant only for the session's first database transaction. In a plain request, the task would also
+        # lose the tenant at a commit.
+        del self._tenants[connection.engine]
         if tenant.schemas:
             connection.execution_options(schema_translate_map=tenant.schemas)
         if tenant.settings:
@@ -136,9 +147,11 @@ class RequestSession:
 def _tenant_of(connection: Connection) -> _Tenant:
     """Return the tenant that is selected on `connection`. This may run a query."""
     schemas = connection.get_execution_options().get("schema_translate_map")
-    checkout = checkout_of(connection)
+    checkout = checkout_of(connection)  # coordlib's wrapper of a pooled connection, which notes changes to settings
     if checkout is None:
         return _Tenant(schemas, {})
+    # Read the settings only from PostgreSQL, only while the session has unfinished work on this connection, and only if
+    # we know the name of every setting that the request has changed. `UNKNOWN_SETTING` stands for one that we do not.
     is_postgresql = connection.dialect.name == "postgresql"
     if is_postgresql and checkout.has_work and UNKNOWN_SETTING not in checkout.setting_names:
         names = sorted({"search_path", "role", *checkout.setting_names})

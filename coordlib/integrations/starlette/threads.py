@@ -3,8 +3,11 @@ Giving a request that holds database rows its own worker threads in Starlette an
 
 These frameworks run blocking code through AnyIO, where all requests share one limit on the number of threads. If all
 of those threads were waiting for rows that one request holds, that request could never get a thread to finish its work.
-So it gets a `CapacityLimiter` of its own. This applies to a request that has joined a transaction, and to a plain
-request that holds rows of a locked table.
+So it gets a `CapacityLimiter` of its own, which allows as many threads as the shared one. This applies in two cases:
+
+* The request has *joined* a transaction, which means that it runs in the transaction of the process that sent it.
+* The request holds rows of a *locked table*, which is one whose rows coordlib locks before they are read. A
+  `LockingBlock` stands for such a request. See `coordlib.databases.row_locks`.
 """
 
 from __future__ import annotations
@@ -52,7 +55,8 @@ def serving(scope: Mapping[str, Any], has_responded: Callable[[], bool]) -> Iter
     """
     limiter = CapacityLimiter(current_default_thread_limiter().total_tokens)
     token = _threads.set(_OwnThreads(limiter, running_loop(), has_responded))
-    # A test client, which sets no `spec_version`, delivers the response only after the application has returned.
+    # Background tasks may only wait for the commit inside the request if the caller already has the response. A test
+    # client delivers the response only after the application has returned. Unlike a server, it sets no `spec_version`.
     is_server = "spec_version" in scope.get("asgi", ())
     try:
         with joined_request(scope, lambda: is_server and has_responded()):
