@@ -47,22 +47,22 @@ QUEUE_CLASSES: Final = {"celery": "Celery", "dramatiq": "Broker", "huey": "Huey"
 # must inherit the mark of their class, and because a set would confuse two RQ queues that have the same name.
 _MARK: Final = "_coordlib_is_independent"
 
-_decided: Final[dict[str, bool]] = {}  # the libraries with a choice, and whether their tasks are deferred
+_defers_by_library: Final[dict[str, bool]] = {}  # has an entry for each library with a choice
 _early_steps: Final[set[str]] = set()  # the methods that `warn_of_early_step` has already reported
 
 
 def record_choice(library: str, *, defers: bool) -> None:
     """Record the application's choice for `library`. Marking one queue as independent does not undo a deferral."""
-    _decided[library] = defers or is_deferred(library)
+    _defers_by_library[library] = defers or is_deferred(library)
 
 
 def is_deferred(library: str) -> bool:
     """Return True if the application has passed `library` to `coordlib.defer_until_commit`."""
-    return _decided.get(library, False)
+    return _defers_by_library.get(library, False)
 
 
 def has_choice(library: str) -> bool:
-    return library in _decided
+    return library in _defers_by_library
 
 
 def mark_as_independent(target: object) -> bool:

@@ -32,8 +32,10 @@ EXPIRY_BYTES = _RECORD.size + _NAME_SIZE.size  # the size of an entry, excluding
 
 # A key of the ordered table is a section, then a deadline or a session, and then a place.
 _ORDER = struct.Struct(">BQ")
+
+# The sections of the ordered table.
 _URGENT = 0
-_TIME = 1
+_NOT_URGENT = 1
 _SESSION = 2
 
 
@@ -108,7 +110,7 @@ class ExpiryIndex:
         """Return the section in which the deadline of `place` is listed."""
         (size,) = _NAME_SIZE.unpack_from(place)
         name = place[_NAME_SIZE.size : _NAME_SIZE.size + size]
-        return _URGENT if name in self._urgent else _TIME
+        return _URGENT if name in self._urgent else _NOT_URGENT
 
     def count_of(self, session: int) -> int:
         """Return the number of ephemeral keys that belong to `session`."""
@@ -135,7 +137,7 @@ class ExpiryIndex:
         """
         # The end of a range is exclusive, so add 1 to include the keys that expire exactly at `now_ms`.
         urgent = self._places(_ORDER.pack(_URGENT, 0), _ORDER.pack(_URGENT, now_ms + 1))
-        others = self._places(_ORDER.pack(_TIME, 0), _ORDER.pack(_TIME, now_ms + 1))
+        others = self._places(_ORDER.pack(_NOT_URGENT, 0), _ORDER.pack(_NOT_URGENT, now_ms + 1))
         return list(islice(chain(urgent, others), limit))
 
     def first_ms(self) -> int | None:
@@ -143,7 +145,7 @@ class ExpiryIndex:
         if not len(self._order):
             return None
         deadlines: list[int] = []
-        for section in (_URGENT, _TIME):
+        for section in (_URGENT, _NOT_URGENT):
             first = next(self._order.items(bytes([section]), bytes([section + 1])), None)
             if first is not None:
                 entry, _ = first

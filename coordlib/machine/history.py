@@ -57,13 +57,15 @@ DATE_MS: Final = 1
 KEY: Final = 2
 NEW_RECORD: Final = 3  # None if the key was deleted
 OLD_RECORD: Final = 4  # None if the key was absent
-PREVIOUS: Final = 5  # the serial number of the key's previous change, or -1
+PREVIOUS: Final = 5  # the serial number of the key's previous change, or `_NO_CHANGE`
 ELAPSED_MS: Final = 6  # the cluster's elapsed time, from which the age of the change is measured
 
 # The measured memory cost of a change, excluding its key and old record.
 CHANGE_OVERHEAD_BYTES: Final = 2 * ENTRY_OVERHEAD_BYTES
 
-_FREED: Final[ChangeFields] = (0, 0, b"", None, None, -1, 0)  # takes the place of a change that has been freed
+_NO_CHANGE: Final = -1  # in place of a serial number, and lower than any real one
+_NOT_CALLED: Final = -1  # see `History._sorted_count`
+_FREED: Final[ChangeFields] = (0, 0, b"", None, None, _NO_CHANGE, 0)  # takes the place of a change that has been freed
 LOOKAHEAD: Final = 1000  # changes that `History.versions` scans forwards; takes about 0.05 ms
 REWOUND_MAX: Final = 4096  # changes in one step of a `Rewind`
 DROPS_MAX: Final = 512  # changes dropped by one command; takes about 0.2 ms
@@ -100,14 +102,14 @@ class _SortedKeys:
         self._block_maxima = [max(self._numbers[at : at + self._BLOCK]) for at in range(0, len(keys), self._BLOCK)]
 
     def newest(self, start: bytes, stop: bytes | None) -> int:
-        """Return the number of the newest change with start <= key < stop, or -1 if there is none."""
+        """Return the number of the newest change with start <= key < stop, or `_NO_CHANGE` if there is none."""
         begin = bisect_left(self._keys, start)
         end = len(self._keys) if stop is None else bisect_left(self._keys, stop)
         # The blocks from `first_block` up to `end_block` lie entirely within the range.
         first_block = begin // self._BLOCK + 1
         end_block = end // self._BLOCK
         if first_block >= end_block:
-            return max(self._numbers[begin:end], default=-1)
+            return max(self._numbers[begin:end], default=_NO_CHANGE)
         edges = self._numbers[begin : first_block * self._BLOCK] + self._numbers[end_block * self._BLOCK : end]
         return max(edges + self._block_maxima[first_block:end_block])
 
@@ -171,10 +173,10 @@ class History:
         self._replicated_start = 0
         self._base_number = 0  # the serial number of the first slot in the list
         self._last_numbers: dict[bytes, int] = {}  # the serial number of each key's last change
-        # A cache for `has_changed`: the sorted keys of the newest `_sorted_count` changes. The count is -1 if that
-        # method has not been called since the last change.
+        # A cache for `has_changed`: the sorted keys of the newest `_sorted_count` changes. The count is `_NOT_CALLED`
+        # if that method has not been called since the last change.
         self._sorted = _NO_KEYS
-        self._sorted_count = -1
+        self._sorted_count = _NOT_CALLED
 
     def configure(self, changes_max: int, age_ms_max: int) -> None:
         """Set the retention limits. Changes that exceed the new limits are dropped later, not by this call."""
@@ -206,13 +208,13 @@ class History:
         changes = self._changes
         last = self._last_numbers
         number = self._base_number + len(changes)
-        change = (revision, date_ms, key, new, old, last.get(key, -1), elapsed_ms)
+        change = (revision, date_ms, key, new, old, last.get(key, _NO_CHANGE), elapsed_ms)
         changes.append(change)
         last[key] = number
         self.count += 1
-        if self._sorted_count >= 0:
+        if self._sorted_count != _NOT_CALLED:  # the cache of `has_changed` is now out of date
             self._sorted = _NO_KEYS
-            self._sorted_count = -1
+            self._sorted_count = _NOT_CALLED
         size = _size_of(change)
         self.size_bytes += size
         return size
@@ -274,8 +276,8 @@ class History:
             return
         if stop == start + b"\0":
             # The range holds only the key `start`, whose last change shows whether there is anything to find.
-            number = self._last_numbers.get(start, -1)
-            if number < 0 or self._changes[number - self._base_number][REVISION] <= revision:
+            number = self._last_numbers.get(start, _NO_CHANGE)
+            if number == _NO_CHANGE or self._changes[number - self._base_number][REVISION] <= revision:
                 return
         changes = self._changes
         for position in range(self.first_after(revision) - self._base_number, len(changes)):
@@ -291,7 +293,7 @@ class History:
         The first call since the map last changed simply scans the changes. But a transaction may check thousands of
         ranges, so the second call sorts the changed keys, and later calls search those by bisection.
         """
-        if self._sorted_count < 0:
+        if self._sorted_count == _NOT_CALLED:
             self._sorted_count = 0
             return next(self.since(revision, start, stop), None) is not None
         first = self.first_after(revision)
@@ -333,7 +335,7 @@ class History:
             at: If given, omit versions that are newer than this revision.
         """
         record = present  # the key's record after the change with the serial number `number`
-        number = self._last_numbers.get(key, -1)
+        number = self._last_numbers.get(key, _NO_CHANGE)
         first_number = self._base_number + self._overflow_start
         if at is not None:
             # Walking back from the key's last change is slow if it has changed often since `at`. So first look a short

@@ -52,7 +52,7 @@ class _ResultTimeout(UsageError, exceptions.TimeoutError):  # type: ignore[misc]
     """
 
 
-class _Task(NamedTuple):
+class _OutgoingTask(NamedTuple):
     """The arguments of a call of `Celery.send_task`."""
 
     app: Celery
@@ -60,7 +60,7 @@ class _Task(NamedTuple):
     options: dict[str, Any]
 
 
-_sending: Final[ContextVar[_Task | None]] = ContextVar("coordlib_celery_task", default=None)
+_sending: Final[ContextVar[_OutgoingTask | None]] = ContextVar("coordlib_celery_task", default=None)
 """The task that is being sent, if it has to wait for the commit."""
 
 _UNIQUE_TASK_MODULES: Final = ("celery_once.tasks", "celery_singleton.singleton")
@@ -125,7 +125,7 @@ def _wrap_send_task(send: Function) -> Function:
                     return send(app, name, *arguments, **options)
             if should_defer(app):
                 _warn_of_overrides(task)
-        deferred_task = _Task(app, name, options) if should_defer(app) else None
+        deferred_task = _OutgoingTask(app, name, options) if should_defer(app) else None
         with setting(_sending, deferred_task):
             return send(app, name, *arguments, **options)
 

@@ -29,10 +29,12 @@ __all__ = ["install"]
 
 ERRORS: Final = PatchSet(STARLETTE, When.TRANSACTION)
 
-_handlers: Final = partial(PrivateName, STARLETTE, reason="Holds exception handlers, which are wrapped.")
-STATUS_HANDLERS: Final = _handlers("starlette.middleware.exceptions", "ExceptionMiddleware._status_handlers")
-EXCEPTION_HANDLERS: Final = _handlers("starlette.middleware.exceptions", "ExceptionMiddleware._exception_handlers")
-SERVER_HANDLER: Final = _handlers("starlette.middleware.errors", "ServerErrorMiddleware.handler")
+_handler_attribute: Final = partial(PrivateName, STARLETTE, reason="Holds exception handlers, which are wrapped.")
+STATUS_HANDLERS: Final = _handler_attribute("starlette.middleware.exceptions", "ExceptionMiddleware._status_handlers")
+EXCEPTION_HANDLERS: Final = _handler_attribute(
+    "starlette.middleware.exceptions", "ExceptionMiddleware._exception_handlers"
+)
+SERVER_HANDLER: Final = _handler_attribute("starlette.middleware.errors", "ServerErrorMiddleware.handler")
 
 
 def install() -> None:

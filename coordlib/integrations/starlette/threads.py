@@ -41,12 +41,12 @@ class _OwnThreads(NamedTuple):
 
 _threads: ContextVar[_OwnThreads | None] = ContextVar("coordlib_thread_limiter", default=None)
 
-_locking_threads: Final[WeakKeyDictionary[LockingBlock, dict[object, CapacityLimiter]]] = WeakKeyDictionary()
+_limiters_by_block: Final[WeakKeyDictionary[LockingBlock, dict[object, CapacityLimiter]]] = WeakKeyDictionary()
 """The limiters of each request that holds rows of a locked table, by event loop."""
 
 
 @contextmanager
-def serving(scope: Mapping[str, Any], has_responded: Callable[[], bool]) -> Iterator[None]:
+def serving(asgi_scope: Mapping[str, Any], has_responded: Callable[[], bool]) -> Iterator[None]:
     """
     Serve a request that has joined a transaction. `ASGIMiddleware` calls the application in this block.
 
@@ -57,9 +57,9 @@ def serving(scope: Mapping[str, Any], has_responded: Callable[[], bool]) -> Iter
     token = _threads.set(_OwnThreads(limiter, running_loop(), has_responded))
     # Background tasks may only wait for the commit inside the request if the caller already has the response. A test
     # client delivers the response only after the application has returned. Unlike a server, it sets no `spec_version`.
-    is_server = "spec_version" in scope.get("asgi", ())
+    is_server = "spec_version" in asgi_scope.get("asgi", ())
     try:
-        with joined_request(scope, lambda: is_server and has_responded()):
+        with joined_request(asgi_scope, lambda: is_server and has_responded()):
             yield
     finally:
         _threads.reset(token)
@@ -71,7 +71,7 @@ def serving(scope: Mapping[str, Any], has_responded: Callable[[], bool]) -> Iter
     reason="Keeps a request that holds rows from waiting for the threads of other requests, which may wait for them.",
     is_essential=False,
 )
-def _with_own_limiter(run_sync: Function) -> Function:
+def _wrap_run_sync(run_sync: Function) -> Function:
     async def run(*arguments: Any, limiter: CapacityLimiter | None = None, **options: Any) -> Any:
         limiter = limiter or _limiter_while_joined() or _limiter_while_locking()
         return await run_sync(*arguments, limiter=limiter, **options)
@@ -92,5 +92,5 @@ def _limiter_while_locking() -> CapacityLimiter | None:
     block = current_block.get()
     if block is None or not block.holds_rows:
         return None
-    limiters = _locking_threads.setdefault(block, {})
+    limiters = _limiters_by_block.setdefault(block, {})
     return limiters.setdefault(running_loop(), CapacityLimiter(current_default_thread_limiter().total_tokens))
