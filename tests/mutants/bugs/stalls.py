@@ -29,7 +29,11 @@ MUTANTS = (
         "leader-does-not-pause-after-a-stall",
         "each hop of a keep-alive waits for a disk, until holders give up their locks",
         _SLOW_DISKS + "test_large_writes_and_their_snapshots_cost_no_lock",
-        [Edit("coordlib.raft.leader:LeaderState.pause_after", ">= timeout:", ">= timeout and not _mutant_hit():")],
+        [
+            Edit(
+                "coordlib.raft.leader:LeaderState.pause_after", ">= timeout and", ">= timeout and not _mutant_hit() and"
+            )
+        ],
     ),
     Mutant(
         "snapshot-continues-during-an-election",
