@@ -1,9 +1,13 @@
 """
-A hybrid logical clock (Kulkarni et al. 2014), which provides the timestamps of writes.
+A hybrid logical clock (Kulkarni et al. 2014), which provides the timestamps of writes to eventual maps.
+
+A *time* on this clock is one integer, with milliseconds since 1970 in its high bits and a counter in its low bits. The
+counter orders the writes within a millisecond.
 
 The clock starts from the wall clock and then advances with a monotonic clock, so it is unaffected by wall-clock jumps.
-The node corrects it when it disagrees with other clocks (`coordlib.node.gossip`). A correction may move it backwards,
-which is safe because a stamp is always later than the stamps that its writer has seen for that key.
+`coordlib.node.gossip` corrects it when it disagrees with the clocks of other nodes. A correction may move it backwards.
+That is safe, because timestamps are only compared between writes to the same key, and `HybridClock.time` always returns
+a later time than the one that the key already has.
 """
 
 from __future__ import annotations
@@ -38,7 +42,7 @@ class HybridClock:
     def __init__(self, monotonic_ms: Callable[[], int], wall_ms: int) -> None:
         self._monotonic_ms = monotonic_ms
         self._offset_ms = wall_ms - monotonic_ms()
-        self._last = 0
+        self._last = 0  # the clock's time at the latest call of `time`
 
     def now_ms(self) -> int:
         """Return the current time in milliseconds since 1970."""
@@ -50,9 +54,10 @@ class HybridClock:
 
     def time(self, seen: int) -> int:
         """
-        Return a timestamp for a new write, which is later than the timestamp `seen`.
+        Return a timestamp for a new write to a key, which is later than `seen`, the key's current timestamp.
 
-        If `seen` is far in the future, it only affects this result and does not advance the clock.
+        If `seen` is far in the future, it only affects this result and does not advance the clock. So one node with a
+        wrong clock does not drag the clocks of the others along.
         """
         self._last = max(self.now_ms() << _COUNTER_BITS, self._last + 1)
         return max(self._last, seen + 1)
@@ -61,4 +66,5 @@ class HybridClock:
         """Move the clock forwards by `error_ms`, or backwards if it is negative."""
         self._offset_ms += error_ms
         if error_ms < 0:
-            self._last = 0  # stamps of other keys need not be later than the last one
+            # Otherwise, `time` would keep counting from the wrong, later time until the clock had caught up with it.
+            self._last = 0

@@ -1,7 +1,14 @@
 """
 A replica's change log, which lists its keys in the order of their last change.
 
-Other replicas read it from a cursor.
+A *replica* is one process's copy of the eventual maps. Each change to it appends a *row* with the next number, and
+drops the key's previous row. Another replica remembers the last number that it has received, and asks for the rows
+after it. For example, after changes to the keys a, b and a, the log has the rows (2, b) and (3, a).
+
+A *run* is one lifetime of a process, and is identified by a random number. Row numbers only have a meaning together
+with the run that assigned them.
+
+The rows are kept in *segments* of limited size, so that the space of dropped rows can be freed in short steps.
 """
 
 from __future__ import annotations
@@ -27,7 +34,7 @@ class Place(NamedTuple):
 class KeyChange(NamedTuple):
     """The new state of a key, in the form in which it is stored and sent to other replicas."""
 
-    map: bytes  # one byte for its strategy, then its name
+    map: bytes  # the map's id: one byte for its merge strategy, then its name
     key: bytes
     state: bytes
 
@@ -38,7 +45,7 @@ class Row(NamedTuple):
     number: int
     map: bytes
     key: bytes
-    source: Place | None  # where this exact state came from, or None if it was produced here
+    source: Place | None  # the place in another replica's log that this state came from, or None if it arose here
 
 
 def name_of(map_id: bytes) -> bytes:
@@ -48,9 +55,10 @@ def name_of(map_id: bytes) -> bytes:
 
 class _Segment:
     """
-    A block of log rows.
+    A block of consecutive log rows.
 
-    They are stored in columns, because a million small objects would slow the garbage collector.
+    Each field of the rows has an array or a list of its own, because a million small objects would slow the garbage
+    collector. A dropped row keeps its position until `compact` is called.
     """
 
     __slots__ = ("keys", "live", "maps", "numbers", "runs", "source_numbers")
@@ -59,8 +67,9 @@ class _Segment:
         self.live = 0  # the number of rows that have not been dropped
         self.numbers = array("Q")
         self.maps: list[bytes] = []
-        self.keys: list[bytes | None] = []  # None if the key has a later row
-        self.runs = array("Q")  # the source's run, or 0 for a local change
+        self.keys: list[bytes | None] = []  # None marks a row that has been dropped
+        # The two fields of `Row.source`. A run of 0 stands for a source of None.
+        self.runs = array("Q")
         self.source_numbers = array("Q")
 
     def compact(self) -> None:
@@ -118,7 +127,7 @@ class ChangeLog:
             return  # the last segment is compacted when it is full
         if not segment.live:
             del self._segments[index], self._firsts[index]
-        elif 2 * segment.live <= len(segment.keys):
+        elif 2 * segment.live <= len(segment.keys):  # at least half of its rows have been dropped
             segment.compact()
 
     def after(self, number: int, names: Container[bytes] | None = None, up_to: int | None = None) -> Iterator[Row]:
@@ -145,7 +154,12 @@ class ChangeLog:
                     yield Row(segment.numbers[index], id, key, source)
 
     def end_of_scan(self, number: int, rows: int) -> int:
-        """Return the row number that a scan reaches if it starts after `number` and passes about `rows` rows."""
+        """
+        Return the row number that a scan reaches if it starts after `number` and passes about `rows` rows.
+
+        A caller passes the result to `after` as `up_to`, to limit the time spent on skipping the rows of other maps.
+        The scan ends at the end of a segment, and each segment counts as `SEGMENT_COST_ROWS` further rows.
+        """
         for index in range(self._segment_index(number + 1), len(self._segments) - 1):
             rows -= len(self._segments[index].keys) + SEGMENT_COST_ROWS
             if rows <= 0:
@@ -153,4 +167,5 @@ class ChangeLog:
         return self.last
 
     def _segment_index(self, number: int) -> int:
+        """Return the index of the segment that would contain `number`, or 0 if that number precedes all segments."""
         return max(0, bisect_right(self._firsts, number) - 1)

@@ -1,14 +1,29 @@
 """
 A process's local copy of the eventual maps, which serves all of its reads and writes.
 
-The replica numbers its changes consecutively. Another replica requests all changes after the last number that it has
-received, and merges them (`coordlib.node.gossip`). Only the latest change of each key is kept, so a replica that was
-offline receives each key once.
+`coordlib.api.maps.eventual` reads and writes this *replica* for the application, and `coordlib.node.gossip` exchanges
+its changes with other replicas. The replica numbers its changes consecutively. Another replica requests all changes
+after the last number that it has received, and merges them. Only the latest change of each key is kept, so a replica
+that was offline receives each key once.
 
-The *state* of a key is a byte string that holds its value and what is needed to merge it (see `strategies`). A key is
-*live* if its state holds a value. Deleting a key leaves a state without a value, called a *tombstone*, which is
-forgotten after a few days (see `coordlib.node.gossip.horizon`). If tombstones use too much memory, those of expired
-keys are forgotten sooner (see `forget_expired`).
+The terms are:
+
+* A map's *strategy* is its rule for merging concurrent writes, such as last-writer-wins (see `strategies`).
+* The *state* of a key is a byte string that holds its value and what is needed to merge it, including the *stamp*, or
+  timestamp, of its latest write. A key is *live* if its state holds a value.
+* A *tombstone* is the state of a deleted or expired key. It keeps an older write that arrives late from bringing the
+  key back, and is *forgotten* after a few days. If tombstones use too much memory, those of expired keys are forgotten
+  sooner (see `forget_expired`).
+* The *horizon* is a time before which tombstones may have been forgotten. `coordlib.node.gossip.horizon` advances it.
+* A replica *resyncs* if it was out of touch for so long that it may have missed a deletion whose tombstone is
+  forgotten. It merges everything that a peer has, and then deletes its old keys that the peer did not send (see
+  `sweep`).
+* A *run* is one lifetime of a process, identified by a random number.
+* A *member* is a node of the cluster, and has all maps. A *client* has only those that it has opened, and exchanges
+  changes with one member.
+
+A signal handler can interrupt a write at any point, and can raise or write in turn. So the maps' `entries` are the only
+source of truth. The log, the timers and the totals are *indexes*, which are rebuilt after such an interruption.
 """
 
 from __future__ import annotations
@@ -29,14 +44,14 @@ from coordlib.quotas import Quotas, exceeded
 
 __all__ = ["OPEN_MAPS_MAX", "Changes", "Contents", "KeyChange", "NumberedState", "Replica", "Usage", "Watcher"]
 
-OPEN_MAPS_MAX: Final = 4096  # per process, because each of its queries lists all of them
+OPEN_MAPS_MAX: Final = 4096  # per process, because a client lists all its maps in each request for changes
 ENTRY_OVERHEAD_BYTES: Final = 300  # the measured memory overhead of a key
 STATE_SIZE_BYTES_MAX: Final = 256 * 1024  # for a state that this process writes
-MERGED_SIZE_BYTES_MAX: Final = 4 << 20  # a larger state could not be sent
-TIME_MAX: Final = 1 << 62  # for a stamp; this leaves room for later ones
+MERGED_SIZE_BYTES_MAX: Final = 4 << 20  # for the result of a merge, because a larger state could not be sent
+TIME_MAX: Final = 1 << 62  # for a received stamp, so that later stamps for its key still fit into 64 bits
 ROWS_MAX: Final = 500  # rows examined per call, so that neither writers nor the receiver are blocked for long
 SKIPPED_ROWS_MAX: Final = 65_536  # rows of other maps skipped per call, which takes a few milliseconds
-EXPIRED_SHARE: Final = 16  # expired keys are remembered while deletions use at most 1/16 of the limit
+EXPIRED_SHARE: Final = 16  # `forget_expired` acts once tombstones use more than 1/16 of the memory limit
 
 
 _ABSENT: Final = (b"", 0)  # the state and change number of a key that has no entry
@@ -131,9 +146,10 @@ class Contents:
         self.count = 0  # live keys
         self.live_bytes = 0
         self.deleted_bytes = 0
-        self.timed: dict[bytes, int] = {}  # key -> its earliest time in `Replica._timers`
+        # For each key that has a timer in `Replica._timers`, the time of the valid one. Its other timers are ignored.
+        self.timed: dict[bytes, int] = {}
         self.watchers: tuple[Watcher, ...] = ()
-        self.was_awaited = False  # the first use in this process has already waited for the keys
+        self.was_awaited = False  # whether this process has already waited for the map's keys to be downloaded
 
     def live(self, key: bytes) -> bytes | None:
         """Return the state of `key`, or None if the key is absent or deleted."""
@@ -156,6 +172,9 @@ class Replica:
     """
     The local copy of all eventual maps. Any thread may write to it, and reads go directly to each map's `Contents`.
 
+    The methods are grouped as follows: the application's writes, the exchange with other replicas and with the disk,
+    expiry and forgetting, the storage of states that all of these share, and watching.
+
     Args:
         run: A number that identifies this run of the process.
         size_bytes_max: The memory limit for live keys. Including deletions, the replica may use twice this amount.
@@ -176,26 +195,33 @@ class Replica:
     ) -> None:
         self.run = run
         self.clock = clock
-        self.maps: dict[bytes, Contents] = {}
+        self.maps: dict[bytes, Contents] = {}  # by map id
         self.log = ChangeLog()
         self.written = 0
         self.horizon_ms = 0
-        self._writes = 0  # writes started; used to detect writes from signal handlers
+
+        # These detect writes that a signal handler has interrupted.
+        self._writes = 0
         self._unfinished = 0  # writes that started but did not return, including those that raised
+
+        # The memory used by live keys and by tombstones.
         self.live_bytes = 0
         self.deleted_bytes = 0
         self.elsewhere = Usage()
+
         self.download_replies = 0
         self.has_news = False
         self.wake: Callable[[], None] = lambda: None
         self.lock = lock
         self._size_bytes_max = size_bytes_max
-        self._past: dict[int, int] = {}  # earlier run -> the last of its changes that this run also has
-        # The deleted keys, oldest first, as (map, key) -> the number of the last change before the deletion.
+        self._past: dict[int, int] = {}  # for each earlier run, the number of its last change that was restored
+
+        # All tombstones, oldest first, as (map id, key) -> the log's last change number when the tombstone was stored.
         self._removed: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
-        # The deleted keys whose values had a time to live, as (map, key) -> `Strategy.last_ms`.
+        # The tombstones that `forget_expired` may discard early, as (map id, key) -> the time after which it may.
         self._expired: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
-        # A heap of (expiry time, map, key, change number). These are plain tuples, because a write may add one.
+        # A heap of (monotonic expiry time, map id, key, change number). These are plain tuples for speed, because any
+        # write may add one.
         self._timers: list[tuple[int, bytes, bytes, int]] = []
 
     # -- the application ---------------------------------------------------------------------------------------
@@ -266,7 +292,8 @@ class Replica:
         """
         Rebuild the replica's indexes if a write was interrupted.
 
-        A signal handler must call this before it releases the lock that the interrupted write holds.
+        A signal handler that closes the cluster releases the lock that the interrupted write holds, because the node
+        thread needs that lock to stop. It must call this first, or that thread would see a half-finished write.
         """
         with self.lock:
             if self._unfinished:
@@ -284,6 +311,7 @@ class Replica:
             ("eventual_size_bytes_max", live_growth, quotas["eventual_size_bytes_max"]),
             ("eventual_total_bytes_max", size - old_size, quotas["eventual_total_bytes_max"]),
         ):
+            # A write that does not increase the usage is allowed even if merges have already exceeded the limit.
             if growth > 0 and used + growth > maximum:
                 raise exceeded(limit, maximum, used + growth)
 
@@ -324,8 +352,9 @@ class Replica:
                 client can detect that it uses the wrong one.
             seen: Maps other replicas' run ids to the last change that the requester has received from each. Changes
                 that the requester already has are omitted.
-            coming: Maps other replicas' run ids to local change numbers. The batch ends before the first change from
-                such a replica that has a higher number, because the requester will soon receive that change directly.
+            coming: Maps other replicas' run ids to change numbers of this replica. If a change came from such a replica
+                and is newer than that number, the requester is expected to receive it directly from there soon. The
+                batch ends before the first such change, so that it is not sent twice.
         """
         rows: list[KeyChange] = []
         up_to = since
@@ -351,7 +380,8 @@ class Replica:
         """
         Return the next rows of `maps` after the change number `since`, and the last change number that they cover.
 
-        If `since` is 0 and the maps are small, the log is not scanned.
+        If `since` is 0 and the maps are small, their rows are built from their entries. That spares a client that opens
+        a small map from waiting for a scan of the whole log.
         """
         if not maps:
             return self.log.after(since), self.log.last
@@ -408,7 +438,8 @@ class Replica:
 
         Args:
             source: The origin of the changes, which is recorded so that they are not sent back there.
-            is_everything: Assign a new change number even to keys whose state does not change.
+            is_everything: True during a resync. Each received key then gets a new change number even if its state does
+                not change, so that `sweep` can tell it from the keys that the sender does not have.
         """
         accepted = 0
         for id, key, state in rows:
@@ -426,13 +457,24 @@ class Replica:
         return accepted
 
     def number_of(self, place: Place) -> int:
-        """Return the change number after which a reader resumes, given its position, which may predate a restart."""
+        """
+        Return the change number after which a reader resumes, given its position, which may predate a restart.
+
+        A restart loses the changes that were not saved, and their numbers are assigned again. So a position in an
+        earlier run only counts up to the last change that was restored from it, and one in an unknown run counts as 0.
+        """
         if place.run == self.run:
             return min(place.number, self.log.last)
         return min(place.number, self._past.get(place.run, 0))
 
     def sweep(self, up_to: int, before_ms: int) -> None:
-        """Delete the live keys whose change number is at most `up_to` and that were written before `before_ms`."""
+        """
+        Finish a resync by deleting the live keys that the peer did not send and that were written before `before_ms`.
+
+        Args:
+            up_to: The last change number before the resync. Every key that the peer sent has a higher number by now.
+            before_ms: The peer's horizon. If the peer lacks an older key, it is taken to have forgotten its deletion.
+        """
         with self.lock:
             old = list(takewhile(lambda row: row.number <= up_to, self.log.after(0)))
             for row in old:
@@ -442,7 +484,7 @@ class Replica:
                 if strategy.is_live(state) and milliseconds_of(strategy.time(state)) < before_ms:
                     self._put(contents, row.key, strategy.drop(state), None)
 
-    # -- time --------------------------------------------------------------------------------------------------
+    # -- expiry and forgetting ---------------------------------------------------------------------------------
 
     @property
     def next_ms(self) -> int | None:
@@ -466,7 +508,8 @@ class Replica:
                     continue  # this timer was superseded by an earlier one
                 del contents.timed[key]
                 state, number = contents.entries.get(key, _ABSENT)
-                is_unchanged = number == timed_number  # otherwise, the new value has its own time to live
+                # If the key has changed since the timer was set, its new value has its own time to live, or none.
+                is_unchanged = number == timed_number
                 if is_unchanged or self._check_expiry(contents, key, state, number):
                     self._store(contents, key, contents.strategy.drop(state), number)
 
@@ -507,7 +550,9 @@ class Replica:
                 contents = self.maps[id]
                 state, _ = contents.entries[key]
                 if contents.strategy.time(state) >= time_of(self.horizon_ms):
-                    # This stamp came from a wrong clock. The deletion still wins over new writes, so treat it as new.
+                    # The stamp is not before the horizon, so it came from a clock that was ahead. A write to a
+                    # forgotten key is only sure to be later than the horizon, and could lose to this tombstone on
+                    # another replica. So keep the tombstone, and treat it as a new change.
                     self._put(contents, key, state, None)
                     continue
                 self._forget(contents, key)
@@ -533,7 +578,7 @@ class Replica:
                     self._forget(self.maps[id], key)
                     forgotten.append((id, key))
                 else:
-                    expired.move_to_end((id, key))
+                    expired.move_to_end((id, key))  # not yet due, so let the tombstones behind it be examined
         return forgotten
 
     def _forget(self, contents: Contents, key: bytes) -> None:
@@ -544,9 +589,10 @@ class Replica:
     # -- states ------------------------------------------------------------------------------------------------
 
     def _contents(self, id: bytes) -> Contents:
+        """Return the map with this id, creating it if necessary. Raise `RemoteProtocolError` if the id is invalid."""
         contents = self.maps.get(id)
         if contents is None:
-            if len(id) < 2 or id[0] not in STRATEGIES:
+            if len(id) < 2 or id[0] not in STRATEGIES:  # an id is a strategy's number and a name that is not empty
                 raise RemoteProtocolError("a map with an unknown strategy: is this node older than the others?")
             contents = Contents(id)
             self.maps[id] = contents
@@ -580,9 +626,9 @@ class Replica:
 
     def _count(self, contents: Contents, key: bytes, state: bytes, last_number: int) -> bool:
         """
-        Add `state` to the memory totals, and track it as a tombstone if it is a deletion.
+        Add `state` to the memory totals, and return True if it is live.
 
-        Return True if the key is live.
+        If it is a tombstone, also queue it to be forgotten once `forget` is called with `last_number` or higher.
         """
         size = _size_of(key, state)
         if contents.strategy.is_live(state):
@@ -613,11 +659,13 @@ class Replica:
         """
         Rebuild the log, timers and totals after an interrupted write.
 
-        Each key has either its old state or its new one.
+        The entries need no repair, because one assignment replaces an entry: each key has either its old state or its
+        new one.
         """
         is_done = False
         while not is_done:
-            with suppress(BaseException):  # another signal; the caller only sees the first one
+            # If another signal handler raises in here, drop its exception and start again.
+            with suppress(BaseException):
                 self._rebuild_indexes()
                 is_done = True
 
@@ -633,7 +681,7 @@ class Replica:
         for number, id, key in rows:
             contents = self.maps[id]
             state, _ = contents.entries[key]
-            self.log.last = max(self.log.last, number - 1)
+            self.log.last = max(self.log.last, number - 1)  # so that the key keeps its number, unless that is taken
             number = self.log.append(id, key)
             contents.entries[key] = state, number
             is_live = self._count(contents, key, state, last)
@@ -641,10 +689,11 @@ class Replica:
                 continue
             counts[id] += 1
             if self._check_expiry(contents, key, state, number):
+                # The value has already expired. A timer for time 0 makes the next call of `expire` remove it.
                 contents.timed[key] = 0
-                heapq.heappush(self._timers, (0, id, key, number))  # `expire` removes it
+                heapq.heappush(self._timers, (0, id, key, number))
         last = max(self.log.last, last)
-        self.written = last
+        self.written = last  # the interrupted write may not have recorded its own number
         self.log.last = last
         for id, count in counts.items():
             self.maps[id].count = count

@@ -1,8 +1,13 @@
 """
 Merge strategies for the keys of eventual maps (state-based CRDTs).
 
-The state of a key is a byte string. `merge` is commutative, associative and idempotent, so replicas that have received
-the same states, in any order and any number of times, end up with identical bytes.
+Each process writes to its own copy of a map, called a *replica*, so two processes can change a key concurrently. The
+map's strategy decides what the key holds once their replicas have exchanged those changes.
+
+The *state* of a key is a byte string with its value and whatever is needed to merge it. `merge` is commutative,
+associative and idempotent, so replicas that have received the same states, in any order and any number of times, end up
+with identical bytes. A state is *live* if it holds a value. Deleting a key leaves a *tombstone*, a state without a
+value, which keeps an older state from bringing the key back.
 
 ========================  ===================================================================================
 last-writer-wins          the value with the latest stamp
@@ -12,8 +17,9 @@ max, min                  the greatest or smallest value
 counter                   a sum
 ========================  ===================================================================================
 
-A *stamp* consists of a time (see `clock`) and the run of the writer's process. Each write gets a later time than any
-that its key had before, so it wins over everything that its writer has seen, regardless of clock skew.
+Each write has a *stamp*, which consists of a time (see `clock`) and the writer's *run*, a random number that identifies
+one lifetime of a process. Each write gets a later time than any that its key had before, so it wins over everything
+that its writer has seen, regardless of clock skew.
 """
 
 from __future__ import annotations
@@ -40,6 +46,7 @@ __all__ = [
 ]
 
 FOREVER_MS: Final = (1 << 62) - 1
+"""The result of `Strategy.last_ms` for a value that never expires."""
 
 
 class Stamp(NamedTuple):
@@ -54,13 +61,16 @@ class Strategy:
     The base class for the rules that encode and merge a map's values.
 
     A key that was never written has the state `b""`.
+
+    There are two ways to make a tombstone. `remove` is for a deletion by the application, which is a new write with a
+    stamp. `drop` is for a value that a replica discards independently, as when it has expired, and needs no stamp.
     """
 
     name: str
 
     def merge(self, a: bytes, b: bytes) -> bytes:
         """
-        Return a state that combines all writes and deletions in `a` and `b`.
+        Return a state that combines all writes and deletions in the local state `a` and the received state `b`.
 
         Raises:
             RemoteProtocolError: One of the arguments is not a valid state for this strategy.
@@ -80,7 +90,12 @@ class Strategy:
         return 0
 
     def last_ms(self, state: bytes) -> int:
-        """Return the time until which this value, or a value that it replaced, may still be live on some replica."""
+        """
+        Return the time until which this value, or a value that it replaced, may still be live on some replica.
+
+        The time is in milliseconds since 1970. After it, a tombstone has no known value left to suppress, so a replica
+        that is short of memory may forget the tombstone early.
+        """
         return FOREVER_MS
 
     def drop(self, state: bytes) -> bytes:
@@ -117,16 +132,19 @@ class LastWriterWins(Strategy):
     """
     The merge strategy that keeps the value with the latest timestamp.
 
-    Each encoded state starts with its timestamp, so states can be compared as bytes.
+    Each encoded state starts with its stamp in big-endian order, so the greater byte string is the later write.
 
-    A merge keeps the later `last_ms` of the two states. After that time, every value that a deletion has overridden has
-    expired, so a replica may forget the deletion independently. If another replica still has the deletion and
-    encounters a longer-lived value, the merged state spreads to all replicas.
+    A merge keeps the later `last_ms` of the two states, even if that is the loser's. For example, suppose that a value
+    with a time to live of an hour is replaced by one that lives for a second. The tombstone of the second value must
+    then be kept for the hour, because a replica that has missed the second write still has the first value. If a
+    replica only learns of such a longer-lived value later, the merge produces a new state, which spreads to all
+    replicas.
     """
 
     name = "last-writer-wins"
 
     def merge(self, a: bytes, b: bytes) -> bytes:
+        # Only `b` needs checking, because `a` is a state that this replica has already accepted.
         if b and (len(b) < _HEAD.size or b[_STATUS.start] > _REMOVED):
             raise RemoteProtocolError("not a state of last-writer-wins")
         winner, loser = (a, b) if a >= b else (b, a)
@@ -145,6 +163,7 @@ class LastWriterWins(Strategy):
         return int.from_bytes(state[_TIME], "big")
 
     def drop(self, state: bytes) -> bytes:
+        # The tombstone keeps the value's stamp, so it wins over that value but loses to any later write.
         time, run, *_ = _HEAD.unpack_from(state)
         return _HEAD.pack(time, run, _REMOVED, 0, self.last_ms(state))
 
@@ -172,13 +191,14 @@ _Values: TypeAlias = dict[tuple[int, int], bytes]  # (run, time) of a write -> i
 
 class Causal(Strategy):
     """
-    A merge strategy that detects concurrent writes.
+    A merge strategy that detects concurrent writes. It implements "keep-all", "set", "max" and "min".
 
-    It stores each value with the `Stamp` of its write, along with the latest stamp seen from each writer.
+    A state has two parts. `values` holds each current value under the stamp of its write. `seen` holds, for each
+    writer, the time of its latest write that this state reflects, even if the value has since been removed.
 
-    When a value is missing from one side of a merge, that side has either not seen the write or has removed the value,
-    and the seen stamps show which. A removal therefore needs no tombstone, and never removes a write that it has not
-    seen.
+    When a value is missing from one side of a merge, that side has either not seen the write or has removed the value.
+    It has removed the value if its `seen` time for that writer has reached the time of the write. So no record of each
+    removed value is needed, and a removal never affects a write that it has not seen.
 
     Source: Bieniusa et al. 2012, "An optimized conflict-free replicated set".
 
@@ -305,9 +325,10 @@ def _is_table(rows: Any, column_types: tuple[type, ...]) -> bool:
 
 def _rank(value: bytes) -> tuple[int, Any, bytes]:
     """
-    Return a sort key that orders numbers before strings, and strings before other values.
+    Return the sort key by which "max" and "min" compare encoded values.
 
-    Ties are broken by encoding.
+    Numbers come before strings, and strings before all other values. Ties are broken by the encoding, so that every
+    replica chooses the same winner.
     """
     decoded = cbor.decode_untrusted(value)
     if type(decoded) in (int, float):
@@ -326,7 +347,7 @@ class _Tally:
 
     time: int = 0  # of its last increment
     total: int = 0  # the sum of its increments
-    # The same two numbers as of the counter's last deletion.
+    # The same two numbers as of the counter's last deletion. The writer contributes `total - removed_total`.
     removed_time: int = 0
     removed_total: int = 0
 
@@ -382,8 +403,10 @@ class CounterStrategy(Strategy):
             QuotaExceeded: The writer's total would not fit into 64 bits.
         """
         counts = _decode_counts(state)
-        # Use this run's newest entry. A run starts a new entry after a tombstone is discarded, and other replicas may
-        # still have the old entry.
+        # Use this run's newest tally, or start one. A run can have several: if its replica has forgotten the key's
+        # tombstone, the run counts from zero again, while other replicas may still have its old tally. The time of the
+        # first increment keeps the two apart, so that a merge does not subtract the old `removed_total` from the new
+        # total.
         first_time = max((first for run, first in counts if run == stamp.run), default=stamp.time)
         tally = counts.setdefault((stamp.run, first_time), _Tally())
         tally.time = stamp.time

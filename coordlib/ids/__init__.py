@@ -1,8 +1,8 @@
 """
 The layouts of 64-bit ids, and functions that inspect and format them without a cluster.
 
-Start with `layout.py`, which describes the bits of an id. `minter.py` generates ids within the time windows that
-`cluster.ids()` obtains from the cluster.
+Start with `layout.py`, which describes the bits of an id. `minter.py` generates the ids for `cluster.ids()`. They are
+unique because the cluster grants each process a worker number, for a period in which no other process may use it.
 """
 
 from __future__ import annotations

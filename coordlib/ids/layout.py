@@ -1,14 +1,16 @@
 """
 Id layouts, which divide the 63 bits of an id between time, sequence number and worker number.
 
+The *worker number* identifies the process that *mints*, or generates, the id. The *sequence number* distinguishes the
+ids that one worker mints at the same time. The fields come in one of two orders:
+
 ::
 
     worker lowest   bit 63: 0 | time | sequence | worker     DEFAULT, SONYFLAKE, JS53
     worker between  bit 63: 0 | time | worker | sequence     TWITTER, DISCORD, INSTAGRAM
 
 Bit 63 is never set, so an id is positive in every language with 64-bit integers. Time is counted in *units* of
-`unit_ms` milliseconds since the layout's epoch. A *tick* is `unit << sequence_bits | sequence`, which combines both
-into one counter, so that an overflow of the sequence number carries into the time.
+`unit_ms` milliseconds since the layout's epoch.
 
 This module is pure arithmetic and never reads a clock.
 """
@@ -28,11 +30,12 @@ COORDLIB_EPOCH_MS: Final = 1_735_689_600_000
 """The default epoch, 2025-01-01T00:00Z."""
 
 _ID_BITS: Final = 63
-# The end of the year 9999, in milliseconds since 1970.
+# The latest time that a `datetime` can hold, which is the end of the year 9999, in milliseconds since 1970.
 _CALENDAR_MS: Final = (datetime.max.replace(tzinfo=UTC) - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)
 
 
 def _checked(value: object, setting: str, low: int, high: int, advice: str) -> int:
+    """Return `value` if it is an int from `low` to `high`. Otherwise raise `ConfigError`, ending with `advice`."""
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
         raise ConfigError(f"{setting} must be an int from {low} to {high}, not {value!r}: {advice}")
     return value
@@ -97,12 +100,12 @@ class Layout:
             )
         _checked(self.unit_ms, "unit_ms", 1, 10_000, "1 is usual, 10 if time_bits are scarce")
         if self.epoch_ms is not None:
-            # In the replicated state, 0 stands for the cluster's own epoch.
+            # The minimum is 1, because the cluster stores an epoch of 0 to mean that a layout has none of its own.
             advice = "milliseconds since 1970, or None for the cluster's own"
             _checked(self.epoch_ms, "epoch_ms", 1, _CALENDAR_MS, advice)
         if self.epoch + self.units_max * self.unit_ms > _CALENDAR_MS:
             units_left = (_CALENDAR_MS - self.epoch) // self.unit_ms
-            room = units_left.bit_length() - 1
+            room = units_left.bit_length() - 1  # the most bits whose units all fit
             alternative = ", or a smaller unit_ms" if self.unit_ms > 1 else ""
             raise ConfigError(
                 f"{self.time_bits} time_bits of {self.unit_ms} ms reach beyond the year 9999, the last one that dates "

@@ -1,10 +1,14 @@
 """
-The thread-safe minter, which turns granted time windows into unique ids.
+The thread-safe minter, which generates ("mints") unique ids without asking the cluster for each one.
 
-An id consists of a time *unit*, a sequence number and a worker number. A *window* is a range of units in which only
-this process may use that worker number. The minter counts in *ticks*, which are `unit << sequence_bits | sequence`, so
-each tick stands for one id. It reserves ticks in ascending order and skips ahead to keep up with the clock, so ids
-never repeat.
+An id consists of a time *unit*, a sequence number and a worker number. The cluster grants each process a *window*,
+which is a range of units in which only this process may use a certain worker number. `coordlib.api.ids` obtains the
+windows, passes them to the minter, and *renews* a window by having the cluster extend it before it ends.
+
+The minter counts in *ticks*, which are `unit << sequence_bits | sequence`, so each tick stands for one id. It reserves
+ticks in ascending order, so ids never repeat. It skips ahead to keep up with *id time*, which is the time that the
+cluster sent with the window, advanced by the local clock. If the sequence numbers of a unit run out, it can *borrow*:
+it starts on the next unit early.
 
 For speed, `mint` takes its ids from a *chunk*, which is an iterator over the ids of up to 256 reserved ticks. Advancing
 the iterator is a single call into C that no other thread can interrupt, so `mint` needs no lock and no id is taken
@@ -47,9 +51,10 @@ __all__ = ["IdBlock", "Minter", "MinterInfo", "NeedsWait", "NeedsWindow", "local
 _CHUNK: Final = 256
 # A time before any clock reading. A chunk with this deadline is checked before its next use.
 _LONG_AGO: Final = -(1 << 127)
-# Renew a window after a quarter of it has passed, which leaves time for three more attempts before the halfway point.
+# Renew a window after a quarter of it has passed, so that a failed renewal can be retried long before the window ends.
 _RENEWAL_DIVISOR: Final = 4
-# The cluster's time arrives late because of network latency, so ignore differences up to a quarter of `max_ahead_ms`.
+# The cluster's time is out of date when it arrives, because of network latency. So `extend` lets id time be ahead of it
+# by up to a quarter of `max_ahead_ms`, and never moves id time back by more than that.
 _TOLERANCE_DIVISOR: Final = 4
 
 # An empty chunk, shared by all minters.
@@ -118,6 +123,8 @@ class IdBlock(Sequence[int]):
 
     def __init__(self, ticks: range, sequence_bits: int, worker_bits: int, worker: int) -> None:
         self._ticks = ticks
+        # `_id` shifts a tick's unit by `_shift` to make room for the worker number, which `_base` holds in its final
+        # position. `_mask` selects the sequence number.
         self._shift = worker_bits
         self._mask = (1 << sequence_bits) - 1
         self._base = worker << sequence_bits
@@ -157,6 +164,7 @@ class IdBlock(Sequence[int]):
         return tick in self._ticks and self._id(tick) == value
 
     def _key(self) -> tuple[object, ...]:
+        """Return the value by which blocks are compared and hashed. All empty blocks are equal."""
         return (self._ticks, self._shift, self._mask, self._base) if self._ticks else ()
 
     def __eq__(self, other: object) -> bool:
@@ -178,13 +186,15 @@ def _interpreter_needs_lock() -> bool:
 
 
 _Publish = Callable[[Iterator[int], int], None]
+"""A function that gives `mint` a chunk, and the time on the fast clock until which it may take ids from that chunk."""
 
 
 def _make_unlocked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
     """
     Return lock-free `mint` and `publish` functions, for interpreters on which a call into C is atomic.
 
-    `mint` takes the next id from a reserved range, and `publish` replaces that range and its deadline.
+    `mint` takes the next id from the chunk, and `publish` replaces the chunk and its deadline. They are closures, so
+    that `mint` does not have to look up any attribute.
     """
     fast_clock_ns = minter._fast_clock_ns
     refill = minter._refill
@@ -304,27 +314,29 @@ class Minter:
         self._sequence_bits = layout.sequence_bits
         self._borrows = layout.on_overflow == "borrow"
         self._ahead_units_max = max_ahead_ms // layout.unit_ms if self._borrows else 0
-        self.block_max = (
-            max(1, self._ahead_units_max) << self._sequence_bits
-        )  # the largest count that `mint_many` accepts
+        # The largest count that `mint_many` accepts: the ids of as many units as may be borrowed, or else of one unit.
+        self.block_max = max(1, self._ahead_units_max) << self._sequence_bits
 
         # Reentrant, so that _run_locked can detect a signal handler that interrupts a call in the same thread.
         self._lock = threading.RLock()
-        self._is_in_step = False  # while _run_locked is running a step
+        self._is_in_step = False  # whether _run_locked is running a function, which is called a step
         self._renewal_due = False  # set by a step, so that _run_locked calls on_renewal_due after unlocking
         self._stop_error: Callable[[], Exception] | None = None  # if set, nothing is minted, and this creates the error
-        self._is_stopped = False  # unlike _stop_error, this is not cleared by the next window
+        # Whether install() is ignored, as it is after revoke() and in a forked child without on_forked. Otherwise, the
+        # next window clears _stop_error.
+        self._is_stopped = False
 
+        # The window. The worker is None until the first one is installed.
         self._worker: int | None = None
         self._from_unit = 0
         self._until_unit = 0
         # Id time is defined by this pair: unit _base_unit began when the clock read _base_ns.
         self._base_unit = 0
         self._base_ns = 0
-        # The latest readings of the two clocks.
+        # The latest readings of clock_ns and fast_clock_ns.
         self._latest_ns = _LONG_AGO
         self._latest_fast_ns = _LONG_AGO
-        self._renew_at_unit: int | None = None
+        self._renew_at_unit: int | None = None  # None if no renewal is scheduled, as after one has been requested
         # Invariant: no tick at or above _next_tick was ever reserved. The rest of _chunk ends at _next_tick and belongs
         # to _chunk_unit. All other ticks below _next_tick have either been used or never will be.
         self._next_tick = 0
@@ -399,7 +411,9 @@ class Minter:
         if estimate - slack <= now_unit <= estimate:
             self._set_time(self._base_unit, self._base_ns)  # close enough, so keep the minter's own time
         else:
+            # Jump forward to the cluster's time, or move back towards it by no more than the tolerance.
             self._set_time(max(now_unit, estimate - slack, self._from_unit), clock_ns)
+        # `_set_time` counts from the base unit, which may be long past, so schedule the renewal from the present.
         self._schedule_renewal(self._unit_at(clock_ns))
 
     def retry_renewal(self, after_ms: int = 0) -> None:
@@ -413,7 +427,7 @@ class Minter:
     def _retry_renewal(self, after_units: int) -> None:
         if self._stop_error is None and self._worker is not None:
             self._renew_at_unit = self._unit_at(self._clock_ns()) + after_units
-            self._publish(self._chunk, _LONG_AGO)
+            self._publish(self._chunk, _LONG_AGO)  # makes the next mint check whether the renewal is due
 
     def revoke(self) -> int:
         """
@@ -455,7 +469,8 @@ class Minter:
         self._is_in_step = False
         if self._on_forked is not None and not self._is_stopped:
             self._stop(lambda: NeedsWindow("none"))
-            # After a wrong date, the parent's ids may be ahead of any window that the child can get.
+            # Start counting again. If the date was once wrong, the parent's ticks may be ahead of any window that the
+            # child can get, and the child could then not mint at all.
             self._next_tick = 0
             self._from_unit = 0
             self._until_unit = 0
@@ -471,6 +486,7 @@ class Minter:
         )
 
     def _stop(self, error: Callable[[], Exception]) -> None:
+        """Take the chunk away from `mint`, and make each attempt to mint fail with an exception from `error`."""
         self._stop_error = error
         self._return_chunk()
 
@@ -525,6 +541,7 @@ class Minter:
             self._handle_need(outcome)
 
     def _handle_need(self, need: Exception) -> None:
+        """Let `on_exhausted` obtain a window or wait, so that the caller can retry. Otherwise, raise `need`."""
         if self._on_exhausted is None or not isinstance(need, NeedsWindow | NeedsWait):
             raise need
         self._on_exhausted(need)
@@ -535,7 +552,8 @@ class Minter:
 
         A step that cannot mint returns its exception instead of raising it, so that the renewal is still requested.
         """
-        # Detect forks that bypass the fork hooks. This is too slow to do for every id, so it is done once per chunk.
+        # This notices a fork that has bypassed Python's fork hooks, and then calls `after_fork_in_child`. It is too
+        # slow to do for every id, so it is done once per chunk.
         fork.process()
         with self._lock:
             # With a non-reentrant lock, this call would deadlock with the call that it interrupted.
@@ -595,9 +613,12 @@ class Minter:
         now = self._now()
         if isinstance(now, Exception):
             return now
-        # This code avoids function calls, because their cost is noticeable even for a block of a thousand ids.
+        # This method avoids function calls, even of `max`, because their cost is noticeable for a block of a thousand
+        # ids too.
+        # First take the chunk away from `mint`, which would otherwise return smaller ids after the block.
         if self._chunk is not _EMPTY:
             if self._chunk_unit >= now:
+                # The chunk's ids are still current, so let the block start with the unused ones.
                 self._return_chunk()
             else:
                 self._drop_chunk()
@@ -689,9 +710,10 @@ class Minter:
 
     def _drop_chunk(self) -> None:
         """
-        Replace the current chunk with an empty one.
+        Replace the current chunk with an empty one, without giving its unused ids back.
 
-        The empty chunk is published first, so that the next call drops `_chunk` again if this one is interrupted.
+        `mint` gets the empty chunk before `_chunk` changes. In the other order, an interruption could leave `mint` with
+        ids that the minter no longer knows about, and so would not take away.
         """
         self._publish(_EMPTY, _LONG_AGO)
         self._chunk = _EMPTY
@@ -701,9 +723,11 @@ class Minter:
         return -(-self._next_tick >> self._sequence_bits)  # a shift that rounds up
 
     def _unit_at(self, clock_ns: int) -> int:
+        """Return the unit of id time at a given reading of `clock_ns`."""
         return self._base_unit + (clock_ns - self._base_ns) // self._unit_ns
 
     def _start_ns(self, unit: int) -> int:
+        """Return the reading of `clock_ns` at which `unit` begins."""
         return self._base_ns + (unit - self._base_unit) * self._unit_ns
 
     def _deadline_ns(self) -> int:
@@ -711,6 +735,7 @@ class Minter:
         return self._latest_fast_ns + self._start_ns(self._chunk_unit + 1) - self._latest_ns
 
     def _set_time(self, base_unit: int, base_ns: int) -> None:
+        """Set id time, such that `base_unit` begins when `clock_ns` reads `base_ns`."""
         self._base_unit = base_unit
         self._base_ns = base_ns
         self._latest_ns = _LONG_AGO

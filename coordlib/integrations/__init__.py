@@ -11,10 +11,18 @@ This package is private, and has one module or folder for each library. It diffe
 
 The ORMs are in `coordlib.databases`. The modules `views` and `queues` hold what several libraries share.
 
-`coordlib.api` never imports this package. It only fires *triggers* at certain moments, such as the start of a
-transaction (see `coordlib.system.triggers`), and the table below says what to set up then. Importing a module only
-declares its patches. They are installed through that table, or by `defer_until_commit`. We import the modules earlier
-than that, because a deployment may have replaced the installed files by the time of the first transaction.
+`coordlib.api` never imports this package. It only fires *triggers* at certain moments, and `TABLE` says what to set up
+then. The triggers are:
+
+* `CREATION` and `START`, when a cluster object is created and started;
+* `TRANSACTION`, when a middleware is set up or a transaction is about to be begun or joined;
+* `VIEW_BATCH`, when a projection is about to apply events to a database;
+* `MAY_BE_CALLEE`, at any sign that this process may serve calls as part of another process's transaction;
+* `SERVING_CALL`, when it does serve such a call.
+
+Importing a module of this package only declares its patches. They are installed through `TABLE`, or by
+`defer_until_commit`. Even so, the modules are *preloaded*, which means imported while the application starts. By the
+time of the first transaction, a deployment may have replaced the installed files with those of another version.
 """
 
 from __future__ import annotations
@@ -41,15 +49,17 @@ if TYPE_CHECKING:
 
 __all__ = ["register"]
 
-# Each row is (trigger, module, function). Our function is called the first time that the trigger fires after the
-# application has imported the module. Its name is relative to this package.
+# Each row is (trigger, a library's module, our set-up function). The function is called the first time that the trigger
+# fires after the application has imported the library's module. It is written as "module:attribute", relative to this
+# package.
 TABLE: Final = (
     (TRANSACTION, "asgiref.sync", "django:check_asgiref"),
     (TRANSACTION, "celery.app.task", "celery.replacement:REPLACEMENT.install"),
     (TRANSACTION, "django.core.handlers", "django.views:HANDLERS.install"),
     (TRANSACTION, "django.db", "orms:guard_django"),
     (TRANSACTION, "flask", "flask:VIEWS.install"),
-    (TRANSACTION, "ninja.errors", "django.views:NINJA.install"),  # a build tool is also called "ninja"
+    # This names a submodule of Django Ninja, because a build tool also has a package called "ninja".
+    (TRANSACTION, "ninja.errors", "django.views:NINJA.install"),
     (TRANSACTION, "rest_framework.views", "django.views:REST_FRAMEWORK.install"),
     (TRANSACTION, "sqlalchemy", "orms:guard_sqlalchemy"),
     (TRANSACTION, "starlette.background", "starlette.background:TASKS.install"),
@@ -63,10 +73,12 @@ TABLE: Final = (
     (MAY_BE_CALLEE, "hypercorn", "hypercorn:delay_termination"),
     (MAY_BE_CALLEE, "starlette", "starlette.threads:THREADS.install"),
     (MAY_BE_CALLEE, "uvicorn", "uvicorn:SHUTDOWN.install"),
-    (SERVING_CALL, "transaction.interfaces", "queues:warn_of_commit_hooks"),  # an application may have a "transaction"
+    # This names a submodule of Zope's package, because an application may have its own module called "transaction".
+    (SERVING_CALL, "transaction.interfaces", "queues:warn_of_commit_hooks"),
 )
 
-# Further modules of coordlib to import early. Each is imported once the application has imported all that it lists.
+# The modules to preload in addition to those of `TABLE`. Each row is (a module of coordlib, the libraries' modules that
+# it needs). Ours is imported once the application has imported all of those.
 _ADAPTERS: Final = (
     ("databases.django.resource", ["django.db"]),
     ("databases.mariadb.resource", ["MySQLdb"]),
@@ -85,7 +97,8 @@ def register() -> None:
         trigger.add(module, partial(_call, module, function))
     for queue in ("celery", "dramatiq", "huey", "rq"):
         SERVING_CALL.add(queue, partial(_call, queue, "queues:warn_if_undecided", queue))
-    # Keep this order, because an ORM's adapter imports more of that ORM, which may satisfy a row of the table.
+    # Preload `_ADAPTERS` before the modules of `TABLE`. An ORM's adapter imports more of that ORM, possibly including a
+    # module that a row of `TABLE` is waiting for.
     for adapter, modules in _ADAPTERS:
         _preload_at_start(adapter, modules)
     for _, module, function in TABLE:
@@ -102,7 +115,8 @@ def _preload_at_start(adapter: str, modules: list[str]) -> None:
 
 def _preload(adapter: str, modules: list[str]) -> None:
     if all(module in sys.modules for module in modules):
-        # An unsupported library must not stop a program that only takes locks. Code that needs the adapter reports it.
+        # The import fails if the library's version is not supported. That must not stop a program that only takes
+        # locks, so the error is left to be raised again by the code that needs the adapter.
         with suppress(Exception):
             import_module(f"coordlib.{adapter}")
 
@@ -112,7 +126,7 @@ def _call(module: str, function: str, *arguments: str) -> object:
     try:
         return resolve_name(f"{__name__}.{function}")(*arguments)
     except ImportError as error:
-        if (error.name or "").startswith("coordlib."):
+        if (error.name or "").startswith("coordlib."):  # one of our own files is at fault, not the library
             raise ConfigError(
                 f"coordlib cannot load its adapter for {module}: {error}. If coordlib was replaced while this process "
                 "was running, restart the process"

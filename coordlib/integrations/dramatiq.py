@@ -1,8 +1,16 @@
 """
-Holding back Dramatiq's messages until the commit. See `coordlib.defer_until_commit`.
+Holding back Dramatiq's messages until the transaction that sends them has committed.
 
-The broker's middleware runs when the application sends a message, because it may reject the message or add the tenant
-to it. It is then skipped when we publish the message after the commit, so that it does not run twice.
+Otherwise, a worker could run a task before the transaction's rows are visible, or although it aborts.
+`coordlib.defer_until_commit("dramatiq")` installs the patches in this module. A message that is sent in a transaction
+is then *deferred*: it is *published* to the broker after the commit, and dropped after an abort.
+
+The broker's middleware still runs when the application sends the message, because it may reject the message, or add
+values of the current request to it, such as the tenant. It is skipped when we publish the message, so that it does not
+run twice.
+
+Waiting for the result of a deferred message inside its transaction is refused, because the task cannot start until that
+transaction has committed.
 """
 
 from __future__ import annotations
@@ -33,12 +41,14 @@ def _wrap_enqueue(enqueue: Function) -> Function:
         _warn_of_custom_middleware(broker, message)
         message = message.copy()
         broker.emit_before("enqueue", message, options.get("delay"))
+        # Encode the message now, so that later changes to its arguments do not affect what is published.
         data = message.encode()
 
         def publish() -> None:
             with setting(_publishing_id, message.message_id):
                 enqueue(broker, Message.decode(data), *arguments, **options)
 
+        # The ids are those of the tasks whose results cannot arrive before the commit. See `_wrap_get_result`.
         defer(message.actor_name, publish, [message.message_id, *_following_ids(message.options)])
         broker.emit_after("enqueue", message, options.get("delay"))
         return message
@@ -72,6 +82,7 @@ def _following_ids(options: dict[str, Any]) -> Iterator[str]:
 def _wrap_emit(emit: Function) -> Function:
     def emit_once(broker: Broker, /, signal: str, *arguments: Any, **options: Any) -> None:
         message_id = _publishing_id.get()
+        # For the signal "enqueue", the first argument is the message.
         is_repeat = message_id is not None and signal == "enqueue" and arguments[0].message_id == message_id
         if not is_repeat:
             emit(broker, signal, *arguments, **options)
@@ -90,6 +101,7 @@ def _wrap_get_result(get: Function) -> Function:
         if options.get("block"):
             check_not_deferred(message.message_id)
         else:
+            # A single query is allowed. This only ends a polling loop, by raising once the transaction has timed out.
             check_poll(message.message_id)
         return get(backend, message, *arguments, **options)
 

@@ -1,9 +1,13 @@
 """
 The option `locked_tables`, which makes an engine lock rows before the application reads them by key.
 
-The rules are in `coordlib.databases.row_locks`. This module reads the tables' keys from SQLAlchemy's metadata, and
-applies the rules from a listener that runs before each statement. A second listener adds a note to the errors that
-these locks may have caused.
+That prevents lost updates in code that reads a row, changes it and saves it. It applies inside a *locking block*, which
+is a web request that may write or a `locking_rows()` block. A *key* is a table's primary key or any other unique key.
+
+`coordlib.databases.row_locks` decides which rows a statement needs locked, for any ORM. This module connects it to
+SQLAlchemy. The resource calls `lock_tables`, which reads the tables' keys from SQLAlchemy's metadata and adds two
+listeners to the engine. One takes the locks before each statement. The other adds a note to the errors that these locks
+may have caused, because the application did not ask for the locks and would not suspect them.
 """
 
 from __future__ import annotations
@@ -27,12 +31,12 @@ from sqlalchemy.sql import visitors
 
 __all__ = ["lock_tables"]
 
-# A wait for a lock ends at its own timeout or, in a distributed transaction, at that of the statement.
-_POSTGRESQL_TIMEOUTS: Final = ("55P03", "57014")
-_MARIADB_TIMEOUTS: Final = (1205, 1969, 3024)  # the last is MySQL's
+# The errors that can end a wait for a lock: the lock timeout or, in a distributed transaction, the statement timeout.
+_POSTGRESQL_TIMEOUTS: Final = ("55P03", "57014")  # lock_not_available, query_canceled
+_MARIADB_TIMEOUTS: Final = (1205, 1969, 3024)  # lock wait timeout, and the statement timeouts of MariaDB and MySQL
 _SHORTEN_WAIT: Final = "SET LOCAL lock_timeout = '3s'"
 
-# The notes for those errors.
+# The notes that are added to a timeout and to a lost connection. Each names one table, the first in alphabetical order.
 _OWN_LOCK: Final = (
     "Another session of this request has locked rows of {} by reading them, and may be what this statement was waiting "
     "for. Use one session, or commit or close the first one before the second is used. For a background task of "
@@ -57,7 +61,8 @@ def lock_tables(engine: Engine, named: Iterable[object]) -> None:
         raise ConfigError(f"locked_tables needs PostgreSQL, MySQL or MariaDB; this engine is for {engine.dialect.name}")
     level = engine.get_execution_options().get("isolation_level") or isolation_level_of(engine)
     if level:
-        check_isolation(level)  # otherwise the first lock asks the server
+        # Fail early if the level is configured here. Otherwise, the first lock asks the server for it.
+        check_isolation(level)
     parents: dict[str, list[Parent]] = {}
     for entry in entries:
         parents.update(_parents_of(entry))
@@ -69,14 +74,17 @@ def _add_listeners(engine: Engine, tables: LockedTables) -> None:
     def lock(connection: Connection, cursor: object, sql: str, parameters: Any, context: object, many: bool) -> None:
         block = current_block.get()
         if block is None or sql == _SHORTEN_WAIT:
-            return
+            return  # our own `_SHORTEN_WAIT` also passes through this listener
         own = _OrmConnection(connection)
-        # The server cannot detect that a request is waiting for itself.
+        # If a request has locked a row in one session and needs it in another, it waits for itself. The server sees two
+        # unrelated connections and detects no deadlock, so make such a wait fail soon. A distributed transaction
+        # already limits every wait with its own timeout.
         may_wait_for_itself = own.dialect is Dialect.POSTGRESQL and _held_by_others(block, connection, sql)
         if may_wait_for_itself and not own.is_distributed:
             connection.exec_driver_sql(_SHORTEN_WAIT)
         locked = tables.before(block, own, sql, parameters, is_many=many)
         if locked:
+            # Remember which database transaction has locked which tables, for `_held_by_others` and `explain`.
             block.holders.setdefault(connection.get_transaction(), set()).update(locked)
 
     @event.listens_for(engine, "handle_error")
@@ -104,7 +112,7 @@ def _keys_of(entry: object) -> Iterable[tuple[str, list[tuple[str, ...]]]]:
             raise ConfigError(f"locked_tables must list mapped classes or Table objects, like [Item]; got {entry!r}")
         primary_key: Any = table.primary_key.columns
         if not primary_key and isinstance(inspected, Mapper):
-            primary_key = inspected.primary_key
+            primary_key = inspected.primary_key  # a mapper can declare a key that its table lacks
         if not primary_key:
             raise ConfigError(f"the rows of {table.name} cannot be locked, because it has no primary key")
         yield table.name, _unique_keys(table, primary_key)
@@ -124,7 +132,11 @@ def _unique_keys(table: Table, primary_key: Any) -> list[tuple[str, ...]]:
 
 
 def _parents_of(entry: object) -> Iterable[tuple[str, list[Parent]]]:
-    """Yield each table of a mapped class that uses joined inheritance, along with its parents."""
+    """
+    Yield the name and the parent tables of each table of a mapped class that uses joined inheritance.
+
+    Such an object has a row in its own table and one in each parent's. The parent's row is always locked first.
+    """
     inspected: object = inspect(entry)
     if not isinstance(inspected, Mapper):
         return
@@ -132,7 +144,8 @@ def _parents_of(entry: object) -> Iterable[tuple[str, list[Parent]]]:
         child = mapper.local_table
         if mapper.inherit_condition is None or not isinstance(child, Table):
             continue
-        links: dict[str, dict[str, str]] = {}  # for each parent, the child's column for each of the parent's
+        # For each parent table, this maps the parent's columns to the child's columns that they are joined with.
+        links: dict[str, dict[str, str]] = {}
         for own, other in _compared_columns(mapper.inherit_condition):
             if own.table is child and other.table is not child and other.table.schema == child.schema:
                 links.setdefault(other.table.name, {})[other.name] = own.name
@@ -154,11 +167,16 @@ def _is_lock_timeout(error: BaseException) -> bool:
 
 
 def _is_partial(index: Any) -> bool:
+    """Return True if the index has a WHERE clause, so that it is unique only among some of the rows."""
     return index.dialect_kwargs.get("postgresql_where") is not None
 
 
 def _held_by_others(block: LockingBlock, connection: Connection, sql: str) -> set[str]:
-    """Return the tables in `sql` in which other open sessions of `block` have locked rows."""
+    """
+    Return the tables in which other open sessions of `block` have locked rows, and whose names occur in `sql`.
+
+    This also removes the database transactions that have ended from `block.holders`.
+    """
     held: set[str] = set()
     for transaction, tables in block.holders.copy().items():
         if not transaction.is_active:
@@ -183,6 +201,7 @@ class _OrmConnection(NamedTuple):
 
     @property
     def transaction(self) -> object | None:
+        """The current database transaction, or None in autocommit mode, where a lock would end with its statement."""
         if not self.is_distributed:
             pooled: Any = self.connection.connection
             is_autocommit = pooled.autocommit if self.dialect is Dialect.POSTGRESQL else pooled.get_autocommit()
@@ -192,6 +211,7 @@ class _OrmConnection(NamedTuple):
 
     @property
     def is_distributed(self) -> bool:
+        """Whether the connection is part of a distributed transaction, whose sessions all share one connection."""
         checkout = checkout_of(self.connection)
         return checkout is not None and checkout.is_shared
 
@@ -202,6 +222,8 @@ class _OrmConnection(NamedTuple):
     def lock(self, table: str, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
         checkout = checkout_of(self.connection)
         options = {"stream_results": False}
+        # Tell the pool that this lock is coordlib's. One that the application had asked for would keep the
+        # transaction's other sessions from using their shared connection.
         locking = nullcontext() if checkout is None else checkout.locking_implicitly(table)
         with locking:
             return self.connection.exec_driver_sql(sql, tuple(parameters), execution_options=options).all()

@@ -2,15 +2,22 @@
 Provisional commits: the SQL that imitates COMMIT and ROLLBACK inside a branch.
 
 A *branch* is the part of a distributed transaction that runs in one database, so it cannot really commit when the
-application's session does. Instead, one savepoint separates the work that the application has committed from the work
-that it has not. A commit moves the savepoint forward, and a rollback returns to it. A real COMMIT in PostgreSQL also
-checks deferred constraints and ends local settings, so a provisional commit does the same.
+application's session does. It commits only after its *vote*, which is the first phase of two-phase commit. Until then,
+one savepoint separates the work that the application has committed from the work that it has not. A commit moves the
+savepoint forward, and a rollback returns to it. `sharing.SharedConnection` decides when to do either, and passes in the
+*impact* of the statements, which is a set of flags for what they do or may do.
 
-Applications often select a tenant through the search path or the role. Together, these are the connection's *identity*.
+A real COMMIT in PostgreSQL also checks deferred constraints and ends *local* settings, such as those of SET LOCAL. A
+provisional commit therefore checks the constraints too, and sets each local setting back to its earlier value.
+*Session* settings, such as those of a plain SET, outlast a commit.
 
-Invariant: a statement runs with the search path and the role that it would have had after real commits, or it is
-refused. Settings that appear in the text of a statement are restored. If a stored function changes one of those two,
-the server does not reveal whether the change is local, so no statement may follow the next commit.
+Settings matter because applications often use them to select a *tenant*, the customer whose data the connection shows.
+They do so with variables of their own, or with the search path and the role, which together are the connection's
+*identity*.
+
+Invariant: a statement runs with the identity that it would have had after real commits, or it is refused. Settings that
+appear in the text of a statement can be restored. But if a stored function changes the identity, the server does not
+reveal whether the change is local, so no statement may follow the next commit.
 """
 
 from __future__ import annotations
@@ -31,20 +38,22 @@ __all__ = ["MariaDBSavepoint", "PostgreSQLSavepoint", "Savepoint"]
 _SET: Final = "SAVEPOINT coordlib"
 _MOVE: Final = f"RELEASE SAVEPOINT coordlib; {_SET}"
 _UNDO: Final = "ROLLBACK TO SAVEPOINT coordlib"
-# Making the constraints immediate checks them. Only a rollback can then restore the mode of each one.
+# Making the deferred constraints immediate checks them. The rollback to a second savepoint then makes each of them
+# deferred again, which no SET CONSTRAINTS could do without knowing their names.
 _CHECK_CONSTRAINTS: Final = "SAVEPOINT coordlib_check; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO coordlib_check"
 _IDENTITY: Final = "concat_ws('/', current_setting('search_path'), current_user, session_user)"
 # Drivers return only the rows of a message's last statement, so an earlier result has to be kept on the server.
 _STORE_IDENTITY: Final = f"SELECT set_config('coordlib.identity', {_IDENTITY}, true)"
 _STORED_IDENTITY: Final = "current_setting('coordlib.identity')"
 _IDENTITY_SETTINGS: Final = ("search_path", "role", "session_authorization")
-# A savepoint gets a transaction id of its own when it first changes or locks a row.
+# Whether anything has been written since the savepoint. The transaction holds a lock on its own id, and a savepoint
+# gets a second id, with a second lock, when it first changes or locks a row.
 _HAS_NEW_WRITES: Final = (
     "SELECT (CASE WHEN pg_current_xact_id_if_assigned() IS NULL THEN false ELSE "
     "(SELECT count(*) > 1 FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid') END)::text"
 )
-# Whether an open transaction has written, its isolation level, and whether it has a cursor. asyncpg leaves its cursors
-# open on the server after their last row, so they prove nothing.
+# Selects the open transaction's id (NULL unless it has written), its isolation level, and whether it has an open
+# cursor. asyncpg's cursors are ignored, because it leaves them open on the server even after their last row.
 _EARLIER_WORK: Final = (
     "SELECT pg_current_xact_id_if_assigned()::text, current_setting('transaction_isolation'), "
     "(EXISTS (SELECT FROM pg_cursors WHERE name <> '' AND name !~ '^__asyncpg' AND NOT is_holdable))::text"
@@ -56,7 +65,7 @@ _IS_CUSTOMIZED: Final = (
 _HAS_DEFERRED_TRIGGERS: Final = "(EXISTS (SELECT FROM pg_trigger WHERE tginitdeferred AND NOT tgisinternal))::text"
 
 _NEEDS_PLAIN_BEGIN: Final = Impact.UNDOES | Impact.SETS_TRANSACTION | Impact.LOCKS_TABLE
-"""The kinds of first statement for which BEGIN is sent without a query. See `PostgreSQLSavepoint.before`."""
+"""The first statements that the usual savepoint and query must not precede. See `PostgreSQLSavepoint.before`."""
 
 _UNKNOWN_SETTINGS: Final = (
     "coordlib cannot tell which search path, role or other settings should apply after this session's commit(), "
@@ -69,6 +78,10 @@ _UNKNOWN_SETTINGS: Final = (
 class Savepoint(Protocol):
     """
     The moving savepoint on one DB-API connection. Its methods raise the driver's errors.
+
+    If a session was already using the connection before the transaction, `inspect` and `adopt` are called first. Then
+    come `begin`, and any number of calls of `before`, `commit` and `rollback`. `before_vote` and `is_reusable` come
+    last.
 
     Attributes:
         EXCLUSIVE: The kinds of work that make it unsafe for another session to use a connection to this database, in
@@ -100,9 +113,12 @@ class Savepoint(Protocol):
         self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement
     ) -> AdapterBranch[Any, Any]:
         """
-        Begin the adapter's branch on the connection, and return it.
+        Begin the branch on the connection, through the adapter for this kind of database, and return it.
 
-        The next call of `before` must be for `first`.
+        Args:
+            gtid, bqual: The ids of the transaction and of the branch, as in X/Open XA.
+            remaining_s: Returns the time until the transaction's timeout.
+            first: The application's first statement. The next call of `before` must be for this statement.
         """
 
     def before(self, statement: Statement) -> None:
@@ -135,7 +151,11 @@ class PostgreSQLSavepoint:
     """
     The `Savepoint` of a PostgreSQL connection.
 
-    It is set in the same message as BEGIN, and moved in a single message.
+    To save round trips, the savepoint is normally set in the same message as BEGIN, and a commit is a single message.
+
+    A *deferred trigger* is a constraint trigger that runs at the commit. The real commit runs it with the settings of
+    that moment, which may select another tenant than the one under which the rows were written. `before_vote` refuses
+    that.
     """
 
     EXCLUSIVE: ClassVar[Impact] = Impact.NONE
@@ -144,17 +164,22 @@ class PostgreSQLSavepoint:
         self._adapter = adapter
         self._dbapi_connection = connection
         self._connection = adapter.wrap(connection)
+
         self._is_set = False  # whether the savepoint exists
         self._owes_rollback = False  # whether a rollback has been put off
         self._prefetched: Rows = []  # the result of `_preamble`, if `begin` has sent it and `before` has yet to use it
+
+        # The settings, and what is known about them.
         self._identity = ""  # the expected search path and role, or "" if they have to be read again
         self._changes: _SettingChanges | None = None  # None until a statement changes a setting
         self._committed = Impact.NONE  # the impact of the statements that have been committed provisionally
         self._has_switched_tenant = False  # whether committed changes may have been made under another tenant
-        self._has_unsafe_triggers = False  # whether deferred triggers could therefore run under the wrong one
-        self._has_earlier_settings = False  # whether settings precede the savepoint, so that nothing can undo them
+        self._has_unsafe_triggers = False  # whether deferred triggers could therefore run under the wrong tenant
+        # Whether settings were changed before the savepoint, in a database transaction that `adopt` has taken over.
+        # Their earlier values are unknown, so the next commit or rollback sets `_has_unknown_settings`.
+        self._has_earlier_settings = False
         self._has_unknown_settings = False  # whether the settings may be wrong, so that statements are refused
-        self._isolation = ""  # the isolation level, which is read when it first matters
+        self._isolation = ""  # the isolation level, or "" until `has_repeatable_reads` has read it
 
     @property
     def is_in_transaction(self) -> bool:
@@ -172,7 +197,8 @@ class PostgreSQLSavepoint:
         return self._run(f"SELECT current_database()::text, {_IDENTITY}")
 
     def inspect(self, impact: Impact) -> Impact:
-        actual = impact & ~(Impact.CHANGES | Impact.STREAMS)  # the server knows about these
+        # The text of the statements only suggests these two, so replace them with what the server reports.
+        actual = impact & ~(Impact.CHANGES | Impact.STREAMS)
         if impact & Impact.CHANGES and self._run(_IS_CUSTOMIZED) == ["true"]:
             actual |= Impact.SETS_SESSION
         if self.is_in_transaction:
@@ -206,14 +232,19 @@ class PostgreSQLSavepoint:
             raise TransactionRefused(_UNKNOWN_SETTINGS, reason="unsupported")
         if self._owes_rollback:
             self.rollback(is_urgent=True)
+        # Three kinds of statement must not be preceded by the query below. The first is a rollback to one of the
+        # application's savepoints: the database transaction may have failed, and then accepts nothing else.
         if statement.impact & Impact.UNDOES:
             if self._changes:
                 self._changes.note_partial_rollback()
-            return  # the transaction may have failed, in which case it accepts no other statement
+            return
+        # The second is SET TRANSACTION on its own, because the isolation level cannot be changed inside a savepoint.
+        # (Every statement has the flag READS.)
         if not self._is_set and statement.impact == Impact.READS | Impact.SETS_TRANSACTION:
-            return  # the isolation level cannot be changed inside a savepoint
+            return
+        # The third is LOCK TABLE on its own, because a query would take the snapshot before the lock is granted.
         if not self._is_set and statement.impact == Impact.READS | Impact.LOCKS_TABLE:
-            self._run(_SET)  # a query would take the snapshot before the lock is granted
+            self._run(_SET)
             self._is_set = True
             return
         if self._identity and not statement.settings:
@@ -246,23 +277,28 @@ class PostgreSQLSavepoint:
         has_switched_tenant = self._has_switched_tenant
         restorations = ""
         if changes:
+            # Deferred triggers for the rows changed so far may run under other settings at the real commit.
             if committed & Impact.CHANGES and changes.may_select_tenant:
                 has_switched_tenant = True
             if not keeps_settings:
                 restorations = ", ".join(changes.restorations())
 
+        # Send one message that checks the constraints, ends the local settings, moves the savepoint, and selects the
+        # identity that the application's statements have left.
         statements = []
         if impact & Impact.CHANGES:
             statements.append(_CHECK_CONSTRAINTS)
         if restorations:
-            # Restore the settings before the savepoint moves, or the next rollback would bring them back. Columns are
-            # evaluated from left to right, so the stored identity is the one from before.
+            # Restore the settings before the savepoint moves, or the next rollback would bring the local values back.
+            # Columns are evaluated from left to right, so the identity is stored before the restorations change it.
             statements.append(f"{_STORE_IDENTITY}, {restorations}")
         identity_column = _STORED_IDENTITY if restorations else _IDENTITY
         triggers_column = _HAS_DEFERRED_TRIGGERS if has_switched_tenant else "NULL"
         statements += [_MOVE, f"SELECT {identity_column}, {triggers_column}"]
+        # This also reads the facts that the branch needs for its vote. The second argument is the savepoint's name.
         identity, has_triggers = self._branch.select_with_evidence("; ".join(statements), "coordlib")
 
+        # An identity that no statement's text explains must have been set by a stored function.
         is_identity_unexpected = self._identity not in ("", identity)
         if is_identity_unexpected or (changes and changes.is_uncertain):
             self._has_unknown_settings = True
@@ -280,13 +316,14 @@ class PostgreSQLSavepoint:
             self._forget_changes()
 
     def _forget_changes(self) -> None:
+        """Start a new record of changed settings, after a commit or a rollback has ended the local ones."""
         if self._changes and self._changes.may_select_tenant:
             self._identity = ""
         self._changes = None
 
     def before_vote(self) -> None:
         if self._owes_rollback:
-            self._branch.defer(_UNDO)
+            self._branch.defer(_UNDO)  # this is sent together with the vote
         if self._has_unsafe_triggers:
             raise UsageError(
                 "the database has deferred constraint triggers, which would run without the search path, role or "
@@ -294,6 +331,7 @@ class PostgreSQLSavepoint:
             )
 
     def is_reusable(self, *, is_rolled_back: bool) -> bool:
+        # The real rollback has also undone session settings that the application believes it has committed.
         has_lost_settings = is_rolled_back and bool(self._committed & Impact.SETS_SESSION)
         return not (has_lost_settings or self._has_earlier_settings or self._has_unknown_settings)
 
@@ -313,13 +351,15 @@ class _SettingChanges:
 
     def __init__(self) -> None:
         self.is_uncertain = False
-        self._earlier_values: dict[str, str] = {}  # as SQL literals, for the settings that end with the transaction
+        # For each setting whose latest change is local: the value that a commit has to restore, as an SQL literal.
+        self._earlier_values: dict[str, str] = {}
         self._local_names: set[str] = set()
         self._session_names: set[str] = set()
 
     @property
     def may_select_tenant(self) -> bool:
         """Whether the search path, the role or one of the application's own variables has been changed."""
+        # PostgreSQL requires a dot in the name of an application's variable, as in `app.tenant`.
         return any(name in _IDENTITY_SETTINGS or "." in name for name in self._local_names | self._session_names)
 
     def note(self, statement: Statement, current_values: list[str]) -> None:
@@ -333,10 +373,11 @@ class _SettingChanges:
                 self._earlier_values.setdefault(name, value)
             else:
                 self._session_names.add(name)
-                self._earlier_values.pop(name, None)
+                self._earlier_values.pop(name, None)  # the new value outlasts the commit
 
     def note_partial_rollback(self) -> None:
         """Record a rollback to one of the application's own savepoints, which may undo any of the changes."""
+        # If a setting was changed both locally and for the session, we cannot tell which of the changes remain.
         if not self._local_names.isdisjoint(self._session_names):
             self.is_uncertain = True
 
@@ -356,13 +397,16 @@ class MariaDBSavepoint:
     """
 
     EXCLUSIVE: ClassVar[Impact] = Impact.STREAMS  # the next statement would discard the rest of the rows
-    is_in_transaction = False  # an open transaction holds no settings, and `adopt` ends it
+    # This is always reported as False, because an open transaction holds no settings here, and `adopt` ends it.
+    is_in_transaction = False
     is_in_driver_block = False
 
     def __init__(self, adapter: MariaDB, connection: Any) -> None:
         self._adapter = adapter
         self._connection = connection
-        self._is_set = False  # it is set before the next statement, so the last commit costs nothing
+        # Whether the savepoint is in place. A commit only clears this flag, and the next statement sets the savepoint
+        # again. So the last commit of a branch costs no round trip.
+        self._is_set = False
 
     @property
     def is_autocommit(self) -> bool:
@@ -372,7 +416,8 @@ class MariaDBSavepoint:
         return self._run("SELECT DATABASE(), CURRENT_USER(), CURRENT_ROLE()")
 
     def inspect(self, impact: Impact) -> Impact:
-        # An XA transaction cannot continue an ordinary one, so its locks, cursors and level would be lost like writes.
+        # A branch cannot continue an ordinary transaction, so `adopt` rolls that back. Any locks, cursors or isolation
+        # level would be lost with it. They are reported as writes, for which the caller refuses the connection.
         is_lost = bool(impact & (Impact.WRITES | Impact.LOCKS | Impact.STREAMS | Impact.SETS_TRANSACTION))
         if impact & Impact.MAY_WRITE and not is_lost:
             is_lost = self._adapter.is_in_transaction(self._connection)

@@ -1,15 +1,29 @@
 """
-The parts of a SQLAlchemy session that its connection does not show: pending objects, loaded objects and listeners.
+Keeping the objects that a SQLAlchemy session holds in memory consistent with the transactions that use the session.
 
-A session belongs to the transaction, if any, of the code that used it last. A scoped or global session therefore keeps
-passing between transactions and plain requests. `watch_sessions` patches `Session`, so that each use is reported to the
-session's `_Ownership`, which hands the session over or refuses. `_UsedSessions` is the view from the other side: it
-tidies up the sessions of one transaction when that ends. In both, the *caller* is the transaction of the running code.
+A scoped or global session outlives a transaction, and keeps passing between transactions and *plain* code, which has no
+transaction. `pool` and `sharing` protect the session's connection, but they cannot see its unflushed changes, its
+loaded objects or its listeners. This module protects those.
+
+A session belongs to the transaction, if any, of the code that used it last. That transaction is its *owner*, and the
+transaction of the running code is the *caller*. For plain code, either is None.
 
 Invariant: a session changes hands only while it has no uncommitted work, so one user never commits or discards the work
-of another. Whenever a transaction's writes may differ from what the session has cached, its objects are expired.
+of another. Whenever a transaction's writes may differ from what the session has cached, its objects are *expired*,
+which makes SQLAlchemy load them again.
 
-A session takes a provisional commit for a real one, so an abort also undoes what each flush did to its objects.
+Inside a transaction, a session's commit is *provisional*: it is undone if the transaction aborts. The session takes it
+for a real commit, so an abort also has to undo what each flush did to the objects, such as marking them as saved.
+
+A *callee* is an application that has joined a transaction that another one began. Its part ends when it *votes* on the
+commit, and it learns the outcome only later, when its session may already be serving the next request.
+
+The parts of this module are:
+
+* `EnlistedSession`, the session from `Transaction.enlist`, which never changes hands;
+* `_Ownership`, one for each other session, which hands the session over to the caller or refuses;
+* `_UsedSessions`, one for each transaction, which cleans up the transaction's sessions when it ends;
+* `_SessionWatcher` and `watch_sessions`, which patch `Session` so that each use is reported to its `_Ownership`.
 """
 
 from __future__ import annotations
@@ -47,10 +61,16 @@ _EARLY_LISTENERS: Final = (
 
 
 class EnlistedSession(Session):
-    """The session from `Transaction.enlist`. It belongs to that transaction in any thread, and coordlib commits it."""
+    """
+    The session from `Transaction.enlist`. It belongs to that transaction in any thread, and coordlib commits it.
+
+    Args:
+        refuse: Prevents the transaction from committing, given a message that says why.
+    """
 
     def __init__(self, *, owner: CurrentTransaction, refuse: Callable[[str], Exception], **options: Any) -> None:
-        # A late statement must fail, instead of beginning a database transaction that is never committed.
+        # `close_resets_only=False` makes closing final. A statement after the end of the transaction then fails,
+        # instead of beginning a database transaction that is never committed.
         super().__init__(expire_on_commit=False, close_resets_only=False, **options)
         self.owner = owner
         self._refuse = refuse
@@ -92,7 +112,9 @@ def _enlist_connection(session: EnlistedSession, _: object, connection: Connecti
 
 @event.listens_for(EnlistedSession, "after_soft_rollback")
 def _note_rollback(session: EnlistedSession, rolled_back: SessionTransaction) -> None:
-    if rolled_back.parent is None:  # the connection does not see a rollback that only discards pending objects
+    # The connection reports most rollbacks itself, but does not see one that only discards pending objects. A rollback
+    # with a parent is not that of the whole session: it may only end a `begin_nested()` block.
+    if rolled_back.parent is None:
         session.note_discarded_work()
 
 
@@ -106,12 +128,14 @@ class _State(Enum):
           ▲                       │            │
           └───────────────────────┴────────────┘
 
-    A transaction passes straight through CONTESTED, unless the session has uncommitted work. An OWNED session can also
-    pass directly to another transaction. `close()` leads from any state to CLOSED.
+    A session stays CONTESTED only if a transaction was refused, because plain code had left uncommitted work in it. The
+    refused transaction's error handling may then call `rollback()`, which must not discard that work.
+
+    An OWNED session can also pass directly to another transaction. `close()` leads from any state to CLOSED.
     """
 
     PLAIN = auto()  # code without a transaction has used it last, or its transaction has left it to the next user
-    CONTESTED = auto()  # like PLAIN, but a transaction has asked for it, whose error handling may try to roll it back
+    CONTESTED = auto()  # like PLAIN, but a transaction has asked for the session and has not got it
     OWNED = auto()  # a transaction has used it last, which may have ended since then
     RESETTING = auto()  # coordlib is cleaning it up for its owner, so the caller's context does not count
     CLOSED = auto()  # the session's next user gets a new `_Ownership`
@@ -119,7 +143,10 @@ class _State(Enum):
 
 class _Ownership:
     """
-    The transactions that have used one session since it was last closed. The module's docstring has the invariant.
+    The owner of one session, and the transactions that have used the session since it was last closed.
+
+    It is stored in the session's attribute `_coordlib`, from the first time that a transaction uses the session.
+    `claim` hands the session over, and the `before_*` methods add what a particular kind of use needs.
 
     A session can change hands before its last transaction has an outcome, so its objects may have values that will be
     rolled back. They cannot be expired right away, because their user may be in the middle of reading them, and
@@ -128,7 +155,7 @@ class _Ownership:
 
     Attributes:
         owner: The transaction that used the session last, or None if that was code without one.
-        engines: The registered engines on which it has been committed.
+        engines: The registered engines on which the session has been committed.
     """
 
     def __init__(self) -> None:
@@ -137,13 +164,20 @@ class _Ownership:
         self.engines: set[RegisteredEngine] = set()
         self._lock = threading.RLock()  # a transaction often ends on another thread than the session's
         self._users: set[CurrentTransaction] = set()  # the owner, and earlier owners whose outcome may still matter
-        self._refused: set[CurrentTransaction] = set()  # those that have asked for it in the state CONTESTED
+        self._refused: set[CurrentTransaction] = set()  # the transactions that have made the session CONTESTED
         self._loop: asyncio.AbstractEventLoop | None = None  # the loop in which the session was used last
         self._is_stale = False  # whether the next query has to expire the session's objects first
-        # The objects that a transaction left loaded when it lost the session, until they are expired.
+        # The objects that an earlier owner left loaded, whose values it may yet roll back, each with that owner. They
+        # stay here until they are expired.
         self._provisional: WeakKeyDictionary[InstanceState[Any], CurrentTransaction] = WeakKeyDictionary()
 
     def _is_owned_by(self, caller: CurrentTransaction | None) -> bool:
+        """
+        Return True if the caller can use the session without a change of hands.
+
+        A transaction that has ended counts as plain code. The rest of a callee's request after its vote, such as a
+        streamed body, has no transaction, but still counts as the owner.
+        """
         if self.owner is None:
             return caller is None or not caller.is_open
         if self._state is _State.RESETTING:
@@ -151,7 +185,7 @@ class _Ownership:
         return caller == self.owner or (caller is None and self.owner.is_current_request)
 
     def _is_intruder(self, caller: CurrentTransaction | None) -> bool:
-        """Return True if any uncommitted work in the session must be someone else's."""
+        """Return True if any uncommitted work in the session must belong to another user than the caller."""
         if self._state is _State.CONTESTED:
             return any(refused == caller or refused.is_current_request for refused in self._refused.copy())
         owner = self.owner  # read it once, because another thread may clear it
@@ -165,13 +199,14 @@ class _Ownership:
                 return
             if self.owner is None and caller is not None:
                 self._state = _State.CONTESTED
-                self._refused.add(caller)
-            if _engines_of_changes(session):  # it has changes that it has not flushed
+                self._refused.add(caller)  # this is cleared below, unless one of the next checks raises
+            if _engines_of_changes(session):  # the session has changes that it has not flushed
                 why = EARLIER_WORK if self.owner is None else IN_USE
                 raise refusal(caller, why)
             if session.in_transaction():
                 for checkout in _checkouts(session):
-                    checkout.hand_to(caller)
+                    checkout.hand_to(caller)  # this raises if the connection has work that the caller cannot take over
+            # The session is free, so it changes hands. `has_committed` is None until a transaction has an outcome.
             if self.owner is not None:
                 self._take_from(self.owner, session)
             self._refused.clear()
@@ -207,6 +242,7 @@ class _Ownership:
         return any(registered.engine.dialect in user.written_databases for registered in engines)
 
     def _expire(self, session: Session) -> None:
+        """Expire the session's objects. If some cannot be expired yet, as with unflushed changes, it stays stale."""
         self._is_stale = not internals.expire_unchanged(session)
         self._provisional.clear()
 
@@ -238,6 +274,7 @@ class _Ownership:
             raise refusal(caller, why)
 
     def before_close(self, session: Session, caller: CurrentTransaction | None) -> None:
+        """Forget the session's users. Closing also rolls back, so it is refused whenever a rollback would be."""
         with self._lock:
             if self._is_intruder(caller):
                 self.before_rollback(session, caller)
@@ -247,7 +284,11 @@ class _Ownership:
 
     @contextmanager
     def resetting(self, user: CurrentTransaction) -> Iterator[bool]:
-        """Keep the session from changing hands, and yield True if it still belongs to `user`."""
+        """
+        Keep the session from changing hands while coordlib cleans it up, and yield True if it still belongs to `user`.
+
+        In that case, the block can use the session on behalf of `user`, whichever thread or transaction runs the block.
+        """
         with self._lock, cleaning_up("SQLAlchemy"):
             is_owned = self.owner == user
             if is_owned:
@@ -259,17 +300,24 @@ class _Ownership:
                     self._state = _State.OWNED
 
     def note_outcome(self, session: Session, user: CurrentTransaction) -> None:
-        """Expire what the session has loaded since it left `user`, as soon as that is safe."""
+        """
+        Expire the session's objects as soon as that is safe, now that its earlier owner `user` has an outcome.
+
+        What the session has loaded since it changed hands may not match that outcome.
+        """
         with self._lock:
             if user == self.owner or self._state is _State.CLOSED or not self.is_affected_by(session, user):
                 return
-            # Only a blocking session that is used in an event loop can be expired before its next query.
+            # Another thread or a suspended coroutine may be in the middle of a call of the session, so it is usually
+            # only marked as stale. The exception is a blocking session that is used in an event loop: code that runs in
+            # the same loop cannot interrupt such a call.
             loop = self._loop
             if loop is None or not loop.is_running() or _is_async(self.engines | _connected_engines(session)):
                 self._is_stale = True
             elif loop is asyncio._get_running_loop():
                 self._expire(session)
-            else:  # a handler that is running now expects its objects to stay as they are until its next `await`
+            else:
+                # The loop's running handler expects its objects to stay as they are until its next `await`.
                 with suppress(RuntimeError):  # the loop has just been closed
                     loop.call_soon_threadsafe(self.note_outcome, session, user)
 
@@ -280,12 +328,14 @@ class _UsedSessions:
     def __init__(self, transaction: CurrentTransaction) -> None:
         self.ownerships: WeakKeyDictionary[Session, _Ownership] = WeakKeyDictionary()
         self._transaction = transaction
-        # For each object that has been saved: the session that saved it first, and the function that undoes that.
+        # For each object that a flush has saved: the session that saved it first, and the function that makes the
+        # object look unsaved again.
         self._flushed: WeakKeyDictionary[InstanceState[Any], tuple[ref[Session], Callable[..., None]]]
         self._flushed = WeakKeyDictionary()
 
     @classmethod
     def of(cls, transaction: CurrentTransaction) -> _UsedSessions:
+        """Return the instance for `transaction`, which is created on first use."""
         return transaction.sessions(partial(cls, transaction))
 
     def _owned(self) -> Iterator[tuple[Session, _Ownership]]:
@@ -311,20 +361,25 @@ class _UsedSessions:
         engines = {mapper: _engine_of(session, mapper) for mapper in mappers}
         for state in states:
             if engines[state.mapper] is not None:
+                # SQLAlchemy gives a new object its key only after this listener has run.
                 undo = undo_insert if state.key is None else internals.undo_change
                 self._flushed.setdefault(state, (ref(session), undo))
 
     def undo_flushes(self) -> None:
+        """After an abort, correct the objects that were saved. A session that has changed hands is not modified."""
         for state, (saved_by, undo) in list(self._flushed.items()):
             session = state.session or saved_by()
             ownership = None if session is None else self.ownerships.get(session)
             if ownership is None:
-                ownership = _Ownership()  # a stand-in without an owner, so that errors are handled in the same way
+                # The session is gone or unknown. A stand-in without an owner lets `resetting` log any error of `undo`,
+                # as it does for the other objects.
+                ownership = _Ownership()
             with ownership.resetting(self._transaction) as is_owned:
                 own_session = session if is_owned else None
                 undo(state, own_session)
 
     def expire_objects(self) -> None:
+        """Leave the sessions to their next users after a callee's vote, without values that may yet be rolled back."""
         for session, ownership in self._owned():
             _discard_leftovers(session)
             if ownership.is_affected_by(session, self._transaction) and not _changed_objects(session):
@@ -336,6 +391,9 @@ class _UsedSessions:
             ownership.note_outcome(session, self._transaction)
 
     def reset_steps(self) -> list[Do]:
+        """
+        Return a step for each session in use with a registered engine, which rolls it back and expires its objects.
+        """
         steps = []
         for session, ownership in self._owned():
             if not session.in_transaction() and not session.identity_map:
@@ -357,7 +415,13 @@ class _UsedSessions:
 
 
 def _discard_leftovers(session: Session) -> None:
-    """Roll back if a callee's locks or local settings have ended at its vote. The next user will not miss them."""
+    """
+    Roll the session back if it had unfinished work, such as locks or local settings, when its callee voted.
+
+    That work has ended with the vote, so the session's connection refuses statements until a rollback. The next user
+    knows nothing of that work, and should not get the error. An asynchronous session is skipped, because its rollback
+    would have to be awaited.
+    """
     needs_rollback = any(checkout.needs_rollback for checkout in _checkouts(session))
     if needs_rollback and not _is_async(_connected_engines(session)):
         session.rollback()
@@ -368,6 +432,7 @@ def _is_async(engines: set[RegisteredEngine]) -> bool:
 
 
 def _checkouts(session: Session) -> list[Checkout]:
+    """Return the pool's objects for the connections that the session has open on registered engines."""
     return list(filter(None, map(checkout_of, internals.connections_of(session))))
 
 
@@ -404,11 +469,18 @@ def _connected_engines(session: Session) -> set[RegisteredEngine]:
 
 
 def _engines_in_use(session: Session) -> set[RegisteredEngine]:
+    """Return the registered engines to which the session is connected, or to which its next flush would write."""
     return _connected_engines(session) | _engines_of_changes(session)
 
 
 class _SessionWatcher:
-    """The wrappers and listeners that report each use of a session to its `_Ownership`."""
+    """
+    The wrappers and listeners that report each use of a session to its `_Ownership`.
+
+    Args:
+        find_transaction: Returns the caller's transaction, or None.
+        peek: A much faster test for plain code, which returns None only if `find_transaction` would too.
+    """
 
     def __init__(self, find_transaction: Callable[[], CurrentTransaction | None], peek: Callable[[], object]) -> None:
         self._find_transaction = find_transaction
@@ -436,7 +508,9 @@ class _SessionWatcher:
         def report_and_call(session: Session, /, *arguments: Any, **options: Any) -> Any:
             if peek() is not None or "_coordlib" in session.__dict__:
                 if internals.loads_attribute(options):
-                    self._report(session, _Ownership.claim)  # unlike `before_read`, this leaves stale objects alone
+                    # The query loads an attribute of an object, and expiring objects in the middle of that is unsafe.
+                    # So only claim the session, which `before_read` would also expire if it is stale.
+                    self._report(session, _Ownership.claim)
                 else:
                     self._report(session, use)
             return method(session, *arguments, **options)
@@ -481,7 +555,11 @@ class _SessionWatcher:
 def watch_sessions(
     find_transaction: Callable[[], CurrentTransaction | None], peek: Callable[[], object]
 ) -> dict[str, Callable[..., None]]:
-    """Start tracking the owner of every session in the process, and return the listeners for that by event."""
+    """
+    Start tracking the owner of every session in the process, and return the added listeners by the name of their event.
+
+    This is called for each engine that is registered. It is cached, so that the listeners are added only once.
+    """
     watcher = _SessionWatcher(find_transaction, peek)
     for patch, use in (
         (catalogue.SESSION_BEGIN, _Ownership.claim),
@@ -499,5 +577,5 @@ def watch_sessions(
         "before_commit": watcher.before_commit,
     }
     for name, listener in listeners.items():
-        event.listen(Session, name, listener, insert=True)
+        event.listen(Session, name, listener, insert=True)  # ahead of the application's own listeners
     return listeners

@@ -3,16 +3,32 @@ The rules by which SQLAlchemy's sessions take turns on the single connection of 
 
 A *branch* is the part of a distributed transaction that runs in one database. It has a single connection, although the
 application may open several sessions or connections, and expects them to be independent. Each of them is a *borrower*.
-A borrower's commit only moves a savepoint forward, and its rollback returns to that savepoint. See `savepoints`.
+`pool.Checkout` reports each borrower's statements, commits and rollbacks to the branch's `SharedConnection`, which
+either gives the borrower what a connection of its own would have given it, or refuses.
 
-Invariant: everything after the savepoint belongs to one borrower, the *holder*. So a commit or a rollback affects only
-that borrower's work, as it would on a connection of its own. Another borrower can take over only while the others have
-done nothing but plain reads. Locks would not keep it out, and a stored function may have selected a tenant.
+A borrower's commit is *provisional*: it only moves a savepoint forward, and a rollback returns to that savepoint (see
+`savepoints`). The real commit follows the branch's *vote*, which is the first phase of two-phase commit.
+
+Invariant: everything after the savepoint belongs to one borrower, the *holder*, whose *turn* it is. So a commit or a
+rollback affects only that borrower's work. Another borrower can begin a turn only while the others have done nothing
+but plain reads. Even a lock rules that out, because the database does not enforce a lock against its own connection. So
+does a call of a stored function, which may have changed the connection's settings.
 
 The database cannot isolate borrowers from each other either. So a borrower that has read is *overtaken* when another
 commits changes, and must not continue if its isolation level would have protected those reads.
 
-A refusal also prevents the commit, because an application that catches it would otherwise commit only part of its work.
+A refusal also *fails* the branch, which means that it can no longer commit. An application that catches the error would
+otherwise commit only part of its work.
+
+Other terms:
+
+* The *impact* of statements is a set of flags for what they do or may do, such as `WRITES`. `UNOBSERVED` means that the
+  application has obtained the driver's own connection, on which it can run statements that coordlib does not see.
+* The *enlisted session* is the one that `Transaction.enlist` returns. coordlib commits it on the application's behalf.
+* A *tenant* is the customer whose data a connection shows. Applications select one with settings such as the search
+  path or the role, so one borrower must not inherit the settings of another.
+* A *local* setting ends with the database transaction, and a *session* setting lasts as long as the connection.
+* An *implicit lock* is a row lock that coordlib takes before a read, for the option `locked_tables`.
 """
 
 from __future__ import annotations
@@ -51,11 +67,15 @@ _TIED_TO_CONNECTION: Final = _EXCLUSIVE_UNTIL_CLOSED | Impact.ADVISORY_LOCK | Im
 """The kinds of work after which a borrower would notice if it were given another connection."""
 
 _ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")  # weakest first
-# psycopg commits at the end of a transaction() block, and so does asyncpg, which also commits each bare statement.
+# The drivers that can commit without a call of commit(). See `_DriverCommit`. psycopg commits at the end of a
+# transaction() block, and so does asyncpg, which also commits each bare statement.
 _DRIVERS_WITH_BLOCKS: Final = ("psycopg", "asyncpg")
-_SERIALIZATION_FAILURE: Final = "40001"
-_IN_FAILED_TRANSACTION: Final = "25P02"
 
+# SQLSTATE codes
+_SERIALIZATION_FAILURE: Final = "40001"
+_IN_FAILED_TRANSACTION: Final = "25P02"  # after an error, PostgreSQL rejects every statement until a rollback
+
+# The messages of refusals.
 DISCARDED: Final = (
     "the work of the session from enlist() was rolled back, explicitly or after an error. To undo only a part of it, "
     "use begin_nested()"
@@ -109,9 +129,9 @@ class _DriverCommit(Enum):
     POSSIBLE lasts until the first statement through SQLAlchemy outside such a block. The other two states are final.
     """
 
-    POSSIBLE = auto()  # it has used only the driver's connection, so a connection of its own could still be idle
-    ASSUMED = auto()  # it may have written while that was the case
-    RULED_OUT = auto()  # its driver has no such blocks, or it wrote nothing before it used SQLAlchemy
+    POSSIBLE = auto()  # the borrower has used only the driver's connection, so an unshared one could still be idle
+    ASSUMED = auto()  # the borrower may have written in the state POSSIBLE, and so may take those writes as committed
+    RULED_OUT = auto()  # the driver has no such blocks, or the borrower wrote nothing before it used SQLAlchemy
 
 
 class _Freshness(Enum):
@@ -119,7 +139,7 @@ class _Freshness(Enum):
 
     CURRENT = auto()  # no other borrower has committed changes
     OVERTAKEN = auto()  # another borrower has committed changes
-    LOST_LOCK = auto()  # that borrower also had an implicit lock in one of the same tables
+    LOST_LOCK = auto()  # that other borrower and this one both had implicit locks in the same table
 
 
 @dataclass
@@ -149,7 +169,9 @@ class Borrower:
         local: Its unfinished database transaction on the shared connection, if it has one.
         lock_count: The number of session-level advisory locks that it has requested and not released.
         locked_table: A table whose rows coordlib has locked on its own connection, until that commits or rolls back.
-        streams: The execution contexts of that connection's streamed results, for the same period.
+            It is "" if there is none, and is only used in error messages.
+        streams: SQLAlchemy's execution contexts for the results that it has streamed on its own connection, until that
+            commits or rolls back.
         has_left: Whether it has stopped using the shared connection.
         is_enlisted: Whether it is the session from `Transaction.enlist`. The application never commits that session,
             so it would not notice if its work were lost. Any rollback of it therefore fails the branch.
@@ -203,7 +225,12 @@ class Borrower:
         return default
 
     def leave(self) -> Borrower:
-        """Stop using the shared connection, and return a successor that inherits any connection and its history."""
+        """
+        Stop using the shared connection, and return the record with which the session or connection continues.
+
+        If `SharedConnection.release` has handed the connection to this borrower, the new record inherits that
+        connection, together with the history and the advisory locks that belong to it.
+        """
         self.has_left = True
         connection, self.connection = self.connection, None
         if connection is None:
@@ -229,13 +256,18 @@ class _State(Enum):
 
     EMPTY = auto()  # there is no connection, before the first checkout and after `release`
     IDLE = auto()  # there are no statements after the savepoint
-    HELD = auto()  # those after the savepoint belong to the holder
+    HELD = auto()  # the statements after the savepoint belong to the holder
     RESERVED = auto()  # like IDLE, but the enlisted session has kept its local settings, which others must not inherit
 
 
 class _Committed(Enum):
     """
     What the borrowers have committed so far, which decides how a rollback is done.
+
+    The last state concerns advisory locks. When the application releases one, the branch *keeps* it until the real
+    commit, because the lock's next holder would otherwise not see the changes that were made under it. The branch does
+    so by taking the same lock at transaction level. That happens after the savepoint, so a rollback would free the lock
+    again.
 
     ::
 
@@ -246,7 +278,7 @@ class _Committed(Enum):
 
     NO_CHANGES = auto()  # nothing before the savepoint has changed the database, so no lock has anything to protect
     CHANGES = auto()  # there may be changes before the savepoint
-    CHANGES_UNDER_LOCK = auto()  # a rollback to the savepoint would also free an advisory lock that may protect them
+    CHANGES_UNDER_LOCK = auto()  # like CHANGES, and a rollback would free a kept lock that may protect those changes
 
 
 class _EarlierUse(Enum):
@@ -272,6 +304,11 @@ class SharedConnection:
     """
     The pooled connection of a branch, which all sessions of the transaction use in turn.
 
+    A borrower joins with `admit`, calls `before` ahead of each statement, and ends its turn with `commit` or
+    `rollback`. At the end of the transaction, the branch calls `before_vote` and then `release`. Both `fail` and
+    `refuse` prevent the commit: `fail` records an error that has already occurred, and `refuse` creates one for a use
+    that is not allowed.
+
     Callers must hold `lock()` around every method that can use the database.
 
     Args:
@@ -284,7 +321,7 @@ class SharedConnection:
         history: The impact of all statements in the branch.
     """
 
-    _savepoint: Savepoint
+    _savepoint: Savepoint  # set together with `pooled`
 
     def __init__(
         self,
@@ -300,16 +337,20 @@ class SharedConnection:
         self._engine = engine
         self._savepoint_on = savepoint_on
         self._begin = begin
+
+        # The connection, and the branch on it.
         self._state = _State.EMPTY
         self._committed = _Committed.NO_CHANGES
         self._branch: Any = None  # the database adapter's branch, which begins with the first statement
         self._options: dict[str, Any] = {}  # the execution options that have been applied to the connection
+
+        # The borrowers.
         self._borrowers: list[Borrower] = []
         self._lender: Borrower | None = None  # the borrower that brought the connection into the transaction
         self._holder: Borrower | None = None  # set only in the state HELD
         self._error: Exception | None = None  # the error of the holder's latest statement
         self._is_keeping_settings = False  # see `keeping_settings`
-        self._tenant: object = None  # the database, search path and role of the first connection from a NullPool
+        self._tenant: object = None  # the database, search path and role that `_check_fresh` has read last
         self._report: Callable[[RefusalReason, str], object] = lambda *_: None  # see `admit`
 
     @property
@@ -365,7 +406,11 @@ class SharedConnection:
         """
         Let `borrower` use the connection, and pass the reason for any refusal from now on to `report`.
 
-        Return True if the pool's listeners still have to set it up for that borrower.
+        An application can set up each connection in a listener for the pool's `checkout` event, for example to select a
+        tenant. Return True if the caller still has to run those listeners on the shared connection for this borrower.
+
+        Args:
+            check_out: Takes a connection from the engine's pool.
         """
         is_first = self._state is _State.EMPTY
         pool = self._engine.pool
@@ -375,6 +420,7 @@ class SharedConnection:
                 self._check_fresh(borrower, check_out)
             if borrower.connection is not None:
                 self._take_over(borrower, borrower.connection)
+                # The listeners have run on the borrower's own connection, which only the first borrower keeps using.
                 needs_listeners = not is_first
             elif is_first:
                 self.pooled = check_out()
@@ -382,24 +428,34 @@ class SharedConnection:
                 self._savepoint = self._savepoint_on(self.pooled.dbapi_connection)
                 needs_listeners = False  # the pool has just called them
                 if self._savepoint.is_in_transaction:
-                    self.pooled.rollback()  # the listeners' statements have to follow the savepoint
+                    # A listener has run SQL. Undo it and have it repeated, so that it comes after the savepoint like
+                    # any other work of this borrower.
+                    self.pooled.rollback()
                     needs_listeners = True
                 if isinstance(pool, NullPool) and pool.dispatch.checkout:
-                    needs_listeners = True  # calling them again reveals which settings they change
+                    # `_check_fresh` has to know which settings the listeners change, and only sees their statements if
+                    # they run again on the shared connection.
+                    needs_listeners = True
             else:
                 needs_listeners = True
         self._borrowers = [*self._others(borrower), borrower]
         return needs_listeners
 
     def _check_fresh(self, borrower: Borrower, check_out: Callable[[], PoolProxiedConnection]) -> None:
-        """Refuse `borrower` if the new connection that it expects from a `NullPool` could differ from this one."""
+        """
+        Refuse `borrower` if the new connection that it expects from a `NullPool` could differ from this one.
+
+        A `NullPool` opens a new connection for each checkout, so the application may rely on starting without the
+        settings of any earlier checkout.
+        """
         if any(earlier.history & Impact.SETS_SESSION for earlier in self._borrowers):
             raise TransactionRefused(
                 _NOT_FRESH.format("would inherit the settings of an earlier checkout"), reason="connection-in-use"
             )
         if not internals.has_custom_connections(self._engine):
             return
-        # The application's code may choose a tenant for each new connection, so look at one that it has set up.
+        # The application's code may choose a tenant for each new connection. So take a connection that this code has
+        # set up for the borrower, and compare its tenant with that of the earlier borrowers.
         own_connection: AbstractContextManager[PoolProxiedConnection]
         own_connection = closing(check_out()) if borrower.connection is None else nullcontext(borrower.connection)
         with own_connection as pooled:
@@ -439,6 +495,7 @@ class SharedConnection:
         elif earlier_use is _EarlierUse.CONNECTION_STATE:
             raise TransactionRefused(borrower.explain_earlier_work(_EARLIER_STATE), reason="connection-in-use")
         else:
+            # The borrower has only read, so it can give up its own connection and continue on the shared one.
             if savepoint.is_autocommit:
                 borrower.options["isolation_level"] = "AUTOCOMMIT"  # so that its first statement is refused
             connection.close()
@@ -449,10 +506,12 @@ class SharedConnection:
         """Return the impact of the borrower's work on its own connection, asking the server where that is uncertain."""
         suspected = borrower.impact
         if borrower.history & Impact.UNOBSERVED:
-            suspected |= Impact.MAY_WRITE  # it may still have the driver's connection
+            suspected |= Impact.MAY_WRITE  # the application may have kept the driver's connection, and written on it
         finished = borrower.history & ~suspected
         if self._engine.pool.dispatch.checkout or finished & Impact.MAY_WRITE:
-            suspected |= Impact.UNOBSERVED  # a listener or a stored function may have selected a tenant
+            # A listener or a stored function may have selected a tenant. This flag makes `inspect` ask the server about
+            # that, and is removed from the result again.
+            suspected |= Impact.UNOBSERVED
         return savepoint.inspect(suspected) & ~Impact.UNOBSERVED
 
     def _others(self, borrower: Borrower | None) -> list[Borrower]:
@@ -486,13 +545,17 @@ class SharedConnection:
             self._check_isolation(borrower, statement)
             self._track_local_transaction(borrower, statement)
             if statement.impact == Impact.READS | Impact.LOCKS_TABLE:
+                # This is a LOCK TABLE on its own. Check before the savepoint is set, because PostgreSQL's test for a
+                # snapshot always reports one inside a savepoint.
                 self._check_no_snapshot()
                 self._savepoint.before(statement)
             else:
-                self._savepoint.before(statement)  # this can run a query, which takes the snapshot
+                # Preparing for any other statement can run a query, which takes the snapshot. So check afterwards.
+                self._savepoint.before(statement)
                 if statement.impact & Impact.LOCKS_TABLE:
                     self._check_no_snapshot()
         borrower.note(statement.impact)
+        # A borrower that has ever obtained the driver's connection can use it unnoticed in any of its turns.
         self.history |= statement.impact | (borrower.history & Impact.UNOBSERVED)
         self._error = None
 
@@ -527,6 +590,7 @@ class SharedConnection:
         local = borrower.local
         if local is None or local.freshness is _Freshness.CURRENT:
             return
+        # A query that applies an unknown function to a table could write, but rarely does, so it counts as a read.
         is_write = statement.impact & Impact.CHANGES and not statement.is_table_query
         if is_write and local.freshness is _Freshness.LOST_LOCK:
             raise TransactionRefused(_OVERTAKEN.format("if both write after locking a row"), reason="connection-in-use")
@@ -534,6 +598,12 @@ class SharedConnection:
             raise TransactionRefused(_OVERTAKEN.format("at REPEATABLE READ or SERIALIZABLE"), reason="isolation-level")
 
     def _check_no_snapshot(self) -> None:
+        """
+        Refuse a LOCK TABLE if the branch already reads from a fixed snapshot, as at REPEATABLE READ after a query.
+
+        The branch would get the lock, but would not see what the lock's previous holder has committed since the
+        snapshot.
+        """
         if self._branch.has_snapshot():
             raise TransactionRefused(
                 "LOCK TABLE cannot protect a transaction that already has a snapshot. Send it on its own as the first "
@@ -563,12 +633,18 @@ class SharedConnection:
                 raise TransactionRefused(
                     _OVERLAP.format("an open cursor or a failed statement"), reason="connection-in-use"
                 )
+            # The previous holder has only read, or `_check_overlap` would have refused the statement.
             self._move_savepoint(holder)
         self._state = _State.HELD
         self._holder = borrower
 
     def _configure_for(self, borrower: Borrower) -> None:
-        """Apply the options of the first borrower, and check that they are good enough for each later one."""
+        """
+        Apply the options of the first borrower, and check that they are good enough for each later one.
+
+        A later borrower may ask for the same isolation level or a weaker one. The other options are flags such as
+        `postgresql_readonly`, which must match. A flag that is not given counts as false.
+        """
         wanted = borrower.options
         dialect = self._engine.dialect
         if wanted.get("isolation_level", internals.isolation_level_of(self._engine)) == "AUTOCOMMIT":
@@ -590,7 +666,12 @@ class SharedConnection:
             )
 
     def _has_written(self, holder: Borrower) -> bool:
-        """Return True if the holder may have uncommitted writes. If it has none, also correct its `impact`."""
+        """
+        Return True if the holder may have uncommitted writes. If it has none, also clear `CHANGES` from its `impact`.
+
+        If the text of its statements leaves that open, ask the server. After a failed statement, assume that it has
+        written.
+        """
         if holder.impact & Impact.WRITES:
             return True
         if holder.impact & Impact.CHANGES and (self._error or self._savepoint.has_new_writes()):
@@ -615,7 +696,9 @@ class SharedConnection:
             self.rollback(borrower)
             if sqlstate_of(error) != _IN_FAILED_TRANSACTION:
                 raise
-            if borrower.impact & Impact.CHANGES:  # a real COMMIT would discard them without an error
+            # An earlier statement has failed. PostgreSQL would turn a real COMMIT into a rollback, without an error.
+            # That is harmless after reads, but the transaction must not commit if changes are lost in this way.
+            if borrower.impact & Impact.CHANGES:
                 refusal = self.refuse(
                     "discarded-work",
                     "a statement failed, and the session was committed anyway. To ignore an error, call rollback() or "
@@ -637,7 +720,12 @@ class SharedConnection:
 
     @contextmanager
     def keeping_settings(self) -> Iterator[None]:
-        """Let the enlisted session's local settings outlast a commit that the application has not asked for."""
+        """
+        Let the enlisted session's local settings outlast a commit in this block.
+
+        coordlib commits that session after each call of a hosted service. The application has not asked for that
+        commit, so it expects its settings to still be in effect in the next call.
+        """
         self._is_keeping_settings = True
         try:
             yield
@@ -648,7 +736,7 @@ class SharedConnection:
         """End the holder's turn, and keep its work."""
         keeps_settings = self._is_keeping_settings and holder.is_enlisted and bool(holder.impact & Impact.SETS_LOCAL)
         self._savepoint.commit(holder.impact, keeps_settings=keeps_settings)
-        # A kept lock now precedes the savepoint, where no rollback can free it.
+        # CHANGES_UNDER_LOCK ends here, because the kept lock now precedes the savepoint, where no rollback can free it.
         if holder.impact & Impact.CHANGES or self._committed is _Committed.CHANGES_UNDER_LOCK:
             self._committed = _Committed.CHANGES
         self._state = _State.RESERVED if keeps_settings else _State.IDLE
@@ -663,19 +751,22 @@ class SharedConnection:
                 refusal = self.refuse("discarded-work", DISCARDED)
                 refusal.__cause__ = self._error
             elif self._may_lose_commit(borrower):
-                self._savepoint.rollback(is_urgent=True)  # this fails if the application has really committed
+                # If the application has really committed, the savepoint is gone and this raises. That error then
+                # becomes the branch's failure, instead of a refusal that claims that the work was discarded.
+                self._savepoint.rollback(is_urgent=True)
                 self.refuse("discarded-work", _LOST_BLOCK)
             elif self._committed is _Committed.NO_CHANGES:
                 self._savepoint.rollback(is_urgent=True)
             elif self._committed is _Committed.CHANGES:
-                # A read after a commit, such as `refresh()`, is usually the last statement, so waiting for the vote
-                # saves a round trip.
+                # A read after a commit, such as `refresh()`, is usually the last statement and leaves nothing to undo.
+                # Sending its rollback together with the vote saves a round trip.
                 can_wait = borrower.impact == Impact.READS and not self._error
                 self._savepoint.rollback(is_urgent=not can_wait)
             else:
                 self._end_turn_under_lock(borrower)
         except Exception as error:
-            self.fail(self._error or error)  # on MariaDB, a deadlock also removes the savepoint
+            # Prefer the statement's error, which may be the cause: on MariaDB, a deadlock also removes the savepoint.
+            self.fail(self._error or error)
         self._state = _State.IDLE
         self._holder = None
         if self._committed is _Committed.CHANGES_UNDER_LOCK:
@@ -706,10 +797,10 @@ class SharedConnection:
         except Exception as error:
             if sqlstate_of(error) != _IN_FAILED_TRANSACTION:
                 raise
-            return True
+            return True  # the server cannot be asked after a failed statement
 
     def note_kept_lock(self) -> None:
-        """Record that the branch has taken over an advisory lock. See `coordlib.txn.advisory`."""
+        """Record that the branch keeps an advisory lock that the application is releasing. See `_Committed`."""
         if self._committed is _Committed.CHANGES:
             self._committed = _Committed.CHANGES_UNDER_LOCK
 
@@ -739,6 +830,8 @@ class SharedConnection:
         self._holder = None
         if pooled is None or not pooled.is_valid:
             return
+        # These borrowers would notice if they continued on another connection. The first gets this one, provided that
+        # it is configured with that borrower's options.
         dependants = [
             borrower
             for borrower in self._others(None)

@@ -1,7 +1,15 @@
 """
-Keeping a transaction from writing through an engine that is not registered. The rules are in `databases.outside`.
+Keeping a transaction from writing through an engine that is not registered with `cluster.resource()`.
 
-This applies to every program that has both transactions and SQLAlchemy, so it must not require SQLAlchemy 2.
+Such an engine commits independently, so an abort would not undo its writes. `guard_engines` patches the class of
+SQLAlchemy's pooled connections, so that `databases.outside` checks their statements: it allows reads, and refuses
+writes and locks. The guard applies to code inside a transaction, and to its *jobs*, which are the functions that it has
+given to a thread pool. `coordlib.independent(engine)` exempts an engine.
+
+An engine is identified by its `dialect` object, which is reachable from a pooled connection. Each `create_engine()`
+makes a new one, which is shared only with the copies from `execution_options()`.
+
+The guard applies to every program that has both transactions and SQLAlchemy, so it must not require SQLAlchemy 2.
 """
 
 from __future__ import annotations
@@ -24,12 +32,12 @@ from coordlib.txn.frameworks import CurrentTransaction
 
 __all__ = ["guard_engines", "independent_dialects", "mark_as_independent"]
 
-independent_dialects: Final[WeakSet[object]] = WeakSet()  # an engine shares its dialect only with its own copies
+independent_dialects: Final[WeakSet[object]] = WeakSet()  # the dialects of the engines that are exempt
 
 
 def mark_as_independent(target: object) -> bool:
     """Exempt an engine from the guard. Return False if `target` is not an engine."""
-    engine = getattr(target, "sync_engine", target)
+    engine = getattr(target, "sync_engine", target)  # an AsyncEngine wraps an Engine
     if not isinstance(engine, Engine):
         return False
     if "_coordlib" in vars(engine.dialect):
@@ -39,7 +47,12 @@ def mark_as_independent(target: object) -> bool:
 
 
 def guard_engines(find_transaction: Callable[[], CurrentTransaction | None]) -> None:
-    """Guard SQLAlchemy's own pooled connections. A registered engine hands out a `Checkout` instead."""
+    """
+    Guard SQLAlchemy's own pooled connections. A registered engine hands out a `pool.Checkout` instead.
+
+    There are three ways to run a statement on a pooled connection, and each has a wrapper: a cursor, a method such as
+    `execute()` that `__getattr__` forwards to the driver, and the driver's own connection.
+    """
 
     def is_guarded(pooled: Any) -> bool:
         """Return True if the caller is in a transaction or in one of its jobs, and the engine is not exempt."""
@@ -71,8 +84,10 @@ def guard_engines(find_transaction: Callable[[], CurrentTransaction | None]) -> 
 
     def wrap_driver(original: Callable[..., Any]) -> Callable[..., Any]:
         def get(pooled: Any) -> Any:
+            # A registered engine is exempt here, because its `Checkout` reads this attribute after its own checks.
             if "_coordlib" in vars(pooled._pool._dialect) or not is_guarded(pooled):
                 return original(pooled)
+            # coordlib cannot see what is done with the driver's connection, so obtaining it counts as a write.
             with running(pooled, DRIVER_ACCESS):
                 return original(pooled)
 
