@@ -61,7 +61,7 @@ class _Segment:
     collector. A dropped row keeps its position until `compact` is called.
     """
 
-    __slots__ = ("keys", "live", "maps", "numbers", "runs", "source_numbers")
+    __slots__ = ("keys", "live", "maps", "numbers", "source_numbers", "source_runs")
 
     def __init__(self) -> None:
         self.live = 0  # the number of rows that have not been dropped
@@ -69,7 +69,7 @@ class _Segment:
         self.maps: list[bytes] = []
         self.keys: list[bytes | None] = []  # None marks a row that has been dropped
         # The two fields of `Row.source`. A run of 0 stands for a source of None.
-        self.runs = array("Q")
+        self.source_runs = array("Q")
         self.source_numbers = array("Q")
 
     def compact(self) -> None:
@@ -78,7 +78,7 @@ class _Segment:
         self.numbers = array("Q", [self.numbers[index] for index in kept])
         self.maps = [self.maps[index] for index in kept]
         self.keys = [self.keys[index] for index in kept]
-        self.runs = array("Q", [self.runs[index] for index in kept])
+        self.source_runs = array("Q", [self.source_runs[index] for index in kept])
         self.source_numbers = array("Q", [self.source_numbers[index] for index in kept])
 
 
@@ -93,7 +93,7 @@ class ChangeLog:
     def __init__(self) -> None:
         self.last = 0
         self._segments = [_Segment()]
-        self._firsts = [0]  # the lowest number that each segment can contain
+        self._first_numbers = [0]  # the lowest number that each segment can contain
 
     def append(self, map: bytes, key: bytes, source: Place | None = None) -> int:
         """Append a row for `key`, and return its number."""
@@ -103,15 +103,15 @@ class ChangeLog:
         if len(segment.keys) >= SEGMENT_ROWS:
             segment.compact()
             if not segment.live:
-                del self._segments[-1], self._firsts[-1]
+                del self._segments[-1], self._first_numbers[-1]
             segment = _Segment()
             self._segments.append(segment)
-            self._firsts.append(number)
+            self._first_numbers.append(number)
         segment.numbers.append(number)
         segment.maps.append(map)
         segment.keys.append(key)
         run, source_number = source or (0, 0)
-        segment.runs.append(run)
+        segment.source_runs.append(run)
         segment.source_numbers.append(source_number)
         segment.live += 1
         return number
@@ -126,7 +126,7 @@ class ChangeLog:
         if segment is self._segments[-1]:
             return  # the last segment is compacted when it is full
         if not segment.live:
-            del self._segments[index], self._firsts[index]
+            del self._segments[index], self._first_numbers[index]
         elif 2 * segment.live <= len(segment.keys):  # at least half of its rows have been dropped
             segment.compact()
 
@@ -149,7 +149,7 @@ class ChangeLog:
             for index, id in enumerate(maps, start):
                 key = segment.keys[index]
                 if id in wanted and key is not None:
-                    run = segment.runs[index]
+                    run = segment.source_runs[index]
                     source = Place(run, segment.source_numbers[index]) if run else None
                     yield Row(segment.numbers[index], id, key, source)
 
@@ -163,9 +163,9 @@ class ChangeLog:
         for index in range(self._segment_index(number + 1), len(self._segments) - 1):
             rows -= len(self._segments[index].keys) + SEGMENT_COST_ROWS
             if rows <= 0:
-                return self._firsts[index + 1] - 1
+                return self._first_numbers[index + 1] - 1
         return self.last
 
     def _segment_index(self, number: int) -> int:
         """Return the index of the segment that would contain `number`, or 0 if that number precedes all segments."""
-        return max(0, bisect_right(self._firsts, number) - 1)
+        return max(0, bisect_right(self._first_numbers, number) - 1)

@@ -201,8 +201,8 @@ class Replica:
         self.horizon_ms = 0
 
         # These detect writes that a signal handler has interrupted.
-        self._writes = 0
-        self._unfinished = 0  # writes that started but did not return, including those that raised
+        self._started_writes = 0
+        self._unfinished_writes = 0  # writes that started but did not return, including those that raised
 
         # The memory used by live keys and by tombstones.
         self.live_bytes = 0
@@ -214,12 +214,12 @@ class Replica:
         self.wake: Callable[[], None] = lambda: None
         self.lock = lock
         self._size_bytes_max = size_bytes_max
-        self._past: dict[int, int] = {}  # for each earlier run, the number of its last change that was restored
+        self._past_runs: dict[int, int] = {}  # for each earlier run, the number of its last change that was restored
 
         # All tombstones, oldest first, as (map id, key) -> the log's last change number when the tombstone was stored.
-        self._removed: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
+        self._tombstones: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
         # The tombstones that `forget_expired` may discard early, as (map id, key) -> the time after which it may.
-        self._expired: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
+        self._expiring_tombstones: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
         # A heap of (monotonic expiry time, map id, key, change number). These are plain tuples for speed, because any
         # write may add one.
         self._timers: list[tuple[int, bytes, bytes, int]] = []
@@ -274,17 +274,17 @@ class Replica:
                 return old
             if contents.strategy.is_live(new):
                 self._check_room(contents, key, old, new)
-            count = self._writes + 1
-            self._writes = count
-            self._unfinished += 1
+            write_number = self._started_writes + 1
+            self._started_writes = write_number
+            self._unfinished_writes += 1
             try:
                 self.written = self._put(contents, key, new, None)
             except BaseException:  # a signal handler can raise at any point, as with Ctrl-C
                 self._repair()
                 raise
-            if self._writes != count:  # a signal handler wrote in the meantime
+            if self._started_writes != write_number:  # a signal handler wrote in the meantime
                 self._repair()
-            self._unfinished -= 1
+            self._unfinished_writes -= 1
         self._signal_news()
         return old
 
@@ -296,7 +296,7 @@ class Replica:
         thread needs that lock to stop. It must call this first, or that thread would see a half-finished write.
         """
         with self.lock:
-            if self._unfinished:
+            if self._unfinished_writes:
                 self._repair()
 
     def _check_room(self, contents: Contents, key: bytes, old: bytes, new: bytes) -> None:
@@ -429,7 +429,7 @@ class Replica:
         for id, key, number, state in rows:
             self.log.last = number - 1  # so that the change gets its original number
             self._put(self._contents(id), key, state, None)
-        self._past = dict(past)
+        self._past_runs = dict(past)
         self.log.last = max([self.log.last, *past.values()])
 
     def merge(self, rows: Iterable[KeyChange], source: Place, *, is_everything: bool = False) -> int:
@@ -465,7 +465,7 @@ class Replica:
         """
         if place.run == self.run:
             return min(place.number, self.log.last)
-        return min(place.number, self._past.get(place.run, 0))
+        return min(place.number, self._past_runs.get(place.run, 0))
 
     def sweep(self, up_to: int, before_ms: int) -> None:
         """
@@ -541,11 +541,11 @@ class Replica:
         Return the (map, key) pair of each discarded tombstone.
         """
         forgotten: list[tuple[bytes, bytes]] = []
-        removed = self._removed
+        tombstones = self._tombstones
         with self.lock:
-            for _ in range(min(len(removed), ROWS_MAX)):
-                (id, key), before = next(iter(removed.items()))
-                if before > up_to:
+            for _ in range(min(len(tombstones), ROWS_MAX)):
+                (id, key), stored_at_number = next(iter(tombstones.items()))
+                if stored_at_number > up_to:
                     break
                 contents = self.maps[id]
                 state, _ = contents.entries[key]
@@ -567,24 +567,24 @@ class Replica:
         it arrives late.
         """
         forgotten: list[tuple[bytes, bytes]] = []
-        expired = self._expired
+        expiring = self._expiring_tombstones
         now_ms = self.clock.now_ms()
         with self.lock:
-            for _ in range(min(len(expired), ROWS_MAX)):
+            for _ in range(min(len(expiring), ROWS_MAX)):
                 if self.deleted_bytes <= self._size_bytes_max // EXPIRED_SHARE:
                     break
-                (id, key), last_ms = next(iter(expired.items()))
+                (id, key), last_ms = next(iter(expiring.items()))
                 if last_ms < now_ms:
                     self._forget(self.maps[id], key)
                     forgotten.append((id, key))
                 else:
-                    expired.move_to_end((id, key))  # not yet due, so let the tombstones behind it be examined
+                    expiring.move_to_end((id, key))  # not yet due, so let the tombstones behind it be examined
         return forgotten
 
     def _forget(self, contents: Contents, key: bytes) -> None:
         state, number = contents.entries.pop(key)
         self.log.drop(number)
-        self._uncount(contents, key, state)
+        self._subtract_from_totals(contents, key, state)
 
     # -- states ------------------------------------------------------------------------------------------------
 
@@ -617,14 +617,14 @@ class Replica:
             for watcher in contents.watchers:
                 watcher.changed(key, old)
         contents.entries[key] = new, number
-        was_live = self._uncount(contents, key, old) if old else False
-        is_live = self._count(contents, key, new, self.log.last)
+        was_live = self._subtract_from_totals(contents, key, old) if old else False
+        is_live = self._add_to_totals(contents, key, new, self.log.last)
         if is_live and not was_live:
             contents.count += 1
         elif was_live and not is_live:
             contents.count -= 1
 
-    def _count(self, contents: Contents, key: bytes, state: bytes, last_number: int) -> bool:
+    def _add_to_totals(self, contents: Contents, key: bytes, state: bytes, last_number: int) -> bool:
         """
         Add `state` to the memory totals, and return True if it is live.
 
@@ -637,13 +637,13 @@ class Replica:
             return True
         contents.deleted_bytes += size
         self.deleted_bytes += size
-        self._removed[contents.id, key] = last_number
+        self._tombstones[contents.id, key] = last_number
         if (last_ms := contents.strategy.last_ms(state)) < FOREVER_MS:
-            self._expired[contents.id, key] = last_ms
+            self._expiring_tombstones[contents.id, key] = last_ms
         return False
 
-    def _uncount(self, contents: Contents, key: bytes, state: bytes) -> bool:
-        """Subtract `state` from the memory totals, reversing `_count`. Return True if the key was live."""
+    def _subtract_from_totals(self, contents: Contents, key: bytes, state: bytes) -> bool:
+        """Subtract `state` from the memory totals, reversing `_add_to_totals`. Return True if the key was live."""
         size = _size_of(key, state)
         if contents.strategy.is_live(state):
             contents.live_bytes -= size
@@ -651,8 +651,8 @@ class Replica:
             return True
         contents.deleted_bytes -= size
         self.deleted_bytes -= size
-        del self._removed[contents.id, key]
-        self._expired.pop((contents.id, key), None)
+        del self._tombstones[contents.id, key]
+        self._expiring_tombstones.pop((contents.id, key), None)
         return False
 
     def _repair(self) -> None:
@@ -684,7 +684,7 @@ class Replica:
             self.log.last = max(self.log.last, number - 1)  # so that the key keeps its number, unless that is taken
             number = self.log.append(id, key)
             contents.entries[key] = state, number
-            is_live = self._count(contents, key, state, last)
+            is_live = self._add_to_totals(contents, key, state, last)
             if not is_live:
                 continue
             counts[id] += 1
@@ -701,11 +701,11 @@ class Replica:
     def _clear_indexes(self) -> None:
         # Create the replacements first, so that a signal cannot arrive between the assignments.
         log = ChangeLog()
-        removed: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
-        expired: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
+        tombstones: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
+        expiring: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
         self.log = log
-        self._removed = removed
-        self._expired = expired
+        self._tombstones = tombstones
+        self._expiring_tombstones = expiring
         self._timers = []
         self.live_bytes = 0
         self.deleted_bytes = 0

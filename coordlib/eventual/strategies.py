@@ -188,6 +188,9 @@ class LastWriterWins(Strategy):
 _Seen: TypeAlias = dict[int, int]  # run -> time of its latest write
 _Values: TypeAlias = dict[tuple[int, int], bytes]  # (run, time) of a write -> its value
 
+# The column types of the two tables in an encoded state: (run, time) for `seen`, and (run, time, value) for `values`.
+_CAUSAL_TABLES: Final = ((int, int), (int, int, bytes))
+
 
 class Causal(Strategy):
     """
@@ -296,7 +299,7 @@ def _encode(seen: _Seen, values: _Values) -> bytes:
 def _decode(state: bytes) -> tuple[_Seen, _Values]:
     if not state:
         return {}, {}
-    seen, rows = _parse(state, ((int, int), (int, int, bytes)))
+    seen, rows = _parse(state, _CAUSAL_TABLES)
     return dict(seen), {(run, time): value for run, time, value in rows}
 
 
@@ -354,6 +357,9 @@ class _Tally:
 
 _Counts: TypeAlias = dict[tuple[int, int], _Tally]
 """A counter's state. Each writer is identified by its run and the time of its first increment."""
+
+# An encoded state has one table of six integers per row: the two that identify a writer, and the four of its `_Tally`.
+_COUNTER_TABLES: Final = ((int,) * 6,)
 
 TOTAL_MAX: Final = 2**63 - 1
 
@@ -430,7 +436,7 @@ def _encode_counts(counts: _Counts) -> bytes:
 def _decode_counts(state: bytes) -> _Counts:
     if not state:
         return {}
-    (rows,) = _parse(state, ((int,) * 6,))
+    (rows,) = _parse(state, _COUNTER_TABLES)
     return {
         (run, first_time): _Tally(time, total, removed_time, removed_total)
         for run, first_time, time, total, removed_time, removed_total in rows

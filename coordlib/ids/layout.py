@@ -89,9 +89,9 @@ class Layout:
         _checked(self.worker_bits, "worker_bits", 0, 32, "10 are 1024 workers")
         bits = self.time_bits + self.sequence_bits + self.worker_bits
         if bits > _ID_BITS:
-            room = _ID_BITS - self.sequence_bits - self.worker_bits
-            if room > 0:
-                advice = f"use at most {room} time_bits"
+            time_bits_max = _ID_BITS - self.sequence_bits - self.worker_bits
+            if time_bits_max > 0:
+                advice = f"use at most {time_bits_max} time_bits"
             else:
                 advice = "use fewer sequence_bits and worker_bits, 22 together for example"
             raise ConfigError(
@@ -105,11 +105,11 @@ class Layout:
             _checked(self.epoch_ms, "epoch_ms", 1, _CALENDAR_MS, advice)
         if self.epoch + self.units_max * self.unit_ms > _CALENDAR_MS:
             units_left = (_CALENDAR_MS - self.epoch) // self.unit_ms
-            room = units_left.bit_length() - 1  # the most bits whose units all fit
+            time_bits_max = units_left.bit_length() - 1  # the most bits whose units all fit
             alternative = ", or a smaller unit_ms" if self.unit_ms > 1 else ""
             raise ConfigError(
                 f"{self.time_bits} time_bits of {self.unit_ms} ms reach beyond the year 9999, the last one that dates "
-                f"support: use at most {room} time_bits{alternative}"
+                f"support: use at most {time_bits_max} time_bits{alternative}"
             )
         _checked(self.datacenter_bits, "datacenter_bits", 0, self.worker_bits, "they are the high part of worker_bits")
         if not isinstance(self.worker_is_lowest, bool):

@@ -324,7 +324,7 @@ class Minter:
         self._stop_error: Callable[[], Exception] | None = None  # if set, nothing is minted, and this creates the error
         # Whether install() is ignored, as it is after revoke() and in a forked child without on_forked. Otherwise, the
         # next window clears _stop_error.
-        self._is_stopped = False
+        self._ignores_windows = False
 
         # The window. The worker is None until the first one is installed.
         self._worker: int | None = None
@@ -373,13 +373,13 @@ class Minter:
         self._run_locked(self._install, worker, from_unit, min(until_unit, layout.units_max), now_unit)
 
     def _install(self, worker: int, from_unit: int, until_unit: int, now_unit: int) -> None:
-        if self._is_stopped:
+        if self._ignores_windows:
             return
         self._stop_error = None
         self._return_chunk()
         if worker != self._worker:
             # Within a unit, a smaller worker number could produce smaller ids, so skip to the next unit.
-            self._next_tick = self._used_units() << self._sequence_bits
+            self._next_tick = self._first_unused_unit() << self._sequence_bits
         self._next_tick = max(self._next_tick, from_unit << self._sequence_bits)
         self._worker = worker
         self._from_unit = from_unit
@@ -407,12 +407,12 @@ class Minter:
         self._until_unit = max(self._until_unit, min(until_unit, self.layout.units_max))
         clock_ns = self._clock_ns()
         estimate = self._unit_at(clock_ns)
-        slack = self._ahead_units_max // _TOLERANCE_DIVISOR
-        if estimate - slack <= now_unit <= estimate:
+        tolerance = self._ahead_units_max // _TOLERANCE_DIVISOR
+        if estimate - tolerance <= now_unit <= estimate:
             self._set_time(self._base_unit, self._base_ns)  # close enough, so keep the minter's own time
         else:
             # Jump forward to the cluster's time, or move back towards it by no more than the tolerance.
-            self._set_time(max(now_unit, estimate - slack, self._from_unit), clock_ns)
+            self._set_time(max(now_unit, estimate - tolerance, self._from_unit), clock_ns)
         # `_set_time` counts from the base unit, which may be long past, so schedule the renewal from the present.
         self._schedule_renewal(self._unit_at(clock_ns))
 
@@ -441,20 +441,20 @@ class Minter:
         """
         # Bypass _run_locked. If this call interrupts a mint, that mint checks _stop_error before it returns an id.
         with self._lock:
-            if not self._is_stopped:
-                self._is_stopped = True
+            if not self._ignores_windows:
+                self._ignores_windows = True
                 self._stop(
                     lambda: ClusterClosed(
                         "this id generator was closed together with its cluster: start the cluster again to use it"
                     )
                 )
-            return self._used_units()
+            return self._first_unused_unit()
 
     def restart(self) -> None:
         """Undo `revoke`, so that minting resumes as soon as a new window is installed."""
         with self._lock:
             self._stop(lambda: NeedsWindow("none"))
-            self._is_stopped = False
+            self._ignores_windows = False
         fork.register(self, is_kept=False)
 
     def after_fork_in_child(self) -> None:
@@ -467,7 +467,7 @@ class Minter:
         # A thread of the parent may have held the old lock.
         self._lock = threading.RLock()
         self._is_in_step = False
-        if self._on_forked is not None and not self._is_stopped:
+        if self._on_forked is not None and not self._ignores_windows:
             self._stop(lambda: NeedsWindow("none"))
             # Start counting again. If the date was once wrong, the parent's ticks may be ahead of any window that the
             # child can get, and the child could then not mint at all.
@@ -477,7 +477,7 @@ class Minter:
             fork.register(self, is_kept=False)  # for the children of this child
             self._on_forked()
             return
-        self._is_stopped = True
+        self._ignores_windows = True
         self._stop(
             lambda: ForkedError(
                 "this generator of ids belongs to the parent process, which continues to mint with the "
@@ -598,9 +598,9 @@ class Minter:
         assert self._worker is not None
         first_sequence = first & ((1 << bits) - 1)
         first_id = self.layout.compose(unit, first_sequence, self._worker)
-        step = self.layout.workers if self.layout.worker_is_lowest else 1
+        stride = self.layout.workers if self.layout.worker_is_lowest else 1  # the difference between consecutive ids
         self._chunk_unit = unit
-        self._chunk = iter(range(first_id, first_id + (end - first) * step, step))
+        self._chunk = iter(range(first_id, first_id + (end - first) * stride, stride))
         self._publish(self._chunk, self._deadline_ns())
         # A signal handler may have interrupted this method, and called revoke() or forked.
         if self._stop_error is not None:
@@ -609,13 +609,15 @@ class Minter:
         return None
 
     def _take_block(self, count: int) -> Sequence[int] | Exception:
-        """Reserve `count` consecutive ticks and return their ids, or return an exception that explains why not."""
+        """
+        Reserve `count` consecutive ticks and return their ids, or return an exception that explains why not.
+
+        This method avoids function calls, such as `max`, because their cost is noticeable even for a thousand ids.
+        """
         now = self._now()
         if isinstance(now, Exception):
             return now
-        # This method avoids function calls, even of `max`, because their cost is noticeable for a block of a thousand
-        # ids too.
-        # First take the chunk away from `mint`, which would otherwise return smaller ids after the block.
+        # Take the chunk away from `mint`, which would otherwise return smaller ids after the block.
         if self._chunk is not _EMPTY:
             if self._chunk_unit >= now:
                 # The chunk's ids are still current, so let the block start with the unused ones.
@@ -718,7 +720,7 @@ class Minter:
         self._publish(_EMPTY, _LONG_AGO)
         self._chunk = _EMPTY
 
-    def _used_units(self) -> int:
+    def _first_unused_unit(self) -> int:
         """Return the first unit in which no tick has been reserved."""
         return -(-self._next_tick >> self._sequence_bits)  # a shift that rounds up
 

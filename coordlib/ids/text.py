@@ -25,7 +25,7 @@ __all__ = ["from_base32", "from_base62", "from_hex", "to_base32", "to_base62", "
 _ID_MAX: Final = (1 << 63) - 1
 
 
-class _Form:
+class _Format:
     """A fixed-width text format for ids, defined by its digits in ascending order."""
 
     def __init__(self, name: str, digits: str, width: int) -> None:
@@ -34,7 +34,7 @@ class _Form:
         self.width = width
         self.values = {digit: value for value, digit in enumerate(digits)}
 
-    def write(self, number: int) -> str:
+    def format(self, number: int) -> str:
         if isinstance(number, bool) or not isinstance(number, int) or not 0 <= number <= _ID_MAX:
             raise UsageError(f"an id must be an int from 0 to 2**63 - 1, not {number!r}")
         base = len(self.digits)
@@ -44,7 +44,7 @@ class _Form:
             text.append(self.digits[digit])
         return "".join(reversed(text))
 
-    def read(self, text: str) -> int:
+    def parse(self, text: str) -> int:
         if not isinstance(text, str):
             raise UsageError(f"the {self.name} text of an id must be a str, not {text!r}")
         if len(text) != self.width:
@@ -63,14 +63,14 @@ class _Form:
             number = number * base + value
         if number > _ID_MAX:
             raise UsageError(
-                f"{text!r} is not the {self.name} text of an id: the largest id is 2**63 - 1, {self.write(_ID_MAX)!r}"
+                f"{text!r} is not the {self.name} text of an id: the largest id is 2**63 - 1, {self.format(_ID_MAX)!r}"
             )
         return number
 
 
-_BASE32: Final = _Form("base32", "0123456789ABCDEFGHJKMNPQRSTVWXYZ", 13)
-_BASE62: Final = _Form("base62", "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz", 11)
-_HEX: Final = _Form("hex", "0123456789abcdef", 16)
+_BASE32: Final = _Format("base32", "0123456789ABCDEFGHJKMNPQRSTVWXYZ", 13)
+_BASE62: Final = _Format("base62", "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz", 11)
+_HEX: Final = _Format("hex", "0123456789abcdef", 16)
 
 
 def to_base32(number: int) -> str:
@@ -82,7 +82,7 @@ def to_base32(number: int) -> str:
 
     Source: https://www.crockford.com/base32.html, without the check symbol.
     """
-    return _BASE32.write(number)
+    return _BASE32.format(number)
 
 
 def from_base32(text: str) -> int:
@@ -92,7 +92,7 @@ def from_base32(text: str) -> int:
     Raises:
         UsageError: `text` is not in that format. The message describes the problem.
     """
-    return _BASE32.read(text)
+    return _BASE32.parse(text)
 
 
 def to_base62(number: int) -> str:
@@ -104,7 +104,7 @@ def to_base62(number: int) -> str:
     Raises:
         UsageError: `number` is not an int from 0 to 2**63 - 1.
     """
-    return _BASE62.write(number)
+    return _BASE62.format(number)
 
 
 def from_base62(text: str) -> int:
@@ -114,7 +114,7 @@ def from_base62(text: str) -> int:
     Raises:
         UsageError: `text` is not in that format. The message describes the problem.
     """
-    return _BASE62.read(text)
+    return _BASE62.parse(text)
 
 
 def to_hex(number: int) -> str:
@@ -124,7 +124,7 @@ def to_hex(number: int) -> str:
     Raises:
         UsageError: `number` is not an int from 0 to 2**63 - 1.
     """
-    return _HEX.write(number)
+    return _HEX.format(number)
 
 
 def from_hex(text: str) -> int:
@@ -134,4 +134,4 @@ def from_hex(text: str) -> int:
     Raises:
         UsageError: `text` is not in that format. The message describes the problem.
     """
-    return _HEX.read(text)
+    return _HEX.parse(text)

@@ -37,12 +37,12 @@ _MARIADB_TIMEOUTS: Final = (1205, 1969, 3024)  # lock wait timeout, and the stat
 _SHORTEN_WAIT: Final = "SET LOCAL lock_timeout = '3s'"
 
 # The notes that are added to a timeout and to a lost connection. Each names one table, the first in alphabetical order.
-_OWN_LOCK: Final = (
+_OWN_LOCK_NOTE: Final = (
     "Another session of this request has locked rows of {} by reading them, and may be what this statement was waiting "
     "for. Use one session, or commit or close the first one before the second is used. For a background task of "
     'FastAPI, declare the first with Depends(..., scope="function").'
 )
-_IDLE_HOLDER: Final = (
+_IDLE_HOLDER_NOTE: Final = (
     "This session had locked rows of {} by reading them, so PostgreSQL may have closed it for being idle. That happens "
     "if the request updates such a row through a second connection, or does slow work. Update the row in this session. "
     "To allow more time, set idle_in_transaction_session_timeout, or a distributed transaction's timeout."
@@ -75,14 +75,14 @@ def _add_listeners(engine: Engine, tables: LockedTables) -> None:
         block = current_block.get()
         if block is None or sql == _SHORTEN_WAIT:
             return  # our own `_SHORTEN_WAIT` also passes through this listener
-        own = _OrmConnection(connection)
+        orm_connection = _OrmConnection(connection)
         # If a request has locked a row in one session and needs it in another, it waits for itself. The server sees two
         # unrelated connections and detects no deadlock, so make such a wait fail soon. A distributed transaction
         # already limits every wait with its own timeout.
-        may_wait_for_itself = own.dialect is Dialect.POSTGRESQL and _held_by_others(block, connection, sql)
-        if may_wait_for_itself and not own.is_distributed:
+        may_wait_for_itself = orm_connection.dialect is Dialect.POSTGRESQL and _held_by_others(block, connection, sql)
+        if may_wait_for_itself and not orm_connection.is_distributed:
             connection.exec_driver_sql(_SHORTEN_WAIT)
-        locked = tables.before(block, own, sql, parameters, is_many=many)
+        locked = tables.before(block, orm_connection, sql, parameters, is_many=many)
         if locked:
             # Remember which database transaction has locked which tables, for `_held_by_others` and `explain`.
             block.holders.setdefault(connection.get_transaction(), set()).update(locked)
@@ -96,11 +96,11 @@ def _add_listeners(engine: Engine, tables: LockedTables) -> None:
         if _is_lock_timeout(context.original_exception):
             held = _held_by_others(block, context.connection, context.statement or "")
             if held:
-                error.add_note(_OWN_LOCK.format(min(held)))
+                error.add_note(_OWN_LOCK_NOTE.format(min(held)))
         elif context.is_disconnect and Dialect.named(engine.dialect.name) is Dialect.POSTGRESQL:
             locked = block.holders.get(context.connection.get_transaction())
             if locked:
-                error.add_note(_IDLE_HOLDER.format(min(locked)))
+                error.add_note(_IDLE_HOLDER_NOTE.format(min(locked)))
 
 
 def _keys_of(entry: object) -> Iterable[tuple[str, list[tuple[str, ...]]]]:

@@ -35,9 +35,9 @@ if TYPE_CHECKING:  # it needs a driver
 
 __all__ = ["MariaDBSavepoint", "PostgreSQLSavepoint", "Savepoint"]
 
-_SET: Final = "SAVEPOINT coordlib"
-_MOVE: Final = f"RELEASE SAVEPOINT coordlib; {_SET}"
-_UNDO: Final = "ROLLBACK TO SAVEPOINT coordlib"
+_SET_SAVEPOINT: Final = "SAVEPOINT coordlib"
+_MOVE_SAVEPOINT: Final = f"RELEASE SAVEPOINT coordlib; {_SET_SAVEPOINT}"
+_ROLL_BACK: Final = "ROLLBACK TO SAVEPOINT coordlib"
 # Making the deferred constraints immediate checks them. The rollback to a second savepoint then makes each of them
 # deferred again, which no SET CONSTRAINTS could do without knowing their names.
 _CHECK_CONSTRAINTS: Final = "SAVEPOINT coordlib_check; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO coordlib_check"
@@ -171,8 +171,8 @@ class PostgreSQLSavepoint:
 
         # The settings, and what is known about them.
         self._identity = ""  # the expected search path and role, or "" if they have to be read again
-        self._changes: _SettingChanges | None = None  # None until a statement changes a setting
-        self._committed = Impact.NONE  # the impact of the statements that have been committed provisionally
+        self._changed_settings: _SettingChanges | None = None  # None until a statement changes a setting
+        self._committed_impact = Impact.NONE  # of the statements that have been committed provisionally
         self._has_switched_tenant = False  # whether committed changes may have been made under another tenant
         self._has_unsafe_triggers = False  # whether deferred triggers could therefore run under the wrong tenant
         # Whether settings were changed before the savepoint, in a database transaction that `adopt` has taken over.
@@ -197,7 +197,7 @@ class PostgreSQLSavepoint:
         return self._run(f"SELECT current_database()::text, {_IDENTITY}")
 
     def inspect(self, impact: Impact) -> Impact:
-        # The text of the statements only suggests these two, so replace them with what the server reports.
+        # The text of the statements only suggests changes and cursors, so replace them with what the server reports.
         actual = impact & ~(Impact.CHANGES | Impact.STREAMS)
         if impact & Impact.CHANGES and self._run(_IS_CUSTOMIZED) == ["true"]:
             actual |= Impact.SETS_SESSION
@@ -225,7 +225,7 @@ class PostgreSQLSavepoint:
         """Return SQL that sets the savepoint if necessary, and reads the settings as they are before `statement`."""
         values = [f"quote_nullable(current_setting('{setting.name}', true))" for setting in statement.settings]
         query = f"SELECT {', '.join([_IDENTITY, *values])}"
-        return query if self._is_set else f"{_SET}; {query}"
+        return query if self._is_set else f"{_SET_SAVEPOINT}; {query}"
 
     def before(self, statement: Statement) -> None:
         if self._has_unknown_settings:
@@ -235,8 +235,8 @@ class PostgreSQLSavepoint:
         # Three kinds of statement must not be preceded by the query below. The first is a rollback to one of the
         # application's savepoints: the database transaction may have failed, and then accepts nothing else.
         if statement.impact & Impact.UNDOES:
-            if self._changes:
-                self._changes.note_partial_rollback()
+            if self._changed_settings:
+                self._changed_settings.note_partial_rollback()
             return
         # The second is SET TRANSACTION on its own, because the isolation level cannot be changed inside a savepoint.
         # (Every statement has the flag READS.)
@@ -244,7 +244,7 @@ class PostgreSQLSavepoint:
             return
         # The third is LOCK TABLE on its own, because a query would take the snapshot before the lock is granted.
         if not self._is_set and statement.impact == Impact.READS | Impact.LOCKS_TABLE:
-            self._run(_SET)
+            self._run(_SET_SAVEPOINT)
             self._is_set = True
             return
         if self._identity and not statement.settings:
@@ -253,10 +253,10 @@ class PostgreSQLSavepoint:
         identity, *current_values = row
         self._is_set = True
         if statement.settings:
-            self._changes = self._changes or _SettingChanges()
+            self._changed_settings = self._changed_settings or _SettingChanges()
             if self._identity not in ("", identity):  # a stored function has changed it
-                self._changes.is_uncertain = True
-            self._changes.note(statement, current_values)
+                self._changed_settings.is_uncertain = True
+            self._changed_settings.note(statement, current_values)
         will_change_identity = any(setting.name in _IDENTITY_SETTINGS for setting in statement.settings)
         self._identity = "" if will_change_identity else identity
 
@@ -272,8 +272,8 @@ class PostgreSQLSavepoint:
         self._has_unknown_settings |= self._has_earlier_settings
         if not self._is_set:
             return
-        changes = self._changes
-        committed = self._committed | impact
+        changes = self._changed_settings
+        committed = self._committed_impact | impact
         has_switched_tenant = self._has_switched_tenant
         restorations = ""
         if changes:
@@ -294,7 +294,7 @@ class PostgreSQLSavepoint:
             statements.append(f"{_STORE_IDENTITY}, {restorations}")
         identity_column = _STORED_IDENTITY if restorations else _IDENTITY
         triggers_column = _HAS_DEFERRED_TRIGGERS if has_switched_tenant else "NULL"
-        statements += [_MOVE, f"SELECT {identity_column}, {triggers_column}"]
+        statements += [_MOVE_SAVEPOINT, f"SELECT {identity_column}, {triggers_column}"]
         # This also reads the facts that the branch needs for its vote. The second argument is the savepoint's name.
         identity, has_triggers = self._branch.select_with_evidence("; ".join(statements), "coordlib")
 
@@ -302,7 +302,7 @@ class PostgreSQLSavepoint:
         is_identity_unexpected = self._identity not in ("", identity)
         if is_identity_unexpected or (changes and changes.is_uncertain):
             self._has_unknown_settings = True
-        self._committed = committed
+        self._committed_impact = committed
         self._has_switched_tenant = has_switched_tenant
         self._has_unsafe_triggers = has_triggers == "true"
         if changes and not keeps_settings:
@@ -312,18 +312,18 @@ class PostgreSQLSavepoint:
         self._has_unknown_settings |= self._has_earlier_settings
         self._owes_rollback = self._is_set and not is_urgent
         if self._is_set and is_urgent:
-            self._run(_UNDO)
+            self._run(_ROLL_BACK)
             self._forget_changes()
 
     def _forget_changes(self) -> None:
         """Start a new record of changed settings, after a commit or a rollback has ended the local ones."""
-        if self._changes and self._changes.may_select_tenant:
+        if self._changed_settings and self._changed_settings.may_select_tenant:
             self._identity = ""
-        self._changes = None
+        self._changed_settings = None
 
     def before_vote(self) -> None:
         if self._owes_rollback:
-            self._branch.defer(_UNDO)  # this is sent together with the vote
+            self._branch.defer(_ROLL_BACK)  # this is sent together with the vote
         if self._has_unsafe_triggers:
             raise UsageError(
                 "the database has deferred constraint triggers, which would run without the search path, role or "
@@ -332,7 +332,7 @@ class PostgreSQLSavepoint:
 
     def is_reusable(self, *, is_rolled_back: bool) -> bool:
         # The real rollback has also undone session settings that the application believes it has committed.
-        has_lost_settings = is_rolled_back and bool(self._committed & Impact.SETS_SESSION)
+        has_lost_settings = is_rolled_back and bool(self._committed_impact & Impact.SETS_SESSION)
         return not (has_lost_settings or self._has_earlier_settings or self._has_unknown_settings)
 
     def _run(self, sql: str) -> list[str]:
@@ -435,7 +435,7 @@ class MariaDBSavepoint:
 
     def before(self, statement: Statement) -> None:
         if not self._is_set:
-            self._run(_SET)  # a new savepoint replaces the one of the same name
+            self._run(_SET_SAVEPOINT)  # a new savepoint replaces the one of the same name
             self._is_set = True
 
     def has_new_writes(self) -> bool:
@@ -449,7 +449,7 @@ class MariaDBSavepoint:
 
     def rollback(self, *, is_urgent: bool) -> None:
         if self._is_set:
-            self._run(_UNDO)
+            self._run(_ROLL_BACK)
 
     def before_vote(self) -> None:
         pass

@@ -169,7 +169,7 @@ class _Ownership:
         self._is_stale = False  # whether the next query has to expire the session's objects first
         # The objects that an earlier owner left loaded, whose values it may yet roll back, each with that owner. They
         # stay here until they are expired.
-        self._provisional: WeakKeyDictionary[InstanceState[Any], CurrentTransaction] = WeakKeyDictionary()
+        self._uncertain_objects: WeakKeyDictionary[InstanceState[Any], CurrentTransaction] = WeakKeyDictionary()
 
     def _is_owned_by(self, caller: CurrentTransaction | None) -> bool:
         """
@@ -227,7 +227,7 @@ class _Ownership:
                 _discard_leftovers(session)
         if not owner.has_committed and self.is_affected_by(session, owner):
             states = session.identity_map.all_states()
-            self._provisional.update({state: owner for state in states if not state.expired})
+            self._uncertain_objects.update({state: owner for state in states if not state.expired})
         self.release()
 
     def release(self) -> None:
@@ -244,7 +244,7 @@ class _Ownership:
     def _expire(self, session: Session) -> None:
         """Expire the session's objects. If some cannot be expired yet, as with unflushed changes, it stays stale."""
         self._is_stale = not internals.expire_unchanged(session)
-        self._provisional.clear()
+        self._uncertain_objects.clear()
 
     def before_read(self, session: Session, caller: CurrentTransaction | None) -> None:
         self.claim(session, caller)
@@ -255,7 +255,7 @@ class _Ownership:
         self.claim(session, caller)
         if state.expired or self._state is _State.RESETTING:
             return
-        writer = self._provisional.get(state)
+        writer = self._uncertain_objects.get(state)
         if writer is not None and writer != self.owner and not writer.has_committed:
             raise refusal(caller, IN_USE)  # the new value may be derived from one that will be rolled back
 

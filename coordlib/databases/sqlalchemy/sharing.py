@@ -350,7 +350,7 @@ class SharedConnection:
         self._holder: Borrower | None = None  # set only in the state HELD
         self._error: Exception | None = None  # the error of the holder's latest statement
         self._is_keeping_settings = False  # see `keeping_settings`
-        self._tenant: object = None  # the database, search path and role that `_check_fresh` has read last
+        self._tenant: object = None  # the database, search path and role that `_check_like_new` has read last
         self._report: Callable[[RefusalReason, str], object] = lambda *_: None  # see `admit`
 
     @property
@@ -417,7 +417,7 @@ class SharedConnection:
         self._report = report
         with self._failing_on_error():
             if isinstance(pool, NullPool):
-                self._check_fresh(borrower, check_out)
+                self._check_like_new(borrower, check_out)
             if borrower.connection is not None:
                 self._take_over(borrower, borrower.connection)
                 # The listeners have run on the borrower's own connection, which only the first borrower keeps using.
@@ -433,15 +433,15 @@ class SharedConnection:
                     self.pooled.rollback()
                     needs_listeners = True
                 if isinstance(pool, NullPool) and pool.dispatch.checkout:
-                    # `_check_fresh` has to know which settings the listeners change, and only sees their statements if
-                    # they run again on the shared connection.
+                    # `_check_like_new` has to know which settings the listeners change, and only sees their statements
+                    # if they run again on the shared connection.
                     needs_listeners = True
             else:
                 needs_listeners = True
         self._borrowers = [*self._others(borrower), borrower]
         return needs_listeners
 
-    def _check_fresh(self, borrower: Borrower, check_out: Callable[[], PoolProxiedConnection]) -> None:
+    def _check_like_new(self, borrower: Borrower, check_out: Callable[[], PoolProxiedConnection]) -> None:
         """
         Refuse `borrower` if the new connection that it expects from a `NullPool` could differ from this one.
 

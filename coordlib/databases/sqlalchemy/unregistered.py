@@ -32,6 +32,8 @@ from coordlib.txn.frameworks import CurrentTransaction
 
 __all__ = ["guard_engines", "independent_dialects", "mark_as_independent"]
 
+_REGISTERED: Final = "_coordlib"  # the attribute that `pool.RegisteredEngine` sets on the dialect of its engine
+
 independent_dialects: Final[WeakSet[object]] = WeakSet()  # the dialects of the engines that are exempt
 
 
@@ -40,7 +42,7 @@ def mark_as_independent(target: object) -> bool:
     engine = getattr(target, "sync_engine", target)  # an AsyncEngine wraps an Engine
     if not isinstance(engine, Engine):
         return False
-    if "_coordlib" in vars(engine.dialect):
+    if _REGISTERED in vars(engine.dialect):
         raise UsageError("a registered engine and its copies cannot be independent: call create_engine() again")
     independent_dialects.add(engine.dialect)
     return True
@@ -85,7 +87,7 @@ def guard_engines(find_transaction: Callable[[], CurrentTransaction | None]) -> 
     def wrap_driver(original: Callable[..., Any]) -> Callable[..., Any]:
         def get(pooled: Any) -> Any:
             # A registered engine is exempt here, because its `Checkout` reads this attribute after its own checks.
-            if "_coordlib" in vars(pooled._pool._dialect) or not is_guarded(pooled):
+            if _REGISTERED in vars(pooled._pool._dialect) or not is_guarded(pooled):
                 return original(pooled)
             # coordlib cannot see what is done with the driver's connection, so obtaining it counts as a write.
             with running(pooled, DRIVER_ACCESS):
@@ -105,7 +107,7 @@ def _describe(pooled: Any) -> OutsideConnection:
     name = getattr(dialect, "name", "a database")  # a pool can be used without an engine
     problem = f"this engine for {name} is not registered"
     remedy = "Register it with cluster.resource(), or exempt it with coordlib.independent(engine)"
-    if "_coordlib" in vars(dialect):
+    if _REGISTERED in vars(dialect):
         problem = "this connection was opened before its engine was registered"
         remedy = "Close it"
     return OutsideConnection(pooled.dbapi_connection, Dialect.named(name), dialect, problem, remedy)

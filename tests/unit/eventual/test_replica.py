@@ -367,9 +367,9 @@ def test_repeatedly_adding_and_removing_a_key_does_not_leak_memory() -> None:
         put(replica, b"b", b"1", 10)
         clock.now += 10
         replica.expire()
-    assert len(replica._removed) == 2
+    assert len(replica._tombstones) == 2
     put(replica, b"a", b"1")
-    assert len(replica._removed) == 1
+    assert len(replica._tombstones) == 1
     assert forget(replica, 99) == [(b"\1presence", b"b")]
 
 
