@@ -1,10 +1,13 @@
 """
 Keeps event streams from filling a member's disk, by refusing appends and deleting obsolete event files early.
 
-Each member keeps a reserve of free space in which its log and snapshots can grow. As a result, all other commands still
-work while appends are refused, and so does the snapshot that retention needs. The remaining space is *room* for events,
-which each member reports to the leader. Room is not replicated, so the leader refuses an append before it enters the
-log, never when it is applied. This module performs no I/O.
+Each member keeps a reserve of free space in which its log and snapshots can grow. All other commands therefore still
+work while appends are refused, and the member can still save a snapshot, without which it could not delete old events.
+The space beyond the reserve is *room* for events, which each member reports to the leader about once a second.
+
+Room is not part of the replicated state, so members could disagree about whether an append fits. The leader therefore
+decides alone (`DiskSpace.admit`) before the append enters the log, and an append is never refused when it is applied.
+This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -24,7 +27,11 @@ from coordlib.storage.base import EventStorage
 __all__ = ["DiskSpace"]
 
 RESERVE_BYTES: Final = 32 << 20
-"""The space reserved for each shard in addition to twice the size of its state. It holds two more log segments."""
+"""
+The fixed part of the reserve, which holds two more segment files of the log.
+
+The other part is twice the size of the replicated state. Each shard (Raft group) on a disk has its own reserve.
+"""
 
 LOW_BYTES: Final = 32 << 20
 """
@@ -41,8 +48,14 @@ class DiskSpace:
     """
     Tracks how much disk space each member has left for events, and refuses appends that would not fit.
 
+    The leader keeps a running total of the bytes that it has admitted, and converts each report of room into a limit on
+    that total. For example, if a member reports 10 MB of room when the total is 500 MB, its limit is 510 MB.
+
     Args:
         can_reach: Returns True if a peer is connected. The disks of disconnected peers are ignored.
+
+    Attributes:
+        is_low: True if this member had less than `LOW_BYTES` of room at the last `tick`.
     """
 
     def __init__(self, node_id: str, events: EventStorage, out: Actions, can_reach: Callable[[str], bool]) -> None:
@@ -60,7 +73,7 @@ class DiskSpace:
 
     def measure(self) -> int:
         """
-        Return how many more bytes of events fit on this member's disk.
+        Measure, record and return how many more bytes of events fit on this member's disk.
 
         Each event counts twice, because it is stored both in the log and in an event file.
         """
@@ -72,7 +85,7 @@ class DiskSpace:
     def reported(self, name: str, room_bytes: int) -> None:
         """Record that the member `name` has disk space for another `room_bytes` bytes of events."""
         self._limits[name] = self._admitted_bytes + room_bytes
-        self._unchecked_until = 0
+        self._unchecked_until = 0  # a limit has changed, so the next `admit` must check the limits again
 
     def _fullest(self) -> tuple[int, str]:
         """Return (byte limit for events, name) for the reachable member that has the least disk space left."""
@@ -106,18 +119,22 @@ class DiskSpace:
         """
         Measure the free disk space, and apply the event retention policy if space is low. Called once a second.
 
-        Retention is normally driven by appends and snapshots, which may stop when the disk is nearly full.
+        Normally, each append drops the events that are past retention from the state, and their files are deleted after
+        the next snapshot. When appends are refused, neither may ever happen, so this method triggers both.
         """
         events = self._events
         streams = group.machine.kind(Streams)
         self._state_bytes = group.machine.size_bytes
         self.is_low = self.measure() < LOW_BYTES
         if self.is_low and events.first < events.next:
+            # This member stores events. Take a snapshot now if that allows its oldest event file to be deleted.
             group.release_events(events.end_of(events.first))
             if now >= self._next_warning_ms:
                 self._next_warning_ms = now + WARNING_EVERY_MS
                 text = f"the disk is nearly full. Without room for events, appends raise QuotaExceeded: {DISK_REMEDY}"
                 self._out.log(logging.WARNING, "disk.nearly-full", text)
+        # If events expire by age and any member is low on room, log a command that drops the expired ones. Only the
+        # leader can do that: `propose_internal` does nothing on a follower.
         can_events_expire = streams.keep_ms and streams.first < streams.next
         if can_events_expire:
             limit, _ = self._fullest()

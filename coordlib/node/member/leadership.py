@@ -1,14 +1,24 @@
 """
-Decides which member should lead, based on priorities, stalls, shards and transfers requested by an operator.
+Decides which member should lead, and transfers the leadership to it.
 
-Raft elects any member with a complete log, and that leader then hands over to a better member (Thesis §3.10). Nothing
-in this module therefore affects safety, and a cluster has a leader as long as it has a quorum. This module performs no
-I/O.
+Raft elects any member with a complete log, and that leader then hands over to a better member (Ongaro's dissertation,
+§3.10). Nothing in this module therefore affects safety, and a cluster has a leader as long as it has a quorum. The
+kernel calls `Leadership.review` once a second, `leave` when the member closes, and `transfer` for an operator. This
+module performs no I/O.
 
-A single thread writes the log, applies it, and sends heartbeats. If the disk or an entry blocks that thread, the
-heartbeats stop and the other members elect a new leader. After shorter stalls, which let the heartbeats through, the
-member declares itself unfit and hands over. If the others stall too, a change of leader would only add an outage, so
-the leader stays, and the others wait for it (see `raft.patience`).
+Members are *ranked* by these criteria, the most important first:
+
+1. Any priority above 0 beats priority 0. The priority is a setting of each member.
+2. A *fit* member beats an unfit one. A member is unfit while it keeps stalling, and while it is closing.
+3. A higher priority beats a lower one.
+4. If the cluster is split into *shards*, which are Raft groups with a leader each, every shard prefers the members in a
+   different order, so that the leaders are spread evenly (see `succession`).
+
+A *stall* is a period of at least the minimum election timeout during which the node thread was blocked, for example by
+a slow disk. That one thread writes the log, applies it, and sends heartbeats. After a long stall, the other members
+elect a new leader anyway. After repeated shorter ones, the leader declares itself unfit and hands over. If the others
+stall too, a change of leader would only add an outage, so the leader stays, and the others lengthen their timeouts (see
+`raft.patience`).
 """
 
 from __future__ import annotations
@@ -45,11 +55,15 @@ def succession(voters: Iterable[str], shard: int, shards: int) -> list[str]:
 
     The order must not depend on which members are reachable. Members may disagree about that, and would then pass the
     leadership around endlessly.
+
+    For example, with the voters a, b and c and six shards, shard 0 prefers [a, b, c] and shard 3 prefers [a, c, b]. If
+    a fails, b and c each take one of its two shards.
     """
     names = sorted(voters)
     lap, place = divmod(shard, len(names))  # `lap` counts the earlier shards of the same voter
     preferred = names[place]
-    # Start with the voter that the round-robin would reach next, because it has the fewest shards.
+    # The fallbacks start with the voter that would get the next shard if there were one more, because that voter has
+    # the fewest. Rotating them by `lap` gives each shard of the preferred voter a different first fallback.
     others = [name for name in _rotated(names, shards) if name != preferred]
     return [preferred, *_rotated(others, lap)]
 
@@ -76,16 +90,14 @@ class Leadership:
         self._stalls: list[int] = []  # the end times of the latest stalls
         self._stalling_until_ms: dict[str, int] = {}  # by peer: when its latest stall is forgotten
         self._retry_ms: dict[str, int] = {}  # by successor: when a transfer to it may be tried again
-        self._committed = 0  # The commit index at the last review, which a successor must have reached.
+        self._committed = 0  # the commit index at the last review, which a successor must have reached
 
     def election_timeouts(self, draw: Callable[[int, int], int]) -> Callable[[int, int], int]:
         """
-        Return the function that picks this member's random election timeouts, based on `draw`.
+        Return the function that picks this member's election timeouts. `draw(low, high)` returns a random timeout.
 
-        A member with priority 0 waits two extra timeouts, so that other members are normally elected first.
-
-        Such a member must campaign eventually, because it may be the only surviving member that has all committed
-        entries.
+        A member with priority 0 waits two extra timeouts, so that other members are normally elected first. It must
+        still campaign eventually, because it may be the only surviving member that has all committed entries.
         """
         if self._profiles.own.priority:
             return draw
@@ -93,7 +105,8 @@ class Leadership:
 
     def was_late(self, late_ms: int, now: int) -> None:
         """Record that the node thread was blocked or paused for `late_ms`, which counts as a stall if long enough."""
-        # A slow write is reported when it ends, and again because the next turn is late.
+        # A slow write is reported twice: when it ends, and when the next iteration of the node's loop starts late.
+        # Two different stalls end at least `_stall_ms` apart, so a report that follows sooner is such a repetition.
         is_new = not self._stalls or now - self._stalls[-1] >= self._stall_ms
         if late_ms >= self._stall_ms and is_new:
             self._stalls = [*self._stalls, now][-STALLS_MAX:]
@@ -126,7 +139,7 @@ class Leadership:
         """If this member leads, start a transfer to the best successor that outranks it, if there is one."""
         for name in self._successors(raft):
             if not is_fit and now < self._stalling_until_ms.get(name, 0):
-                continue  # it may be just as slow, and about to declare itself unfit
+                continue  # the successor has stalled recently too, and may be about to declare itself unfit
             is_better = self._rank(raft, name) > self._rank(raft, raft.node_id)
             if is_better and now >= self._retry_ms.get(name, 0):
                 self._retry_ms[name] = now + RETRY_MS
@@ -149,8 +162,8 @@ class Leadership:
         """
         Start transferring the leadership to `target`, or to the best successor if `target` is empty.
 
-        Nothing happens unless the current term is `term`. Return the term, the leader, and whether a transfer is in
-        progress.
+        Nothing happens unless the current term is `term`, so a request that is resent after the transfer has succeeded
+        does not start another one. Return the term, the leader, and whether a transfer is in progress.
 
         Raises:
             ConditionFailed: The target cannot lead at the moment, or would hand the leadership back.
@@ -178,6 +191,7 @@ class Leadership:
                 f"{subject} cannot take over, and {raft.node_id!r} still leads. A successor must be a voter, "
                 f"connected, and up to date. These are: {choices}"
             )
+        # A target that ranks below this member or the best successor would hand over again at its next `review`.
         profiles = self._profiles
         best_rank = max(rank(profiles.own), rank(profiles.of(successors[0])))
         if rank(profiles.of(target)) < best_rank:
@@ -188,7 +202,11 @@ class Leadership:
             )
 
     def _successors(self, raft: Consensus) -> list[str]:
-        """Return the other voters that could take over from this leader immediately, best first."""
+        """
+        Return the other voters that could take over from this leader immediately, best first.
+
+        Of two voters with the same rank, the one with the longer log is better. On a follower, the list is empty.
+        """
         ranks = {
             name: (self._rank(raft, name), last_index)
             for name, last_index in raft.successors(self._committed).items()

@@ -1,17 +1,20 @@
 """
 Local queries, which any member answers from its own state, whether or not it is the leader.
 
-A local query specifies a log index that must be applied first. A query that can wait (`Query.waits_while`) is a long
-poll: it is answered when something changes, or after `WAIT_MS` at the latest. A watch is a chain of such queries, each
-starting from the revision at which the previous one ended, and a member stores only the current query.
+A local query specifies a log index that the member must have applied before it answers, so that a client does not see
+an older state than it has seen before. Some queries also wait for a change (`Query.waits_while`). Such a query is a
+long poll: it is answered when something changes, or after `WAIT_MS` at the latest. A watch is a chain of such queries,
+each starting from the revision at which the previous one ended, and a member stores only the current query.
 
 Waiting queries are indexed by *topic*, which is something that can change, such as a map or a stream. After entries
 have been applied, `LocalService.settle` re-evaluates only the queries whose topics and keys have changed. The others
-are known to have been *quiet* up to that point in the log, and their replies say so (`Context.quiet`). A watch on a
-quiet key therefore does not fall behind the history of a busy map.
+are known to have been *quiet* up to that point in the log, which means that nothing that they watch has changed. Their
+replies tell the client to continue from that point. Otherwise a watch on a rarely written key would stay at an old
+revision until writes to other keys had pushed that revision out of the map's limited history.
 
 This is the member's side, which performs no I/O; the client's side is `node.client.local_queries`. Both sides coalesce
-identical queries, so a thousand tasks that watch one key cost one query and one answer.
+identical queries, so a thousand tasks that watch one key cost one query and one answer. A *route*, which the code also
+calls a `source`, identifies a client's connection.
 """
 
 from __future__ import annotations
@@ -39,7 +42,11 @@ _Question: TypeAlias = tuple[int, bytes]
 """The log index that must be applied first, and the encoded query. Queries with the same question are coalesced."""
 
 _ANY_CHANGE: Final = None
-"""The topic of the queries that must be re-evaluated whenever entries have been applied."""
+"""
+The topic of the queries that must be re-evaluated whenever entries have been applied.
+
+It is None because `Machine.topics` uses that value for a query that declares no topics.
+"""
 
 
 class _WaitingQuery:
@@ -51,15 +58,15 @@ class _WaitingQuery:
         self.question = question
         self.until_ms = until_ms
         self.askers: dict[tuple[bytes, int], None] = {}  # an ordered set of (route, query number)
-        self.topics: Topics = {}
+        self.topics: Topics = {}  # for each topic that it watches, the keys that matter, or None for all keys
 
 
 class LocalService:
     """
     Answers local queries from this member's state.
 
-    Every query is answered or passed to the scheduler within `WAIT_MS`, so those of a disconnected client are soon
-    forgotten.
+    Before it builds a reply, the service asks the `WorkScheduler`, which makes clients take turns when the member is
+    overloaded. There is no cleanup for a disconnected client, because every query leaves this service within `WAIT_MS`.
 
     Attributes:
         replies: The replies to send, by route. The sender removes them. An empty body means that this member cannot
@@ -77,11 +84,12 @@ class LocalService:
         self._machine = machine
         self._waiting: dict[_Question, _WaitingQuery] = {}  # oldest first
         self._by_topic: dict[object, dict[_WaitingQuery, Keys]] = {}
-        # No change up to this point in the log affects any query that is waiting for specific data to change.
+        # The machine's progress at the last `settle`. The queries that are still waiting were quiet up to that point.
         self._settled = BEGINNING
         self._askers_count = 0  # the total over all waiting queries
-        # The timeout of the newest query that had to wait. Until then, this member keeps asking for immediate commits,
-        # because the watch is likely to send its next query.
+        # A follower normally applies entries in delayed batches, which `log.wants_commits` turns off while queries are
+        # waiting. The flag stays set until this time, at which the newest waiting query would time out. Even if that
+        # query is answered sooner, its watch is likely to send the next one.
         self._asked_until_ms = 0
 
     def ask(self, source: bytes, query: LocalQuery, now: int) -> None:
@@ -100,12 +108,13 @@ class LocalService:
         self._scheduler.defer(WorkKind.ANSWER, source, len(body), run, refuse)
 
     def _ask(self, source: bytes, query: LocalQuery, now: int) -> None:
-        # An index that is already applied no longer matters, and dropping it lets more queries be coalesced.
+        """Answer a query that the scheduler has admitted, or add its sender to the askers of a waiting query."""
+        # An index that is already applied no longer matters, and replacing it with 0 lets more queries be coalesced.
         index = 0 if self._has_applied(query.applied_index) else query.applied_index
         question = (index, query.body)
         waiting = self._waiting.get(question)
         if waiting is None:
-            reply = self._answer(question, BEGINNING)
+            reply = self._answer(question, BEGINNING)  # a new query is not known to have been quiet at all
             if reply is None and self._askers_count >= self._waits_max:
                 reply = commands.encode_error(
                     Overloaded("too many local queries are waiting on this member; back off and retry")
@@ -124,11 +133,15 @@ class LocalService:
             waiting.askers[source, query.number] = None
 
     def _has_applied(self, index: int) -> bool:
-        """Return True if this member has applied the log up to `index`, and there has been a leader."""
+        """Return True if this member has applied the log up to `index`. Before the first leader, nothing counts."""
         return self._log.term > 0 and self._machine.applied_index >= index
 
     def _quiet(self, waiting: _WaitingQuery) -> MachineProgress:
-        """Return the log position up to which the waiting query is known to be unaffected by any change."""
+        """
+        Return the point in the log up to which nothing that the query watches has changed.
+
+        For a query without specific topics, that is unknown, so the result is `BEGINNING`.
+        """
         return BEGINNING if _ANY_CHANGE in waiting.topics else self._settled
 
     def _answer(self, question: _Question, quiet: MachineProgress) -> bytes | None:
@@ -144,7 +157,7 @@ class LocalService:
         else:
             waiting.topics = {_ANY_CHANGE: None}  # it is waiting for its index
         if self._machine.news is None:
-            self._machine.news = {}  # start recording changes
+            self._machine.news = {}  # the machine now records the changed keys of each topic here, for `settle`
         for topic, keys in waiting.topics.items():
             self._by_topic.setdefault(topic, {})[waiting] = keys
 
@@ -175,7 +188,8 @@ class LocalService:
             if self._has_applied(index) and not self._machine.is_pending(body, self._quiet(waiting)):
                 self._end(waiting)
             elif _ANY_CHANGE in waiting.topics:
-                # Its index may have been applied by now, in which case its real topics are known.
+                # The query may have been waiting for its log index. If that has now been applied, its real topics are
+                # known, so index it under those.
                 self._remove_from_index(waiting)
                 self._index_by_topic(waiting)
         self._settled = self._machine.progress
@@ -199,6 +213,7 @@ class LocalService:
                     if not keys.isdisjoint(changed_set):
                         yield waiting
                 else:  # a range of keys
+                    # Check whether the first changed key at or after `start` is inside the range.
                     start, stop = keys
                     place = bisect_left(changed, start)
                     if place < len(changed) and (stop is None or changed[place] < stop):
@@ -226,6 +241,7 @@ class LocalService:
         """
         Answer all askers of a waiting query, from the state unless `reply` is given.
 
+        The reply is computed once and shared. A small reply that exists already is sent without asking the scheduler.
         If the scheduler makes a client wait, its reply is computed again later, so that it takes no memory until then.
         """
         _, body = waiting.question

@@ -1,8 +1,13 @@
 """
 The leader's source of the cluster's two kinds of time (see docs/guide/how-it-works.md). This module performs no I/O.
 
-*Elapsed time* measures durations. Each entry carries it, and only monotonic clocks advance it. The *date* is the
-elapsed time plus a replicated offset, which follows the wall clocks of a quorum.
+All members must reach the same result when they apply an entry, so they cannot consult their own clocks. Instead, the
+leader's `RequestService` puts the time into the log:
+
+* *Elapsed time* measures durations, such as the TTL of a key. Each entry carries it. A new leader continues from the
+  newest entry, and advances the time with its own monotonic clock.
+* The *date* is the cluster's wall-clock time. It is the elapsed time plus a replicated *date offset*. The voters report
+  their wall clocks to the leader, which corrects the offset when a quorum of those clocks disagrees with the date.
 
 Invariant: the elapsed time between two entries never exceeds what a monotonic clock measured between them, so nothing
 expires early.
@@ -35,7 +40,7 @@ def logging_interval_ms(left_ms: int) -> int:
     Return how often an idle leader should record the time in the log, if the next expiry is `left_ms` away.
 
     If all members restart, the time that has passed since the last log entry is not counted, which delays the expiry.
-    The interval keeps that delay small compared with `left_ms`.
+    The interval is a thousandth of `left_ms`, within fixed bounds, so that this delay is small in comparison.
     """
     return max(INTERVAL_MS_MIN, min(left_ms // 1000, INTERVAL_MS_MAX))
 
@@ -68,11 +73,13 @@ class LogClock:
             received_ms: The monotonic time at which that command arrived here, or a later time.
         """
         if logged_ms:
+            # The command was stamped before it arrived here, so counting from its arrival cannot add too much time.
             self._offset_ms = logged_ms - received_ms
         elif len(self._walls) >= self._quorum:
             walls = sorted(self._walls.values())
-            reached_by_quorum = walls[-self._quorum]
-            # Ignore clocks that are far ahead of that. Among the others, the latest was reported with the least delay.
+            reached_by_quorum = walls[-self._quorum]  # a quorum of the clocks shows at least this
+            # A clock that is far ahead of the quorum is taken to be wrong. Of the others, use the one that is furthest
+            # ahead, because the delay of a report makes a clock appear to be slow.
             self._offset_ms = max([wall for wall in walls if wall <= reached_by_quorum + AHEAD_MS_MAX])
         else:
             return False
@@ -97,9 +104,13 @@ class LogClock:
 
         The current offset, `date_offset_ms`, is kept unless a quorum of the voters' clocks agrees that it is too low or
         too high. It is then adjusted only as far as all clocks in that quorum support.
+
+        For example, if three clocks are 0, 5 and 60 seconds ahead of the date, the date advances by 5 seconds, because
+        two of the three agree that it is at least that far behind.
         """
         if len(self._walls) < self._quorum:
             return date_offset_ms
+        # For each clock, the date offset with which the date would match that clock.
         offsets = sorted([wall - self._offset_ms for wall in self._walls.values()])
         # During a membership change, the leader counts its own clock even if it is not yet listed as a voter. Require
         # a majority of all the clocks, so that two disjoint quorums cannot keep undoing each other's corrections.

@@ -2,8 +2,12 @@
 The profiles that members exchange, which list a member's supported commands and its suitability as leader.
 
 During a rolling upgrade, members run different versions, and a member stops if it has to apply a command that it does
-not know. Each member therefore reports the *features* that it supports, and the leader checks commands against them. A
-peer is *older* if it lacks a feature that this member has.
+not know. Each member therefore reports the *features* that it supports: the commands, and the conditions and writes
+within a transaction. The leader checks each command against them before appending it. A *peer* is another member, and
+it is *older* if it lacks a feature that this member has.
+
+A profile also has the two values by which `leadership` chooses a leader: the member's configured *priority*, and
+whether it is *fit*. A member is unfit while it is closing, or while its thread keeps stalling.
 
 Invariant: the leader never appends a command that would stop a connected member, or that would stop enough known
 members to lose the quorum. This module performs no I/O.
@@ -23,10 +27,16 @@ from coordlib.wire.messages import Profile
 __all__ = ["Profiles", "rank"]
 
 _UNKNOWN: Final = Profile(priority=1, is_fit=True, features=())
+"""The profile that is assumed for a peer that has not sent one. Its priority is the default of the setting."""
 
 
 def rank(profile: Profile) -> tuple[bool, bool, int]:
-    """Return a sort key for a profile that is higher for members that are better suited to lead."""
+    """
+    Return a sort key for a profile that is higher for members that are better suited to lead.
+
+    Priority 0 means that a member should lead only if no other can, so it ranks even below an unfit member. Among the
+    other members, fitness matters more than priority.
+    """
     return profile.priority > 0, profile.is_fit, profile.priority
 
 
@@ -35,7 +45,7 @@ class Profiles:
 
     def __init__(self, peers: Peers, out: Actions, priority: int) -> None:
         self.own = Profile(priority, is_fit=True, features=tuple(sorted(known_features())))
-        peers.profile = self.own
+        peers.profile = self.own  # `Peers` sends it on every new connection
         self._peers = peers
         self._out = out
         self._received: dict[str, Profile] = {}
@@ -75,7 +85,8 @@ class Profiles:
         Refuse a valid command if older members would be unable to apply it.
 
         An older member is ignored if it is down and not needed for a quorum, since it may be lost or in the middle of
-        an upgrade. It is also ignored if the log already contains a command that it cannot apply.
+        an upgrade. It is also ignored if the log already contains a command that it cannot apply, because it has to
+        stop in any case.
 
         Raises:
             UpgradeNeeded: Some members must be upgraded first. The error lists them.
@@ -83,10 +94,12 @@ class Profiles:
         if not self._lacking:
             return
         needed = needed_features(command, machine.limits)
+        # The commands that are known to be in the log already. 0 is the `Feature.sort` of a command.
         applied = {Feature(0, number) for number in machine.applied_commands}
         would_stop = {}
         for name, peer in self._peers.known.items():
             lacking = self._lacking.get(name, frozenset())
+            # `announce` is None until the peer's current process has introduced itself to this member.
             if peer.announce is not None and lacking & needed and not lacking & applied:
                 would_stop[name] = peer
         membership = self._peers.membership
@@ -104,7 +117,8 @@ class Profiles:
         """
         Return True if every other member has reported that it can apply a valid command.
 
-        This is stricter than `check_known`, because a command that no caller has asked for must not stop any member.
+        The leader uses this for commands of its own, which can wait. It is stricter than `check_known`, because such a
+        command must not stop any member, not even one that is down or has not sent its profile.
         """
         needed = needed_features(command, machine.limits)
         return all(needed.issubset(self.of(name).features) for name in self._peers.known)

@@ -1,10 +1,15 @@
 """
 Membership changes, in which the leader brings Raft's configuration in line with the member list.
 
-The list (`machine.members`) records what was requested. The leader takes one step at a time, each after the previous
-step has been applied. Everything that it needs is in the log, so a new leader continues where the previous one stopped:
+The *member list* (`machine.members`) is part of the replicated state, and records what an operator has requested.
+Raft's *configuration* is what is in force: the *voters*, which form quorums, and the *learners*, which only receive the
+log. While the voters change, the configuration is *joint*: it also lists the old voters as `outgoing`, and every
+decision needs a majority of both sets.
 
-1. A new member whose disk is recorded becomes a learner.
+The leader takes one step at a time, each after the previous step has been applied. Everything that it needs is in the
+log, so a new leader continues where the previous one stopped:
+
+1. A new member becomes a learner, once it has connected and the id of its disk is recorded in the member list.
 2. When the new members have caught up, the old and the new voters decide together (joint consensus).
 3. The new voters decide alone. A leader that is not among them hands over first.
 
@@ -13,7 +18,7 @@ Invariant: a member gets its vote only when it has caught up, and a change begin
 
 This module performs no I/O.
 
-Source: Thesis §4.3 (joint consensus), §4.2.1 (catching up), §4.2.2 (removing the leader).
+Source: Ongaro's dissertation, §4.3 (joint consensus), §4.2.1 (catching up), §4.2.2 (removing the leader).
 """
 
 from __future__ import annotations
@@ -51,7 +56,8 @@ def next_configuration(
     if present.outgoing:
         return present._replace(outgoing=())  # leave the joint configuration
     # Members that were added together get their votes together, because two voters cannot survive any failure.
-    # They have the same `since`, so this set identifies the additions of which a member is still catching up.
+    # A record's `since` is the index of the log entry that added it, so such members share that value. `awaited` holds
+    # the `since` of every future voter that has not caught up, and no new member with one of those values votes yet.
     awaited = {
         record.since
         for record in records
@@ -63,7 +69,8 @@ def next_configuration(
             return record.will_vote and record.since not in awaited
         if not record.removal:
             return True
-        # A voter leaves once the new members are ready, but a lost disk must make room for its successor immediately.
+        # A voter that is being removed keeps its vote until the new members are ready. One whose disk is being replaced
+        # cannot wait, because its successor has the same name, and can only join once that name is free.
         return record.removal != REPLACED and bool(awaited)
 
     voters = tuple(record.name for record in records if should_vote(record))
@@ -100,15 +107,17 @@ class Reconfiguration:
         self._out = out
         self._is_ready = is_ready
         self._hand_over = hand_over
-        self._term = 0  # the term to which the attributes of `_begin_term` belong
+        self._term = 0  # the term for which `_begin_term` was last called
         self._next_ms = 0  # the earliest time of the next step
 
     def _begin_term(self, now: int) -> None:
+        """Initialize the state that is valid for one term as leader."""
         self._term = self._raft.term
         self._step_index = 0  # the log index of the last step
-        self._has_offered = False  # whether it has offered the leadership to a new voter
-        # A member has caught up if it has what was committed one or two election timeouts ago.
-        # Once per timeout, `tick` notes the commit index, and makes the previous note the requirement.
+        self._has_offered = False  # whether this leader has already tried to hand over before losing its vote
+        # Under load, a follower is always slightly behind, so it counts as caught up if it has the entries that were
+        # committed one or two election timeouts ago. Once per timeout, `tick` copies `_noted_index` to
+        # `_required_index`, and then notes the current commit index.
         self._required_index = self._raft.commit_index
         self._noted_index = self._raft.commit_index
         self._noted_ms = now
@@ -130,12 +139,12 @@ class Reconfiguration:
         self._next_ms = now + STEP_EVERY_MS
         if self._term != raft.term:
             self._begin_term(now)
-        if now - self._noted_ms >= raft.config.election_ticks_max:
+        if now - self._noted_ms >= raft.config.election_ticks_max:  # a tick is a millisecond
             self._required_index = self._noted_index
             self._noted_index = raft.commit_index
             self._noted_ms = now
         if machine.applied_index < self._step_index or raft.is_transferring:
-            return
+            return  # wait for the previous step, or for the transfer of the leadership
         members = machine.kind(MemberRegistry)
         voters, learners, outgoing = raft.configuration
         if not outgoing and members.settled(voters, learners) != members.records():
@@ -151,6 +160,7 @@ class Reconfiguration:
         records = members.records()
         caught_up = []
         for name, progress in raft.progress.items():
+            # The member's log must also include the entry that added it, whose index is `since`.
             has_log = progress.match >= max(self._required_index, records[name].since)
             if has_log and (name == raft.node_id or self._is_ready(name)):
                 caught_up.append(name)

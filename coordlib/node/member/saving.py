@@ -1,4 +1,14 @@
-"""The thread that saves a member's eventual maps, so that a slow disk delays neither the node thread nor writers."""
+"""
+The thread that saves a member's eventual maps, so that a slow disk delays neither the node thread nor writers.
+
+*Eventual maps* are replicated by gossip instead of through the Raft log, so they need storage of their own. The
+member's driver passes each batch of changes (`SaveStates`) to `SavingThread`, which writes it to a `MapsStore`. A batch
+has three parts:
+
+* `states`: the keys that have changed. A member numbers its changes consecutively.
+* `gone`: the deleted keys of which no record needs to be kept any longer.
+* `notes`: how far this member has read the changes of other members, in a form that is opaque to the store.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +41,7 @@ class MapsStore(Protocol):
         """Return all stored keys in the order of their changes, and the notes of the last write."""
 
     def write(self, states: Iterable[_State], gone: Iterable[tuple[bytes, bytes]], notes: bytes) -> None:
-        """Atomically store `states` and `notes`, and delete the (map, key) pairs in `gone`. See `SaveStates`."""
+        """Atomically store `states` and `notes`, and delete the (map, key) pairs in `gone`."""
 
     def close(self) -> None: ...
 
@@ -62,7 +72,7 @@ class SavingThread:
 
     def __init__(self, file: MapsStore, name: str) -> None:
         self._file = file
-        self.load = file.load
+        self.load = file.load  # called once at start-up, on the caller's thread
         self._name = name
         self._pool = WorkerPool(f"coordlib-{name}-saving", 1)
         self._has_failed = False  # the last write failed, and the warning has been logged

@@ -1,13 +1,18 @@
 """
 Detects corruption in a member's event files in the background, and repairs it with data from other members.
 
-A member slowly and continuously rereads all its events. Because an event is identical on every member, any intact copy
-can be used for a repair. A repair keeps the intact events of a file and fetches only the others, so two members can
-repair each other even if the same file is damaged on both.
+The events of streams are kept in files that may go unread for a long time, so damage could otherwise remain unnoticed
+until no intact copy is left. The log and the snapshot need no such checks, because they are read at every start and are
+soon replaced. An event is identified by its *position*, a sequence number that starts at 1. A `file` is identified by
+the position of its first event.
 
-An event is identified by its *position*, and a file by the position of its first event.
+The kernel calls `Scrubber.tick`, which does two jobs in small steps, so that it never blocks the node thread for long:
 
-The log and the snapshot need no such checks, because they are read at every start and are soon replaced.
+* Checking. The member slowly rereads all its events, over and over. One such reading is a *pass*. The storage lists
+  each file that it finds damaged in `EventStorage.damage`.
+* Repairing, one file at a time. An event is identical on every member, so any intact copy will do. A repair keeps the
+  intact events of a file and fetches only the others, so two members can repair each other even if the same file is
+  damaged on both.
 """
 
 from __future__ import annotations
@@ -29,17 +34,17 @@ from coordlib.wire.messages import EventsQuery, EventsReply
 
 __all__ = ["Scrubber"]
 
-# One step occupies the node thread for about a millisecond.
+# The limits of one step of checking, which keep it to about a millisecond of the node thread.
 STEP_EVENTS: Final = 1024
 STEP_BYTES: Final = 1 << 20
 STEP_EVERY_MS: Final = 250
 PAUSE_MS: Final = 5000  # between two passes
 
-REPLY_BYTES: Final = 256 << 10
+REPLY_BYTES: Final = 256 << 10  # the size limit for the events in one reply to a peer
 REPLY_MS: Final = 3000  # how long to wait before asking the next peer
 RETRY_MS: Final = 10_000  # after a repair has failed
 FREE_BYTES_MIN: Final = 16 << 20  # free space that a repair leaves for the log
-DAMAGE_SHOWN_MAX: Final = 10
+DAMAGE_SHOWN_MAX: Final = 10  # the number of damaged files that `status` describes
 
 _REMEDY: Final = (
     "Its repair needs another member that has it, and free space for one file. If no member has it, restore a backup, "
@@ -71,15 +76,17 @@ class Scrubber:
         self._events = events
         self._out = out
         self._peers = peers
+        # Checking.
         self._position = 0  # the next event to check, or 0 before the first pass
         self._check_ms = 0  # when the next step of checking is due
         self._is_hurried = False  # an operator is waiting for this pass
         self._checks = 0  # the number of passes that operators have requested
+        # Repairing.
         self._repaired = 0  # the number of files repaired
         self._repair: _Repair | None = None
         self._repair_ms = 0  # when the next step of repairing is due
         self._retry_ms: dict[int, int] = {}  # when to try again, for each file whose repair has failed
-        self._reported: set[tuple[int, str]] = set()  # the file and event name of each logged message
+        self._reported: set[tuple[int, str]] = set()  # (file, name of the log message) for `_log_once`
 
     # -- for readers
 
@@ -100,7 +107,7 @@ class Scrubber:
         except StorageCorrupt as error:
             file = error.details.get("file")
             if file is None:
-                raise
+                raise  # the error concerns no particular file, so there is nothing to repair
             self.schedule()
             if file not in self._retry_ms:
                 raise EventUnavailable from error
@@ -112,7 +119,7 @@ class Scrubber:
         """
         Set the timer for the next check or repair.
 
-        Call this regularly, because other readers may have found damage.
+        Call this regularly, because code that reads the storage directly may have found damage, too.
         """
         if self._events.damage:
             self.timer.set(min(self._check_ms, self._repair_ms))
@@ -128,7 +135,8 @@ class Scrubber:
             repair = self._repair or self._begin_repair(now)
             if repair is not None:
                 self._continue_repair(repair, now)
-                # The other members may have dropped the event, in which case this member needs a snapshot without it.
+                # If the wanted event is past retention, the other members may have deleted it, and the repair would
+                # never finish. In that case take a snapshot, after which this member no longer needs the event either.
                 group.release_events(repair.wanted + 1)
         self.schedule()
 
@@ -145,7 +153,8 @@ class Scrubber:
     def _check(self, first: int, end: int, now: int, wall_ms: int) -> None:
         """Read the next batch of the events from `first` to `end`. The storage records any damage that it finds."""
         if not self._position and first < end:
-            # Start at an arbitrary position, or a member that restarts often would never reach its newest events.
+            # Start the first pass at an arbitrary position, for which the wall clock serves as a random number.
+            # Otherwise a member that restarts often would never reach its newest events.
             self._position = first + wall_ms % (end - first)
         position = max(self._position, first)
         if position >= end:  # the pass is complete
@@ -187,7 +196,7 @@ class Scrubber:
         """
         file = repair.file
         storage = self._events
-        self._repair_ms = now + 1
+        self._repair_ms = now + 1  # continue almost at once, unless this step has to wait for a peer
         if file not in storage.damage:  # the file has been dropped
             self._end_repair(file)
             return
@@ -195,6 +204,7 @@ class Scrubber:
             storage.cancel_repair()
             self._postpone_repair(file, now)
             return
+        # The result is the position of an event that must be fetched from a peer, or 0 if none is needed at present.
         wanted = storage.repair(file, repair.wanted, events)
         if wanted != repair.wanted:
             repair.wanted = wanted
@@ -239,7 +249,7 @@ class Scrubber:
     # -- status
 
     def _log_once(self, level: int, name: str, file: int, advice: str) -> None:
-        """Log a message about the damage to `file`, unless the log event `name` was already emitted for that file."""
+        """Log a message about the damage to `file`, unless a message with this `name` was already logged for it."""
         if (file, name) not in self._reported:
             self._reported.add((file, name))
             self._out.log(level, name, f"{self._events.damage[file]}. {advice}")

@@ -1,9 +1,10 @@
 """
 Expires the sessions of processes that have exited on a member's host, so that their locks are released before the TTL.
 
-Each client reports to every member which process owns its session (`ClientInfo`). A member that finds that process on
-its own host watches it. When the operating system reports that the process has exited, the member asks the leader to
-expire its sessions. This module performs no I/O.
+A client's *session* owns its locks, and normally expires only when no keep-alive has arrived for its TTL. To shorten
+that wait, each client reports to every member which process owns its session (`ClientInfo`). A member that finds that
+process on its own host watches it. When the operating system reports that the process has exited, the member asks the
+leader to expire its sessions. This module performs no I/O.
 
 Invariant: only the exit of its process makes a session expire early. A closed connection or a lack of messages never
 does.
@@ -38,13 +39,14 @@ class SessionOwners:
     def __init__(self, watch_process: Callable[[str], bool]) -> None:
         self.timer = Timer()
         self._watch_process = watch_process
-        self._sessions: dict[str, list[int]] = {}  # by process
+        self._sessions: dict[str, list[int]] = {}  # by process, as named by `system.identify_process`
         self._orphans: list[int] = []  # sessions whose processes have exited
 
     def add(self, session: int, process: str, machine: Machine) -> None:
         """Record that `process` owns `session`, if that process runs on this host."""
         known = self._sessions.get(process, [])
         if session not in known and self._watch_process(process):
+            # Drop the process's ended sessions, so that the list does not grow for as long as the process runs.
             self._sessions[process] = [*_live(known, machine), session]
 
     def process_ended(self, process: str, now: int) -> None:
@@ -64,5 +66,6 @@ class SessionOwners:
 
 def _live(sessions: Iterable[int], machine: Machine) -> list[int]:
     """Return those of `sessions` that have not ended, as far as this member knows."""
-    # A session's id is the log index that opened it, which this member may not have applied yet.
+    # A session's id is the index of the log entry that opened it. If this member has not applied that entry yet, its
+    # machine does not know the session, which must not be mistaken for one that has ended.
     return [session for session in sessions if session > machine.applied_index or machine.sessions.is_alive(session)]

@@ -1,10 +1,17 @@
 """
 Handshakes and admission for the connections that other nodes open to a member. This module performs no I/O.
 
-A new connection starts with `Acceptor._admit` as its handler. That method decides whether the peer is a member or a
-client, and installs the kernel's handler for that role, so later frames reach the kernel without further checks. Any
-event that could change the decision resets the handler, so that the next frame is checked again. The exception is a
-client with a client key, whose handler passes each batch through `permissions.screen` first.
+`Links` passes a frame to `Acceptor.handshake` if it belongs to no established connection. A *frame* is what the
+transport carries: a step of a handshake, or an encrypted *batch* of messages. A *route* is the transport's address for
+an accepted connection, and the *kernel* is the member's logic, for which the messages are meant.
+
+Each established connection has a *handler*, which receives its batches. The first handler is `Acceptor._admit`. That
+method decides whether the peer is a member or a client, and installs the kernel's handler for that role, so later
+batches reach the kernel without further checks. Any event that could change the decision *resets* the handler to
+`_admit`, so that the next batch is checked again.
+
+A client may authenticate with a restricted *client key* instead of the cluster's secret. Its connection then has
+*claims*, which are the key's name, role and expiry time, and every batch passes through `permissions.screen` first.
 """
 
 from __future__ import annotations
@@ -39,6 +46,9 @@ class Acceptor:
     """
     Completes the handshakes of incoming connections, and admits each peer as a member or a client.
 
+    Several methods test `kernel.can_reach(route)`, which is True if the peer is a client that the kernel has
+    registered. It is never True for the route of a member.
+
     Args:
         name: The name of this member.
         on_restart: Called with the name of a member that connects from a new process.
@@ -67,8 +77,9 @@ class Acceptor:
         self._on_restart = on_restart
         self._wall_clock = wall_clock
         self._next_expiry_ms = NEVER  # no key of an admitted client expires before this date
-        self._quarantine = Quarantine()
-        # By member: the incarnation of its newest run, and the number of that run's newest HELLO.
+        self._quarantine = Quarantine()  # the routes that keep failing authentication, and are ignored for a while
+        # By member: (incarnation, HELLO number) of its newest process. An incarnation is the random id of one run of a
+        # process. HELLO is the first frame of a handshake, and the responder numbers them in the order of arrival.
         self._incarnations: dict[str, tuple[int, int]] = {}
 
     # -- handshakes ----------------------------------------------------------------------------------------
@@ -80,13 +91,15 @@ class Acceptor:
             return
         try:
             result = self._responder.receive(route, frame)
-            if not isinstance(result, Opened):
+            if not isinstance(result, Opened):  # the handshake continues, or has been rejected
                 self._transport.reply(route, result.reply_frame)
                 if isinstance(result, RejectFrame):
                     self._faults.report("", result.code, f"refused a peer: {result.message}", now)
                 return
+            # The frame that completes a handshake also carries the peer's first batch.
             self._add(route, result.channel)
-            # After a renewal of the keys, this batch must not overtake those that are waiting.
+            # If the kernel already knows this client, it has only repeated the handshake to renew its encryption keys.
+            # Its earlier batches may still be waiting in the scheduler, and this one must not overtake them.
             if self._kernel.can_reach(route) and self.defers(route, result.plaintext):
                 return
             messages = decode_messages(result.plaintext, is_from_client=not result.channel.peer.is_member)
@@ -107,10 +120,12 @@ class Acceptor:
         connections = self.connections
         previous = connections.pop(route, None)
         if previous is not None and previous.channel.claims != channel.claims:
-            self.drop(route)  # another key must not inherit the kernel's state for the route
+            self.drop(route)  # a peer with another client key must not inherit the kernel's state for the route
+        # Make room. The dict serves as a queue: a connection that has been used since it was last at the front moves to
+        # the back, and the first one that has not been used is dropped.
         while len(connections) >= CONNECTIONS_MAX:
             oldest = next(iter(connections.values()))
-            if oldest.was_used:  # it gets a second chance, at the end of the queue
+            if oldest.was_used:
                 oldest.was_used = False
                 connections[oldest.address] = connections.pop(oldest.address)
             else:
@@ -136,7 +151,7 @@ class Acceptor:
         The encryption keys of a member's connection are kept, because its last frames may still arrive.
         """
         if self._kernel.can_reach(route):
-            self._kernel.scheduler.finish_frames(route)
+            self._kernel.scheduler.finish_frames(route)  # its last batches may contain answers to calls
             self.drop(route)
 
     def wipe(self) -> None:
@@ -154,6 +169,7 @@ class Acceptor:
             self._admit_client(connection, messages, now)
 
     def _admit_client(self, connection: PeerConnection[bytes], messages: Batch, now: int) -> None:
+        """Register a client with the kernel if it is new, install its handler, and pass `messages` to that handler."""
         kernel = self._kernel
         route = connection.address
         if not kernel.can_reach(route):  # the kernel does not know this client yet
@@ -163,6 +179,8 @@ class Acceptor:
                 self._transport.drop_route(route)
                 self.drop(route)
                 return
+            # At its limit on clients, the kernel evicts the oldest. That client's connection stays open, so reset it to
+            # register the client again with its next batch.
             detached = kernel.client_attached(route, connection.channel.peer.node)
             if detached in self.connections:
                 self._reset(self.connections[detached])
@@ -170,7 +188,7 @@ class Acceptor:
         connection.handler = kernel.client_messages if claims is None else partial(self._screen, claims)
         if claims is not None and claims.expires_ms:
             self._next_expiry_ms = min(self._next_expiry_ms, claims.expires_ms)
-            self.drop_expired(now)  # the key may have expired since the HELLO
+            self.drop_expired(now)  # the key may have expired since the handshake checked it
         if route in self.connections:  # unless it has just been dropped
             connection.handler(route, messages, now)
 
@@ -183,6 +201,7 @@ class Acceptor:
         return True
 
     def _deliver(self, route: bytes, plaintext: bytes, now: int) -> None:
+        """Decode a client's batch that `defers` has postponed, and pass it to the connection's handler."""
         try:
             messages = decode_messages(plaintext, is_from_client=True)
         except ProtocolError as error:
@@ -225,6 +244,7 @@ class Acceptor:
                 self._next_expiry_ms = min(self._next_expiry_ms, claims.expires_ms)
 
     def _admit_member(self, connection: PeerConnection[bytes], messages: Batch, now: int) -> None:
+        """Pass a peer's batches to the kernel from now on, if the peer is the newest process of a listed member."""
         kernel = self._kernel
         channel = connection.channel
         name = channel.peer.node
@@ -234,10 +254,12 @@ class Acceptor:
             self._faults.report("", "not-a-member", text, now)
             return
         if not kernel.admits(name, channel.peer.disk_id):
+            # The peer is not in the member list. It may yet join, so keep `_admit` as its handler.
             self._faults.counters["strangers"] += 1
             kernel.stranger_messages(name, connection.address, messages)
             return
-        # An incarnation identifies one run of the member's process. The run with the later handshake is the newer one.
+        # Frames from a member's previous process can still arrive after it has restarted. Incarnations are random, so
+        # they do not show which process is newer, but the order of their handshakes does.
         known_incarnation, hello_number = self._incarnations.get(name, (incarnation, 0))
         is_other_run = incarnation != known_incarnation
         if is_other_run and channel.hello_number < hello_number:
@@ -247,7 +269,7 @@ class Acceptor:
         self._incarnations[name] = incarnation, max(hello_number, channel.hello_number)
         kernel.peer_incarnation(name, incarnation)
         if is_other_run:
-            self.recheck_members()
+            self.recheck_members()  # so that the previous process's connection fails the check above
             self._on_restart(name)
         connection.handler = kernel.peer_messages
         connection.source = name

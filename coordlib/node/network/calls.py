@@ -1,9 +1,13 @@
 """
 Calls from one application to another over the connections between the nodes. This module performs no I/O.
 
-Each client has a `Calls` object, which sends the application's calls and delivers incoming calls to it. Each member has
-a `CallRouter`, which forwards calls. An application is addressed by its session. If the application accepts calls, its
-client sends a `Serving` message to every connected member, which gives those members a *route* to the session::
+Applications are clients, which connect only to members and never to each other, so members relay their calls. Each
+client has a `Calls` object, which sends the application's calls and delivers incoming calls to it. Each member has a
+`CallRouter`, which forwards calls. `_Numbered` is the base class of both.
+
+An application is addressed by the id of its *session* with the cluster. A *route* is the next hop for a call: a
+member's name as a str, or a client's connection as bytes. If an application accepts calls, its client sends a `Serving`
+message to every connected member, which gives those members a route to the session::
 
     caller ───▶ member ───▶ callee                the member is connected to both
     caller ───▶ member ───▶ member ───▶ callee    no member reaches both
@@ -12,6 +16,9 @@ A client tries the leader first and then the other members. A member that has no
 forward the call only to their own clients, so it cannot loop. A call is retried on another route only if it was
 definitely not delivered. A call that may have been delivered is never resent, because only the caller can judge whether
 that is safe.
+
+Each hop gives a call a new id, and a *budget*, which is the time that remains until the caller stops waiting. The
+*asker* is the previous hop, to which the answer must be relayed.
 
 Invariant: an application receives a call at most once, and only for its current session.
 
@@ -24,17 +31,20 @@ Two special messages are sent as calls to session 0, which no application has:
 route, and waits for the answers to those that it has forwarded. That alone would lose the messages that are in transit
 when its connections close, so it also sends a stop notice to each possible caller. The receiver stops using this member
 for calls, and answers "unreachable". Connections preserve order, so the answer proves that the receiver has all earlier
-replies, and that none of its calls is in transit. Every later reply is followed by another notice. Version 0.1.0
-answers a notice in the same way, but continues to try the member, so it can still lose a call that it sends at the last
-moment.
+replies, and that none of its calls is in transit. If the member sends another reply afterwards, it also sends another
+notice, to learn that this reply has arrived too. A node of version 0.1.0 answers a notice in the same way, but
+continues to try the member, so it can still lose a call that it sends at the last moment.
 
-**Early calls.** An early call is the COMMIT that a client sends to the leader together with a transaction's DECIDE. The
-leader *holds* it until it has applied the decision, and then forwards it like any other call. It gives up after
-`HOLD_MS` and answers "unreachable". Nothing depends on an early call, because the client then sends an ordinary one.
-Members before version 0.3 answer "unreachable" at once, so there is nothing to negotiate.
+**Early calls.** A transaction, identified by its `gtid`, may have a *branch* in another application, identified by its
+`bqual`. To commit, the client first records the *decision* in the cluster's log, and then calls that application to
+commit the branch. To save a round trip, it sends this call to the leader early, together with the decision. The leader
+*holds* the call until it has applied the decision, and then forwards it like any other. It gives up after `HOLD_MS` and
+answers "unreachable". Nothing depends on an early call, because the client then sends an ordinary one. Members before
+version 0.3 answer "unreachable" at once, so a client need not know whether a member supports early calls.
 
-Invariant (T15): a member forwards an early call only if it has applied a decision that commits the call's branch.
-Applied entries are committed, so it does not matter whether the member still leads.
+Invariant (T15 in docs/internals/transaction-protocol.md): a member forwards an early call only if it has applied a
+decision that commits the call's branch. Applied entries are final, so it does not matter whether the member still
+leads.
 """
 
 from __future__ import annotations
@@ -80,7 +90,12 @@ HOLD_MS: Final = 500
 """How long a member holds an early call. Its transaction may abort, or be decided without this member's knowledge."""
 
 WINDOW_CALLS: Final = 32
-"""The maximum number of calls in flight from a client to one host of a service: two for each of the host's threads."""
+"""
+The maximum number of `QueuedCall`s in flight from a client to one service of one application.
+
+This limit is the client's *window*, and further calls wait in the client. It allows two calls for each of the threads
+that run the service.
+"""
 
 WINDOW_SIZE_BYTES: Final = 16 * 1024 * 1024
 """The total size of those calls, which allows a megabyte for each thread."""
@@ -95,7 +110,7 @@ The rest is reserved for running it.
 _NO_SESSION: Final = 0  # the target of a stop notice or an early call
 _THIS_PROCESS: Final = ""  # the route of a call that an application makes to itself
 _EARLY_SIZE_BYTES_MAX: Final = 2048  # a member does not hold a larger early call
-_STALE_MAX: Final = 64  # the deadlines of finished calls that may be kept, in addition to one for each open call
+_STALE_MAX: Final = 64  # how far the heap of deadlines may exceed twice the number of open calls before it is pruned
 
 
 CallHandler: TypeAlias = Callable[[InboundCall], None]
@@ -169,17 +184,22 @@ def check_answer(status: int, body: bytes) -> None:
 
 
 class _Numbered:
-    """Base class of `Calls` and `CallRouter` that assigns call ids and tracks deadlines. Not thread-safe."""
+    """
+    Base class of `Calls` and `CallRouter` that assigns call ids and tracks deadlines. Not thread-safe.
+
+    A subclass keeps its open calls in dicts keyed by id, which it registers in `_tables`. Finishing a call only removes
+    it from its table. Its deadline stays in the heap until it passes, or until `_new_id` prunes the heap.
+    """
 
     def __init__(self, node: CallNode, out: Actions, random_bytes: Callable[[int], bytes], pending_max: int) -> None:
         self._node = node
         self._out = out
         self._random_bytes = random_bytes
-        self._pending_max = pending_max  # for each table
+        self._pending_max = pending_max  # the maximum number of calls in each table
         self.timer = Timer()  # for `tick`
-        self._last_id = 0  # 0 until the first number is assigned
+        self._last_id = 0  # 0 until the first id is assigned
         self._tables: dict[str, Collection[int]] = {}  # the tables of open calls, each keyed by call id
-        self._deadlines: list[tuple[int, int]] = []  # a heap of (ms, number), including finished calls
+        self._deadlines: list[tuple[int, int]] = []  # a heap of (deadline in ms, id), including finished calls
         # The highest call_id from each source. Lower ids are duplicates.
         self._newest_from: dict[Source, int] = {}
         self._stopping: set[Source] = set()  # the members that have sent a stop notice
@@ -258,13 +278,16 @@ class CallRouter(_Numbered):
         super().__init__(node, out, random_bytes, pending_max)
         self._scheduler = scheduler
         self._is_committing = is_committing
-        self._held: dict[int, _Held] = {}
-        self._forwards: dict[int, _Forward] = {}
+        # What this member is waiting for, by the id that it has assigned.
+        self._held: dict[int, _Held] = {}  # early calls that wait for their decisions
+        self._forwards: dict[int, _Forward] = {}  # forwarded calls that wait for their answers
         self._notices: dict[int, Source] = {}  # the receiver of each unanswered stop notice
         self._tables.update(forwards=self._forwards, held=self._held)
+        # Draining. The two dicts serve as ordered sets.
         self._callers: dict[Source, None] = {}  # the clients that may send calls
         self._to_notify: dict[Source, None] = {}  # the peers to which a stop notice is due
-        self._drain_deadline_ms: int | None = None  # set once this member is stopping
+        self._drain_deadline_ms: int | None = None  # None unless this member is stopping
+        # The clients that accept calls.
         self._route_to: dict[int, Source] = {}  # session -> the route of its client
         self._session_at: dict[Source, int] = {}  # the reverse
         self.counters.update(calls_forwarded=0, early_calls_released=0)
@@ -316,7 +339,9 @@ class CallRouter(_Numbered):
         """Forward a new call to the client of its target if this member has a route, or else to another member."""
         known = self._route_to.get(call.target)
         routes: list[Source] = [] if known is None else [known]
-        if isinstance(source, bytes) and source != known:  # a call from a member is only forwarded to clients
+        # Only a client's call may go on to other members, so that a call cannot loop. They are not tried either if the
+        # caller is itself the target.
+        if isinstance(source, bytes) and source != known:
             routes += self._usable_members()
         routes = [route for route in routes if route != source and self._node.can_reach(route)]
         if routes and len(self._forwards) >= self._pending_max:
@@ -339,12 +364,14 @@ class CallRouter(_Numbered):
         via = routes[0]
         kept = call
         routes_left = routes[1:]
+        # A large call occupies this member's memory until the client has read it, so the scheduler must admit it.
         if isinstance(via, bytes) and len(call.body) >= RECEIPT_BYTES:
             if not self._scheduler.admits_call(via, len(call.body)):
                 why = "the called application has yet to read earlier calls"
                 self._reply(asker, self._refusal(call.call_id, why))
                 return
-            # Do not keep large arguments while the call runs. The caller can try the other members itself.
+            # Do not keep the large body while the call runs. Without the body, this member cannot try another route if
+            # the call is not delivered, but the caller can try the other members itself.
             kept = call._replace(body=b"")
             routes_left = []
         id = self._new_id(deadline_ms)
@@ -401,7 +428,7 @@ class CallRouter(_Numbered):
 
     def tick(self, now: int) -> None:
         for id in self._take_overdue(now):
-            self._forwards.pop(id, None)  # the asker has the same deadline
+            self._forwards.pop(id, None)  # no reply is needed, because the asker times out by its own deadline
             self._notices.pop(id, None)
             if id in self._held:
                 self._refuse_held(id)
@@ -418,7 +445,7 @@ class CallRouter(_Numbered):
             return
         id = self._new_id(now + HOLD_MS)
         self._held[id] = held
-        self._release_if_committed(id, now)  # the decision may have taken a faster route
+        self._release_if_committed(id, now)  # the decision may have been applied before the call arrived
 
     def release_held(self, now: int) -> None:
         """Forward the early calls whose branches have been committed. Call this after applying entries."""
@@ -448,7 +475,8 @@ class CallRouter(_Numbered):
         """Stop forwarding new calls, and wait until `deadline_ms` at the latest for those that are in progress."""
         self._drain_deadline_ms = deadline_ms
         self._tables["notices"] = self._notices
-        if self._route_to or self.counters["calls_forwarded"]:  # otherwise there are no services to call
+        # If no client accepts calls and none was ever forwarded, assume that calls are not in use, and send no notices.
+        if self._route_to or self.counters["calls_forwarded"]:
             self._to_notify = dict.fromkeys([*self._callers, *self._node.reachable_members()])
         for id in list(self._held):
             self._refuse_held(id)
@@ -462,7 +490,7 @@ class CallRouter(_Numbered):
     def _notify_if_draining(self, source: Source) -> None:
         if self._drain_deadline_ms is not None:
             self._to_notify[source] = None
-            self.timer.no_later_than(0)
+            self.timer.no_later_than(0)  # run `tick` as soon as possible, to send the notice
 
     def _drain(self, deadline_ms: int, now: int) -> None:
         """Send the stop notices that are due, or give up on the remaining calls if the deadline has passed."""
@@ -486,12 +514,21 @@ class CallRouter(_Numbered):
 
 
 class Calls(_Numbered):
-    """The client's side of calls, which sends the application's outgoing calls and delivers its incoming ones."""
+    """
+    The client's side of calls, which sends the application's outgoing calls and delivers its incoming ones.
+
+    An outgoing call is a `Request`. Besides the plain kind, which is sent at once, there are these:
+
+    * A `QueuedCall` first waits for room in its window (see `WINDOW_CALLS`).
+    * An `EarlyCall` goes to `send_early`, and is held by the leader until its transaction is decided.
+    * A `ResumedCall` follows an early call. It takes over that call's answer, and is sent only if none can be expected.
+    * An `Interruption` is not a call. It cancels the call in its `query`, if that is still waiting for its window.
+    """
 
     def __init__(self, node: CallNode, out: Actions, random_bytes: Callable[[int], bytes], pending_max: int) -> None:
         super().__init__(node, out, random_bytes, pending_max)
         self.session = 0  # this application's session, or 0
-        self.is_serving = False
+        self.is_serving = False  # whether this application accepts calls
         self._next_serving = NEVER  # when to resend `Serving`
         self._pending: dict[int, _Pending] = {}  # outgoing calls that have been sent
         self._inbound: dict[int, InboundCall] = {}  # incoming calls that the application has yet to answer
@@ -551,7 +588,9 @@ class Calls(_Numbered):
         if not members or pending.via != members[0]:
             return False  # the early call went to a former leader, which may never answer
         pending.call = call
-        pending.routes_tried.clear()  # a member that gives the call back can still relay an ordinary one
+        # If the leader answers the early call with "unreachable", it can still relay an ordinary call, so it must not
+        # count as tried.
+        pending.routes_tried.clear()
         return True
 
     def _is_queue_full(self, call: Request) -> bool:
@@ -593,7 +632,7 @@ class Calls(_Numbered):
         pending.routes_tried.append(route)
         pending.call.attempts += 1
         if pending.call.request_id == 0:
-            pending.call.request_id = id
+            pending.call.request_id = id  # the first id identifies the call in error messages
         self._pending[id] = pending
         return id
 
@@ -675,7 +714,9 @@ class Calls(_Numbered):
             error = commands.error_reply(body)
             self._finish(call, None, error or RemoteProtocolError("received an error reply that contains no error"))
         elif status == CallStatus.UNREACHABLE:
-            if not isinstance(call, EarlyCall):  # without a decision, it must not become an ordinary call
+            # Never retry an early call, because an ordinary call would commit the branch without waiting for the
+            # decision. Once the decision is known, `_resume` replaces `pending.call` with a call that may be retried.
+            if not isinstance(call, EarlyCall):
                 self._try_routes(pending, now)
         else:
             self._lost(call)
@@ -684,7 +725,8 @@ class Calls(_Numbered):
 
     def link_up(self, name: str) -> None:
         """Notify a newly connected member if this client's application accepts calls."""
-        # The member may have restarted. `source_gone` is not enough, because queued messages can arrive after it.
+        # The member may have restarted, so forget its stop notice and its call ids. `source_gone` did so when the
+        # previous connection was lost, but messages that were queued at that time may have arrived afterwards.
         self._stopping.discard(name)
         self._newest_from.pop(name, None)
         if self.is_serving and self.session:
@@ -702,6 +744,7 @@ class Calls(_Numbered):
     # -- time ----------------------------------------------------------------------------------------------
 
     def tick(self, now: int) -> None:
+        """Time out the overdue calls, send those that now fit into their windows, and resend `Serving` if it is due."""
         for id in self._take_overdue(now):
             self._inbound.pop(id, None)
             if id in self._pending:
@@ -772,4 +815,4 @@ class Calls(_Numbered):
             if window.is_empty:
                 del self._windows[call.target, call.service]
             elif window.waiting:
-                self.timer.no_later_than(0)
+                self.timer.no_later_than(0)  # run `tick` as soon as possible, to send the next waiting call
