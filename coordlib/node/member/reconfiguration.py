@@ -43,7 +43,7 @@ STEP_EVERY_MS: Final = 20  # the minimum interval between two checks for a possi
 
 
 def next_configuration(
-    present: Configuration, records: Sequence[MemberRecord], current: Collection[str]
+    present: Configuration, records: Sequence[MemberRecord], caught_up: Collection[str]
 ) -> Configuration:
     """
     Return the next configuration on the way to the requested membership, or `present` if no step is possible now.
@@ -51,7 +51,7 @@ def next_configuration(
     Args:
         present: The configuration that is in force.
         records: The member records, sorted by name.
-        current: The names of the members that are responding and have caught up.
+        caught_up: The names of the members that are responding and have caught up.
     """
     if present.outgoing:
         return present._replace(outgoing=())  # leave the joint configuration
@@ -61,7 +61,7 @@ def next_configuration(
     awaited = {
         record.since
         for record in records
-        if record.will_vote and record.name not in present.voters and record.name not in current
+        if record.will_vote and record.name not in present.voters and record.name not in caught_up
     }
 
     def should_vote(record: MemberRecord) -> bool:
@@ -74,8 +74,8 @@ def next_configuration(
         return record.removal != REPLACED and bool(awaited)
 
     voters = tuple(record.name for record in records if should_vote(record))
-    caught_up = [name for name in voters if name in current]
-    if len(caught_up) <= len(voters) // 2:
+    caught_up_voters = [name for name in voters if name in caught_up]
+    if len(caught_up_voters) <= len(voters) // 2:
         voters = present.voters  # the new voters would have no quorum, so the cluster would stop
     learners = tuple(
         record.name for record in records if record.disk_id and not record.removal and record.name not in voters

@@ -181,9 +181,9 @@ class Acceptor:
                 return
             # At its limit on clients, the kernel evicts the oldest. That client's connection stays open, so reset it to
             # register the client again with its next batch.
-            detached = kernel.client_attached(route, connection.channel.peer.node)
-            if detached in self.connections:
-                self._reset(self.connections[detached])
+            evicted = kernel.client_attached(route, connection.channel.peer.node)
+            if evicted in self.connections:
+                self._reset(self.connections[evicted])
         claims = connection.channel.claims
         connection.handler = kernel.client_messages if claims is None else partial(self._screen, claims)
         if claims is not None and claims.expires_ms:

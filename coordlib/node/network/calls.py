@@ -308,18 +308,18 @@ class CallRouter(_Numbered):
 
     def _learn_route(self, source: Source, session: int) -> None:
         """Record that the client at `source` accepts calls for `session`, or that it accepts none if that is 0."""
-        before = self._session_at.get(source, 0)
-        if before == session:
+        previous_session = self._session_at.get(source, 0)
+        if previous_session == session:
             return
-        if before:
-            del self._route_to[before], self._session_at[source]
+        if previous_session:
+            del self._route_to[previous_session], self._session_at[source]
         if not session:
             return
-        other = self._route_to.get(session)
-        if other is not None:
+        previous_route = self._route_to.get(session)
+        if previous_route is not None:
             # The application has a new connection. Calls sent on the old one may be lost.
-            self.link_down(other)
-            del self._session_at[other]
+            self.link_down(previous_route)
+            del self._session_at[previous_route]
         self._route_to[session] = source
         self._session_at[source] = session
 
@@ -337,11 +337,11 @@ class CallRouter(_Numbered):
 
     def _forward(self, source: Source, call: RoutedCall, now: int) -> None:
         """Forward a new call to the client of its target if this member has a route, or else to another member."""
-        known = self._route_to.get(call.target)
-        routes: list[Source] = [] if known is None else [known]
+        direct_route = self._route_to.get(call.target)
+        routes: list[Source] = [] if direct_route is None else [direct_route]
         # Only a client's call may go on to other members, so that a call cannot loop. They are not tried either if the
         # caller is itself the target.
-        if isinstance(source, bytes) and source != known:
+        if isinstance(source, bytes) and source != direct_route:
             routes += self._usable_members()
         routes = [route for route in routes if route != source and self._node.can_reach(route)]
         if routes and len(self._forwards) >= self._pending_max:
