@@ -1,11 +1,16 @@
 """
-Ordered maps with bytes keys that never cause long pauses. A *view* is a copy-on-write snapshot of such a table.
+The ordered maps in which the state machine keeps its data. Their keys are bytes, and they never cause long pauses.
 
-The keys are divided by range among small dicts, called leaves. Sorting, copying or freeing a leaf is quick, and lengthy
-work on a whole table is done one leaf at a time. The garbage collector does not track dicts that contain only bytes.
+A member applies commands and sends heartbeats on one thread, so it cannot stop to sort, copy or free a dict with a
+million keys. A `Table` therefore divides its keys by range among small dicts, called *leaves*, and lengthy work is done
+one leaf at a time. The garbage collector causes no pause either, as it does not track dicts that contain only bytes.
 
-A view keeps the list of leaves that the table had when the view was opened. The table then copies each leaf before
-changing it for the first time.
+A *view* shows a table as it was at one moment, so that a snapshot or a scan can be read in steps while commands keep
+changing the table. The view keeps the list of leaves that the table had at that moment. Before the table changes a leaf
+that it shares with a view, it copies the leaf, and leaves the original to the view.
+
+Copying a leaf does not protect values that are mutable objects. The table therefore also *freezes* the values in the
+view's leaf, which means that it replaces each of them with its serialised bytes.
 
 The division into leaves depends on past operations, so it differs on a member that was restored from a snapshot. For
 that reason it is never exposed.
@@ -25,7 +30,7 @@ __all__ = ["BytesTable", "Reclaimer", "Space", "Table", "TableView"]
 V = TypeVar("V")
 
 _BACKLOG_LEAVES_MAX = 1 << 16
-CHUNK_BYTES = 32 * 1024
+CHUNK_BYTES = 32 * 1024  # the approximate size of each list that `TableView.chunks` yields
 
 
 class Reclaimer:
@@ -41,7 +46,11 @@ class Reclaimer:
         self._leaves: list[Any] = []
 
     def add(self, leaves: Sequence[Any]) -> None:
-        """Queue leaves or other small collections to be freed later. Some of them may still be in use elsewhere."""
+        """
+        Queue leaves or other small collections to be freed later.
+
+        Freeing only drops this backlog's reference, so it is safe to add a leaf that a table or a view still uses.
+        """
         self._leaves += leaves
         if len(self._leaves) > _BACKLOG_LEAVES_MAX:
             del self._leaves[: len(self._leaves) - _BACKLOG_LEAVES_MAX]
@@ -57,7 +66,7 @@ class Reclaimer:
 
 class Space:
     """
-    The resources that are shared by all the tables of one state.
+    The resources that are shared by all the tables of one state machine.
 
     Attributes:
         reclaimer: The reclaimer that frees the tables' discarded leaves.
@@ -75,9 +84,10 @@ class _Leaves(Generic[V]):
     __slots__ = ("_index",)
 
     def __init__(self, bounds: list[bytes], leaves: list[dict[bytes, V]]) -> None:
-        # Leaf n holds the keys with bounds[n - 1] <= key < bounds[n]. Invariant: these lists never change length. A
-        # split or merge installs new lists in a single assignment and leaves the replaced leaves intact, so a reader in
-        # another thread never misses a key that is present throughout.
+        # Leaf n holds the keys with bounds[n - 1] <= key < bounds[n], so there is one more leaf than there are bounds.
+        # Invariant: these lists never change length. A split or merge installs new lists in a single assignment, and
+        # does not modify the leaves that it replaces. A reader in another thread therefore always sees bounds and
+        # leaves that belong together, and never misses a key that is present throughout.
         self._index = bounds, leaves
 
     def get(self, key: bytes) -> V | None:
@@ -118,15 +128,17 @@ class Table(_Leaves[V]):
 
     __slots__ = ("_count", "_owned", "_space", "freeze", "views")
 
-    KEYS_MAX: ClassVar = 32  # per leaf, because a leaf's values are frozen together
+    # The most keys in one leaf. It is small because the first change to a shared leaf freezes all of its values.
+    KEYS_MAX: ClassVar = 32
 
     def __init__(self, space: Space, freeze: Callable[[V], bytes] | None) -> None:
         super().__init__([], [{}])
         self.freeze = freeze
         self._count = 0
         self._space = space
-        self._owned: set[int] = set()  # ids of the leaves that are not shared with any open view
-        self.views: tuple[TableView, ...] = ()
+        # The `id()` of each leaf that was created after the latest view was opened, and so is shared with no view.
+        self._owned: set[int] = set()
+        self.views: tuple[TableView, ...] = ()  # the open views
 
     def __len__(self) -> int:
         return self._count
@@ -172,7 +184,7 @@ class Table(_Leaves[V]):
         bounds, leaves = self._index
         view = TableView(self, bounds, leaves.copy())
         self.views = (*self.views, view)
-        self._owned.clear()
+        self._owned.clear()  # every leaf is now shared with the new view
         return view
 
     def _leaf_for(self, key: bytes) -> dict[bytes, V]:
@@ -201,7 +213,8 @@ class Table(_Leaves[V]):
         for view in self.views:
             view.held_bytes += getsizeof(leaf)
         if self.freeze is not None:
-            # The views keep the old leaf. Its values are shared with the copy, and may soon be modified in place.
+            # The views keep the old leaf, but its values are the same objects as in the copy. Freeze them, or the views
+            # would see the changes that are about to be made to those objects.
             for key, value in leaf.items():
                 leaf[key] = self.freeze(value)
         return copy
@@ -209,7 +222,7 @@ class Table(_Leaves[V]):
     def _join(self, number: int) -> None:
         """Merge a leaf that has become small with a neighbour, if their items fit into a single leaf."""
         _, leaves = self._index
-        for left in (number - 1, number):
+        for left in (number - 1, number):  # the first leaf of the pair: try the left neighbour, and then the right one
             if 0 <= left < len(leaves) - 1 and len(leaves[left]) + len(leaves[left + 1]) <= self.KEYS_MAX:
                 merged = {**self._own(left), **self._own(left + 1)}
                 self._replace(left, left + 2, [merged], new_bounds=[])
@@ -230,7 +243,9 @@ class BytesTable(Table[bytes]):
 
     __slots__ = ("size_bytes",)
 
-    KEYS_MAX = 682  # the capacity of a dict with 1,024 slots; each half fits into 512
+    # Bytes need no freezing, so these leaves can be larger. This size wastes little memory: CPython's dict with 1,024
+    # slots holds up to 682 keys, and after a split, each half just fits into a dict with 512 slots.
+    KEYS_MAX = 682
 
     def __init__(self, space: Space) -> None:
         super().__init__(space, None)
@@ -265,7 +280,7 @@ class BytesTable(Table[bytes]):
         self.size_bytes = 0
 
     def _hold(self, key: bytes, old: bytes) -> None:
-        """Add the size of a replaced value to the `held_bytes` of each view that still refers to it."""
+        """Add the size of a replaced or deleted value to the `held_bytes` of each view that still refers to it."""
         for view in self.views:
             if view.get(key) is old:
                 view.held_bytes += len(old)
@@ -296,6 +311,7 @@ class TableView(_Leaves[Any]):
         freeze = self._table.freeze
         if freeze is None:
             return items
+        # The values are already frozen in the leaves that the table has copied, and still objects in the other leaves.
         return ((key, value if type(value) is bytes else freeze(value)) for key, value in items)
 
     def chunks(self) -> Iterator[list[bytes]]:
@@ -316,13 +332,15 @@ class TableView(_Leaves[Any]):
         """
         Return a modifiable copy-on-write table with this view's items.
 
-        The view must stay open while the table is used.
+        The view must be of a `BytesTable`, and must stay open while the new table is used.
         """
         bounds, leaves = self._index
         table = BytesTable(Space(self._table._space.reclaimer))
         table._index = bounds, leaves.copy()
         table._count = len(self)
-        table.view()  # it stays open, so the table copies a leaf before it changes it
+        # The new table shares its leaves with this view. A table only copies a leaf before changing it if it has an
+        # open view of its own, so open one that is never closed.
+        table.view()
         return table
 
     def close(self) -> None:

@@ -1,34 +1,43 @@
 """
-Transaction decisions. Each transaction has one permanent outcome, which is set by the first command that decides it.
+The replicated record of whether each transaction has committed or aborted, on which two-phase commit relies.
 
-A transaction is identified by its 16-byte *gtid*, which consists of the mint time in ms (6 bytes; an estimate of
-transaction time), the initiator's session (8) and a counter (2). Gtids therefore sort in the order in which they were
-minted. `decide` commits a transaction if everything that it depends on still holds, and aborts it otherwise. `resolve`
-aborts it if it is still undecided. Any later command receives the outcome of the first.
+The process that began a transaction, its *initiator*, sends `decide`. That commits the transaction if everything that
+it depends on still holds, and aborts it otherwise. A process that needs to know the outcome, for example because the
+initiator has died, sends `resolve`, which aborts the transaction if it is still undecided. The first of these commands
+sets the outcome permanently, and any later one receives that outcome.
 
-A transaction's work in one database or service is a *branch*, which is named by a *bqual*. A commit lists the branches
-that have prepared. Each of them is *pending* until `forget` reports that it has carried out the decision. If a branch
-does not simply follow the decision, for example because an operator rolled it back, that is a *heuristic* outcome.
+Terms:
 
-*Transaction time* is the elapsed time plus an offset that only grows, and is unaffected by wall clocks. The offset lets
-a shard catch up with the others, and lets a restored cluster overtake its original.
+- A *gtid* is the 16-byte id of a transaction. It consists of the *mint time* in ms (6 bytes), the initiator's session
+  (8) and a counter (2). The mint time is the initiator's estimate of transaction time when it created the gtid, so
+  gtids sort by age.
+- *Transaction time* is the cluster's elapsed time, which ignores wall clocks, plus an offset that only grows. Raising
+  the offset lets a shard catch up with the other shards, and lets a restored cluster overtake its original.
+- A *branch*, or *participant*, is a transaction's work in one database or service. Its name is a *bqual* (XA's "branch
+  qualifier"), which is also what an argument called `branch` holds. A commit lists the branches that have prepared, and
+  each of them is *pending* until `forget` reports that it has carried out the decision.
+- A branch has a *heuristic* outcome if it did not simply follow the decision, for example because an operator rolled it
+  back. The record of such an outcome is a *note*.
+- A *guard* is the name of a lock and a fencing token. It holds if a current holder of that lock has the token. To *pin*
+  the lock is to keep it from passing to a new holder until the transaction's branches have finished.
+- *Conditions* and *writes* are a transaction's checks of and changes to other replicated state, such as maps. Each
+  `Kind` of state declares its own, and this module only calls them by their numbers.
 
-Storage is bounded, so old records are dropped. Two times keep track of that. The *horizon* moves past the mint time of
-each commit that is dropped, and the *close* moves past that of each abort that is dropped within its lifetime.
+Commits with pending branches are kept in a table. All other outcomes are packed into two *ledgers*, which are compact
+lists in gtid order (see `outcome_ledger`). Storage is bounded, so the oldest records are dropped, and the outcome of a
+gtid without a record follows from its mint time. The first of these rules that applies is used:
+
+1. If it was minted before the *horizon*, the outcome is unknown. Dropping a commit moves the horizon past its mint
+   time, so that the missing record is never mistaken for an abort.
+2. If it was minted more than `tx_lifetime_ms` ago, it has aborted, because nothing commits after its lifetime.
+3. If it was minted before the *close time*, it has aborted. Dropping an abort within its lifetime moves the close time
+   past its mint time, so that a late `decide` cannot commit it.
+4. Otherwise it is undecided.
 
 Invariants:
 
-- A gtid has exactly one outcome. It is either recorded, or implied by three times that never go backwards: transaction
-  time, the horizon and the close.
-- Nothing is committed more than `tx_lifetime_ms` after it was minted. An unrecorded gtid that is older than that, or
-  was minted before the close, was therefore never committed and never will be.
-- The previous rule applies only to gtids minted at or after the horizon. Records of older commits have been dropped, so
-  nothing can be concluded from their absence.
+- A gtid never both commits and aborts. Transaction time, the horizon and the close time never go backwards.
 - The record of a committed transaction is never dropped until every participant has carried out the decision.
-
-Outcomes with pending branches are kept in a table, and all others are packed into ledgers (see `outcome_ledger`).
-
-The data that a transaction reads and writes belongs to other kinds, which declare their own conditions and writes.
 """
 
 from collections.abc import Sequence
@@ -90,8 +99,8 @@ HEURISTICS_MAX = 1000
 LEAD_MS_MAX = 100 * 366 * 24 * 60 * 60 * 1000
 """How far `catch_up` can move transaction time ahead of the date, so that gtids and deadlines fit in 48 bits."""
 
-_DROPPED_MAX = 8  # records of each kind dropped per command, which is more than a command can add
-_ROWS_MAX = 1000
+_DROPPED_MAX = 8  # the most records that one command drops from each ledger; a decision adds only one
+_ROWS_MAX = 1000  # per page of a listing
 _RECORD_BYTES = 32  # an upper bound on the size of an outcome's record, excluding participants
 _PAGE_BYTES_MAX = 256 * 1024
 
@@ -128,7 +137,7 @@ class TxDecision(NamedTuple):
     status: int
     reason: str
     revision: int
-    alternative: int = 0  # 1 if the transaction committed with the writes in `otherwise`, and 0 if not
+    alternative: int = 0  # 1 if it committed with the `otherwise` writes that were passed to `decide`, and 0 if not
     failed_condition: int = -1  # the index of the first condition that did not hold, or -1
 
     @classmethod
@@ -233,7 +242,7 @@ class _Outcome(NamedTuple):
     revision: int
     alternative: int = 0
     failed_condition: int = -1
-    # The fields of each `PendingBranch`. They are left as they were decoded, because every commit handles them.
+    # The fields of each `PendingBranch`, as plain sequences. Converting them to that class would slow down each commit.
     pending: Sequence[Sequence[Any]] = ()
 
     def decision(self) -> TxDecision:
@@ -252,8 +261,9 @@ class _StoredNote(NamedTuple):
     log_index: int  # of the command that recorded it, which shows which note is the oldest
 
 
-# The reason for each `Line.kind` in the ledgers. The indexes are stored in snapshots, so they must not change.
-# Kinds 0 and 1 are commits, which applied `writes` and `otherwise` respectively.
+# A ledger has no room for text, so its record, a `Line`, holds a small number in `Line.kind` (unrelated to `Kind`). For
+# an abort, the number is the index of the reason in this tuple. For a commit, it is `TxDecision.alternative`, which is
+# why indexes 0 and 1 have no reason. The numbers are stored in snapshots, so they must not change.
 _REASONS = ("", "", "deadline", "lock-lost", "conflict", "quota", "resolved")
 _KINDS = {reason: kind for kind, reason in enumerate(_REASONS) if reason}
 
@@ -268,7 +278,8 @@ def _check_branch(value: Any, _limits: Limits) -> None:
         raise malformed("a branch's name must be 1 to 64 bytes")
 
 
-# The types of arguments. A string names the limit on the number of items.
+# The types of the commands' arguments, which the state machine validates before it calls a command. A function in
+# `Annotated` checks the value, and a string names the field of `Limits` that bounds the number of items.
 Branch: TypeAlias = Annotated[bytes, _check_branch]  # a bqual
 Participants: TypeAlias = Annotated[Sequence[tuple[Text, Text, Branch]], "tx_participants_max"]
 Guards: TypeAlias = Annotated[Sequence[tuple[Name, Uint]], "tx_conditions_max"]
@@ -277,8 +288,14 @@ Writes: TypeAlias = Annotated[Sequence[WritePart], "tx_writes_max"]
 
 
 class Transactions(Kind):
-    """The replicated record of transaction outcomes, including the heuristic outcomes of individual branches."""
+    """
+    The replicated record of transaction outcomes, including the heuristic outcomes of individual branches.
 
+    A commit uses `decide`, then `forget`, and in some cases `pin` before both. Recovery adds `resolve` and `heuristic`.
+    `skip` and `catch_up` adjust the horizon and transaction time, and decide no particular transaction.
+    """
+
+    # The attributes that are saved in snapshots.
     FIELDS = ("close_ms", "horizon_ms", "offset_ms")
     TABLES = ("outcomes", "heuristics", "finished", "aborted")
 
@@ -290,7 +307,7 @@ class Transactions(Kind):
         self.heuristics = BytesTable(context)  # gtid + bqual -> _StoredNote
         self.offset_ms = 0  # transaction time minus elapsed time
         self.horizon_ms = 0  # records of commits that were minted before it may have been dropped
-        self.close_ms = 0  # an unrecorded gtid minted before this time can no longer commit
+        self.close_ms = 0  # the close time: an unrecorded gtid that was minted before it can no longer commit
         # These indexes are derived from the tables.
         self._noted: dict[bytes, int] = {}  # the log index of each note, by its key in `heuristics`
         self._pending: dict[bytes, None] = {}  # the gtids in `outcomes`, as an ordered set
@@ -329,13 +346,14 @@ class Transactions(Kind):
         "resolved". If the gtid is too old to tell whether it committed, nothing changes and the status is unknown, with
         the reason "horizon".
 
-        Repeating the command from any session produces the same reply. An empty gtid denotes a batch without
-        participants, for which only the reply to the request is remembered.
+        Repeating the command from any session produces the same reply. The exception is a *batch*, which is an atomic
+        set of writes with an empty gtid and no participants. No outcome is recorded for a batch. As with any other
+        command, only the session that sent it remembers the reply.
 
         Args:
             deadline_ms: The deadline in transaction time. A transaction never commits more than `tx_lifetime_ms` after
                 it was minted, whatever its deadline.
-            participants: The (resource, node, branch) of each participant that has prepared.
+            participants: The (resource, node, bqual) of each participant that has prepared. See `PendingBranch`.
             guards: (lock, token) pairs, each of which must identify a current holder. After a commit, these locks are
                 not granted to other callers until all participants have finished (see `pin`).
 
@@ -356,7 +374,7 @@ class Transactions(Kind):
             return self._abort(gtid, "lock-lost").decision()
         failed = self._failed_condition(conditions)
         alternative = 0
-        if failed >= 0:
+        if failed >= 0:  # the index of a condition that does not hold
             if otherwise is None:
                 return self._abort(gtid, "conflict", failed).decision()
             alternative = 1
@@ -389,7 +407,8 @@ class Transactions(Kind):
         """Reject a decision before it is logged if its participants are invalid or its writes would exceed a limit."""
         _check_participants(gtid, participants)
         if gtid and self._recorded(gtid) is not None:
-            return
+            return  # this is a repeat, which writes nothing and must receive the recorded outcome
+        # `_changes` applies nothing. It is called on the writes that `decide` would choose, only so that it can raise.
         if self._failed_condition(conditions) < 0:
             self._changes(writes, participants)
         elif otherwise is not None:
@@ -466,7 +485,7 @@ class Transactions(Kind):
     @command(68, KeyRole.MEMBER)
     def skip(self, horizon_ms: Time) -> tuple[int, bool]:
         """
-        Report the outcome of unrecorded transactions that began before `horizon_ms` as unknown from now on.
+        Raise the horizon to `horizon_ms`, so that unrecorded gtids minted before that time have an unknown outcome.
 
         This is used after restoring a backup, which may lack the latest decisions. Existing records are kept. Reply
         with the resulting horizon in ms and whether it was raised.
@@ -491,8 +510,9 @@ class Transactions(Kind):
         """
         Advance transaction time to `time_ms`, but to no more than `LEAD_MS_MAX` ahead of the date.
 
-        A time slightly beyond that limit is accepted, because it may come from another shard whose date differs a
-        little.
+        The *date* is the cluster's wall-clock time. A time beyond the limit is capped rather than rejected, because it
+        may come from another shard whose date differs a little. Only a time that is twice as far ahead, and that this
+        shard has not already reached, is an error.
 
         Raises:
             UsageError: The time is too far ahead to have come from any shard.
@@ -526,7 +546,8 @@ class Transactions(Kind):
         """
         Run a query on behalf of a transaction, and list what has changed after the revision `since`.
 
-        Reply with the subjects of the changes (see `recent_changes`), and then the query's results. The subjects are
+        Reply with the subjects of the changes, and then the query's results. A *subject* is the query with which a
+        transaction reads the changed item, so the caller can compare the subjects with its own earlier reads. They are
         None if there are more than `limit`, or if this member cannot list them all.
         """
         return self.context.recent_changes.after(since, limit), *self._answer(question)
@@ -618,12 +639,12 @@ class Transactions(Kind):
         stored = _StoredNote(*decode(self.heuristics.get(key) or b""))
         return HeuristicNote(key[GTID_BYTES:], stored.outcome, stored.person, stored.date_ms)
 
-    # --- state --------------------------------------------------------------------------------------------
+    # --- the methods of `Kind`: loading a snapshot, statistics and checks ---------------------------------
 
     def load(self, table: str, key: bytes, record: bytes) -> None:
         if table == "outcomes":
             self._store(key, _Outcome(*decode(record)))
-        else:
+        else:  # "heuristics"
             super().load(table, key, record)
             self._noted[key] = _StoredNote(*decode(record)).log_index
 
@@ -634,7 +655,7 @@ class Transactions(Kind):
         return {
             "tx_committed": len(self.finished) + len(self._pending),
             "tx_pending": len(self._pending),
-            # This is in transaction time, or 0 if no transaction is pending.
+            # The mint time of the oldest commit with pending branches, or 0 if there is none.
             "tx_pending_since_ms": min(map(_mint_ms, self._pending), default=0),
             "tx_aborted": len(self.aborted),
             "tx_heuristics": len(self.heuristics),
@@ -673,6 +694,8 @@ class Transactions(Kind):
         """
         Collect the changes that `writes` would make to each kind of state, without applying them.
 
+        Each write adds itself to a dict whose format only its kind knows. `Kind.change` later applies that dict.
+
         Raises:
             QuotaExceeded: The changes and the outcome's record would exceed a limit.
         """
@@ -683,7 +706,7 @@ class Transactions(Kind):
             kind = context.kinds[write.kind]
             write.function(kind, changes.setdefault(kind, {}), *args)
         growth = sum([kind.growth(changes_of_kind) for kind, changes_of_kind in changes.items()])
-        if participants:
+        if participants:  # the outcome will need a record in `outcomes`
             maximum = context.limits.tx_outcomes_max
             if len(self._pending) >= maximum:
                 raise exceeded("tx_outcomes_max", maximum, len(self._pending) + 1)
@@ -728,7 +751,7 @@ class Transactions(Kind):
         outcome = self._outcome_of(gtid)
         now_ms = self.now_ms
         if outcome is None and _mint_ms(gtid) > now_ms + self.context.limits.tx_lifetime_ms:
-            # Its record would be kept until its mint time, so the number and age of such records would be unbounded.
+            # A record expires only after its mint time. With no limit on that time, it could be kept for ever.
             raise ConditionFailed(
                 f"transaction {gtid.hex()} was minted {_mint_ms(gtid) - now_ms} ms ahead of the cluster: nothing is "
                 "decided yet. Gtids must be minted with the time of this cluster",
@@ -738,6 +761,7 @@ class Transactions(Kind):
         return outcome
 
     def _abort(self, gtid: bytes, reason: str, failed: int = -1) -> _Outcome:
+        """Abort a transaction or a batch. `failed` is the index of the failed condition, if any."""
         outcome = _Outcome(TxStatus.ABORTED.value, reason, self.context.index, failed_condition=failed)
         if gtid:
             self._record(gtid, outcome)
@@ -761,6 +785,7 @@ class Transactions(Kind):
 
     def _finish_branch(self, gtid: bytes, branch: bytes) -> bool:
         """Record that a branch has finished committing or rolling back, and return True if it was still pending."""
+        # This comes before the check, because the `pin` command also pins locks for branches that are not pending here.
         self.context.unpin(gtid, branch)
         if gtid not in self._pending:
             return False
@@ -788,18 +813,20 @@ class Transactions(Kind):
             if now_ms <= mint_ms + limits.tx_lifetime_ms:
                 if len(self.aborted) <= limits.tx_outcomes_max:
                     break
-                # The record is dropped early, so the close has to keep a late DECIDE from committing.
+                # There are too many records, so this one is dropped within its lifetime. Move the close time past it,
+                # or a late `decide` would find no record and could commit the aborted transaction.
                 self.close_ms = max(self.close_ms, mint_ms + 1)
             self.aborted.remove_first()
 
-        # A commit is kept for the retention period too. Once it is dropped, the horizon makes its outcome unknown.
+        # A commit is kept for its lifetime plus the retention period. Dropping it raises the horizon.
         for _ in range(_DROPPED_MAX):
             gtid = self.finished.first()
             if gtid is None:
                 break
             mint_ms = _mint_ms(gtid)
             has_expired = now_ms > mint_ms + limits.tx_lifetime_ms + limits.tx_retention_ms
-            # Pending commits have their own limit, so that many of them cannot push the horizon up to the present.
+            # Commits with pending branches do not count towards this limit. They cannot be dropped, so a large number
+            # of them would force out even the newest finished commits, and raise the horizon to the present.
             if not has_expired and len(self.finished) <= limits.tx_finished_max:
                 break
             self.horizon_ms = max(self.horizon_ms, mint_ms + 1)

@@ -1,7 +1,7 @@
 """
 Monitoring of a running cluster, for operators and their tools. See docs/operate/monitoring.md.
 
-::
+Most of it is based on the *status*, which is the dict in which a member describes itself. The modules are::
 
     observer    a client without a session, which asks all members for their status
     health      interprets the statuses, to find the leader and describe any problems
@@ -14,5 +14,6 @@ Monitoring of a running cluster, for operators and their tools. See docs/operate
     metrics     Prometheus
     tracing     OpenTelemetry
 
-Only the last three need extras. No node depends on this package, and it never handles map values or event data.
+Only the last three need optional dependencies.
+No member or client depends on this package, and it never handles map values or event data.
 """

@@ -24,12 +24,13 @@ __all__ = ["StateComparison"]
 ATTEMPTS_MAX: Final = 30
 
 REACH_MS_MAX: Final = 7000
-"""How long an attempt waits for the log to reach its index, which takes about two rounds of queries."""
+"""How long an attempt waits for the log to reach its index. This allows for two slow rounds of queries."""
 
 STUCK_MS_MAX: Final = 15_000
-"""How long an attempt waits for a member that hashes nothing."""
+"""How long an attempt waits for a member that makes no progress with its digest, before it leaves that member out."""
 
 _NO_ANSWER: Final = "it does not answer"
+# Why a member is left out, by the stage at which it is stuck.
 _REASONS: Final = {
     DigestStage.WAITING: "it is too far behind",
     DigestStage.HASHING: "it has restarted or stalled",
@@ -39,12 +40,19 @@ _REASONS: Final = {
 
 class StateComparison:
     """
-    The comparison of one shard. Until `pending` is empty, ask those members for `index`, and call `receive`.
+    A comparison of the members' states in one shard (Raft group).
+
+    The caller, `MonitoringClient.compare_states`, works in rounds. It asks the members in `pending` for their digests
+    at `index`, and passes the replies to `receive`. Once `pending` is empty, `groups` has the result.
+
+    Args:
+        survey: The members' statuses, which show which members can take part and how far the log has been applied.
+        now: The monotonic time in milliseconds.
 
     Attributes:
         index: The log index of the current attempt.
         digests: The digests at that index, by member.
-        older: The members whose version cannot compute a digest. They are never asked.
+        older: The members whose version of coordlib is too old to compute a digest. They are never asked.
         failures: For each other member that was left out, the reason.
     """
 
@@ -59,7 +67,7 @@ class StateComparison:
                 self.failures[name] = "it has not joined the cluster yet"
             elif not survey.statuses[name].get("has_digests"):
                 self.older.append(name)
-        self._latest_index: int = survey.newest.get("applied_index", 0)
+        self._latest_index: int = survey.newest.get("applied_index", 0)  # the highest that any member has reported
         self._attempts = 0
         self._begin_attempt(now, entries_ahead=0)
 
@@ -90,15 +98,18 @@ class StateComparison:
         for reply in replies.values():
             self._latest_index = max(self._latest_index, reply["applied_index"])
         if any(reply["stage"] == DigestStage.MISSED for reply in replies.values()):
+            # A member has already passed the index. Aim ahead, so that the next queries arrive before the log does.
             entries_moved = self._latest_index - self._begin_index
             self._begin_attempt(now, entries_ahead=2 * entries_moved)
         elif self._latest_index < self.index and now - self._begin_ms > REACH_MS_MAX:
+            # The attempt has aimed ahead, but the log has slowed down and no member has reached the index.
             self._begin_attempt(now, entries_ahead=0)
         else:
             for name in self.pending:
                 self._note_progress(name, replies.get(name, {}), now)
 
     def _begin_attempt(self, now: int, *, entries_ahead: int) -> None:
+        """Discard the digests, and aim `entries_ahead` past the latest index. Give up after `ATTEMPTS_MAX` attempts."""
         self.index: int = self._latest_index + entries_ahead
         self.digests: dict[str, bytes] = {}
         self._begin_index: int = self._latest_index
@@ -110,7 +121,11 @@ class StateComparison:
             self.failures |= dict.fromkeys(self.pending, "no common position of the log was found. Try again")
 
     def _note_progress(self, name: str, reply: Status, now: int) -> None:
-        """Record the member's digest or its progress, or give up on it if it is stuck. An empty `reply` is silence."""
+        """
+        Record the member's digest or its progress, or give up on the member if it is stuck.
+
+        `reply` is empty if the member has not answered in this round.
+        """
         if reply.get("stage") == DigestStage.DONE:
             self.digests[name] = reply["digest"]
         elif reply.get("hashed_bytes", 0) > self._hashed_bytes[name]:

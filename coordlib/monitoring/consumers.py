@@ -1,7 +1,12 @@
 """
-The progress of consumer groups and projections, as the metrics and the status page show it.
+The records in which the metrics and the status page receive the progress of consumer groups and projections.
 
-`api.consumers.progress` reads it, because the formats of positions and claims belong to the API.
+Both are *consumers*: they process the events of streams in order, and their *position* says how far they have got. A
+consumer group shares that work among its *workers*, and *parks* an event, which sets it aside, once all attempts to
+handle the event have failed.
+
+This module has only the types. `api.consumers.progress` fills them in, because only the API knows how consumers store
+their positions. Monitoring cannot import the API, so it is given a `ReadGroups` function instead.
 """
 
 from __future__ import annotations
@@ -17,13 +22,13 @@ PARKED_COUNTED_MAX: Final = 10_000
 
 class Lag(NamedTuple):
     """
-    The events of any type after a consumer's position.
+    How far a consumer is behind, measured by the events after its position, including those of types that it ignores.
 
     A running consumer also moves past the events that it ignores, but only about once a second. So `events` is rarely 0
     in a busy cluster, and it is `age_ms` that shows whether the consumer keeps up.
 
     Attributes:
-        events: Their number.
+        events: The number of those events.
         age_ms: The age of the oldest one, or 0 if there is none.
     """
 
@@ -41,7 +46,7 @@ class GroupProgress(NamedTuple):
 
 
 Ask: TypeAlias = Callable[[bytes], Any]
-"""A function that sends a query to one shard, and returns the fields of the reply."""
+"""A function that sends an encoded query to one shard (Raft group), and returns the fields of the reply."""
 
 ReadGroups: TypeAlias = Callable[[Sequence[Ask]], list[GroupProgress]]
 """A function that returns all consumer groups, given an `Ask` for each shard."""

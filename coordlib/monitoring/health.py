@@ -1,11 +1,13 @@
 """
 Interpretation of the members' statuses, shared by `coordlib status`, `coordlib doctor` and the status page.
 
-A *status* is the dict in which one member describes itself, and a `Survey` holds the statuses of all members of one
-shard. From these it derives the leader, the *problems* that exist now, and the *incidents* that have happened since the
-members started. This module performs no I/O.
+A *status* is the dict in which one member describes itself. A cluster consists of one or more *shards*, which are Raft
+groups with the same members, and a `Survey` holds the statuses of all members for one shard. From these it derives the
+leader, the *problems* that exist now, and the *incidents* that have happened since the members started. The functions
+after that class combine the surveys of several shards, and format numbers. This module performs no I/O.
 
-Most keys of a status are treated as optional, because a member reports fewer of them until its cluster is formed.
+Most keys of a status are treated as optional, because a member reports fewer of them until its cluster is *formed*,
+which means that the founding members have found each other and created it.
 """
 
 from __future__ import annotations
@@ -34,17 +36,19 @@ __all__ = [
 
 Status: TypeAlias = Mapping[str, Any]
 
-LAG_MAX: Final = 20_000  # entries, or about a second of writes in a busy cluster
-CLOCK_SPREAD_MS_MAX: Final = 2000  # NTP keeps clocks far closer
-FREE_BYTES_MIN: Final = 256 << 20  # for new log segments, in addition to the space for snapshots
-LATE_MS_MAX: Final = 300  # the shortest election timeout, by default
+# The thresholds beyond which something is reported.
+LAG_MAX: Final = 20_000  # entries that a member has yet to apply; about a second of writes in a busy cluster
+CLOCK_SPREAD_MS_MAX: Final = 2000  # the difference between two members' wall clocks; NTP keeps them far closer
+FREE_BYTES_MIN: Final = 256 << 20  # disk space for new log segments, in addition to the space for snapshots
+LATE_MS_MAX: Final = 300  # a stall of a member's thread; this is the shortest election timeout, by default
 IN_DOUBT_MS_MAX: Final = 60_000
 """
 The age at which an unfinished transaction is reported.
 
-Recovery takes less than this if all processes are running.
+If all processes are running, recovery finishes an abandoned transaction in less time than this.
 """
 
+# The counters in a status that are reported as incidents, each with the text that follows its count.
 _BAD_INPUT: Final = {
     "auth-failed": "messages that failed authentication",
     "quarantined": "messages from peers in quarantine after failed authentications",
@@ -80,7 +84,8 @@ class Survey:
         """
         The status of the member that has applied the most entries, preferring the leader.
 
-        Empty if no member responded.
+        Facts about the whole cluster, such as its members, are taken from this status, because it is the most up to
+        date. It is empty if no member responded.
         """
         return max(
             self.statuses.values(),
@@ -103,7 +108,7 @@ class Survey:
 
     @property
     def strangers(self) -> dict[str, str]:
-        """A message for each listed host that answers but is not a member of this cluster, by endpoint."""
+        """A message for each host in the settings that answers but is not a member of this cluster, by endpoint."""
         texts = {host.endpoint: problem_of(host, self.newest) for host in self.hosts}
         return {endpoint: text for endpoint, text in texts.items() if text}
 
@@ -189,13 +194,14 @@ class Survey:
     def problems(self) -> list[str]:
         """Return a message for each current problem. A message is no longer returned once its cause has been fixed."""
         texts = list(self.strangers.values())
-        # If all members respond, connection problems only concern former members, or a second route to a member.
+        # Connection problems are shown only if they may explain an outage. If all members respond and there is a
+        # leader, they can only concern a former member, or a second address of a member that was reached anyway.
         if self.silent or not self.leader:
             texts += self.connection_problems
         for name, endpoint in self.endpoints.items():
             if name in self.statuses:
                 texts += [f"{name}: {text}" for text in self._member_problems(name)]
-            elif endpoint not in self.strangers:
+            elif endpoint not in self.strangers:  # otherwise the message about that host already explains the silence
                 texts.append(f"{name} at {endpoint} does not answer: is it running and reachable?")
         for status in self.statuses.values():
             texts += etcd_problems(status.get("etcd", {}))
@@ -243,6 +249,7 @@ class Survey:
                     f"cannot reach {other} at {entry['endpoint']}, although {other} runs: "
                     "check the address and firewalls"
                 )
+        # A member declares itself unfit when it should not be the leader (see `node.member.leadership`).
         if not members.get(name, {}).get("is_fit", True):
             yield "lets any healthier member lead, because it keeps stalling or is closing. Check its disk and its CPU"
 
@@ -266,11 +273,13 @@ class Survey:
             )
 
     def _state_problems(self) -> Iterator[str]:
+        """Yield the problems in the replicated state: quotas that are nearly used up, and unfinished transactions."""
         yield from warnings_of(self.newest.get("quotas", {})).values()
         transactions = self.newest.get("transactions", {})
         age_ms = transactions.get("pending_oldest_ms", 0)
         if age_ms > IN_DOUBT_MS_MAX:
             yield f"a transaction has been unfinished for {format_duration(age_ms)}: see `coordlib tx in-doubt`"
+        # This counts the branches (a transaction's work in one database) that may not have followed the decision.
         if transactions.get("heuristics"):
             yield "a branch is unverified after a failover, or was ended by hand: see `coordlib tx in-doubt`"
 
@@ -295,7 +304,8 @@ def by_shard(shards: Sequence[Iterable[str]]) -> list[str]:
     """
     Merge the lists of messages from all shards, removing duplicates.
 
-    Each message is prefixed with the shards that reported it, unless all of them did.
+    `shards` has the messages of each shard. Each message is prefixed with the shards that reported it, as in
+    "shard 0, 2: ...", unless all of them did.
     """
     reporters: dict[str, list[str]] = {}  # the numbers of the shards that have each message
     for index, texts in enumerate(shards):
@@ -326,6 +336,7 @@ def headline_of(surveys: Sequence[Survey]) -> str:
 def problems_of(surveys: Sequence[Survey]) -> list[str]:
     """Return the problems of all shards, and a message for each member whose state differs between shards."""
     texts = by_shard([survey.problems() for survey in surveys])
+    # Each shard has its own member list. Adding or removing a member changes all of them, but not atomically.
     members_by_shard = [survey.newest.get("members", {}) for survey in surveys if survey.leader]
     names = {name for members in members_by_shard for name in members}
     for name in sorted(names):
@@ -350,6 +361,7 @@ def etcd_problems(etcd: Status) -> list[str]:
 
 def disk_problem(free_bytes: int, state_bytes: int = 0) -> str:
     """Return a warning if the disk has too little space for the next snapshot and the log, or else an empty string."""
+    # Snapshots are allowed twice the size of the state, as in the reserve that `node.member.disk_space` keeps.
     if free_bytes >= FREE_BYTES_MIN + 2 * state_bytes:
         return ""
     return (

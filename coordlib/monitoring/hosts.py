@@ -1,8 +1,11 @@
 """
 Decides whether the hosts that the settings list are members of one cluster. This module performs no I/O.
 
-A cluster knows only its own members, so hosts that have formed separate clusters all report good health while they
-grant the same locks. A listed host that does not answer is not judged here, because it may be a former member.
+A cluster knows only its own members. If misconfigured hosts have formed two separate clusters, both report good health,
+although both can grant the same lock. To detect that, `MonitoringClient.check_hosts` asks each host in the settings for
+its *status*, the dict in which a member describes itself, and this module compares the cluster ids in the answers.
+
+A listed host that does not answer is not judged here, because it may be a former member.
 """
 
 from __future__ import annotations
@@ -30,7 +33,8 @@ def foreign_endpoints(hosts: Sequence[ListedHost], node: str) -> list[str]:
     """
     Choose the cluster to report on, and return the endpoints that belong to any other.
 
-    That is the cluster of the member `node`, or else the one with the most hosts. In a tie, the first listed host wins.
+    The chosen cluster is that of the member named `node`. If that member is not among the hosts, it is the cluster with
+    the most hosts, and in a tie, the one whose host is listed first. Hosts that have no cluster yet are never returned.
     """
     formed = [host for host in hosts if host.cluster_uuid]
     own = [host for host in formed if host.status["node"] == node]
@@ -41,13 +45,18 @@ def foreign_endpoints(hosts: Sequence[ListedHost], node: str) -> list[str]:
 
 
 def problem_of(host: ListedHost, newest: Mapping[str, Any]) -> str:
-    """Explain why `host` is not a member of the cluster whose latest status is `newest`. Return "" if it is one."""
+    """
+    Explain why `host` is not a member of the observed cluster, or return "" if there is nothing to report.
+
+    Args:
+        newest: The status of the observed cluster's most up-to-date member.
+    """
     members = newest.get("members")
     if not members:
         return ""  # there is no cluster yet
     if host.rejection:
         if any(entry["endpoint"] == host.endpoint for entry in members.values()):
-            return ""  # it is reported as a member that does not answer
+            return ""  # the host is a member, so `Survey.problems` reports that it does not answer
         return (
             f"the settings list {host.endpoint}, which does not answer as a member of this cluster ({host.rejection}). "
             "Correct that host's settings, or take it off the list"
@@ -60,10 +69,11 @@ def problem_of(host: ListedHost, newest: Mapping[str, Any]) -> str:
             "and both can grant the same lock. Check the address and each host's data_dir, and stop the hosts of the "
             "cluster that you do not want to keep"
         )
-    if name in members or "etcd" in host.status:  # with the log in etcd, a process joins automatically
-        return ""
+    # From here on, the host has either this cluster's id or none.
+    if name in members or "etcd" in host.status:
+        return ""  # it is a member, or will become one automatically because the cluster keeps its log in etcd
     if host.cluster_uuid:
-        return ""  # it has been removed, so it can grant nothing, and stops as soon as it is notified
+        return ""  # it is a removed member, which can grant nothing, and stops as soon as it learns of its removal
     return f"{fact} yet: see `coordlib members add`"
 
 

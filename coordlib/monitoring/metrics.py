@@ -1,8 +1,14 @@
 """
-Prometheus metrics.
+The Prometheus metrics of a cluster object, which are served at /metrics or added to an application's own registry.
 
-Operations are measured as they run. All other values are read on each scrape from the *status*, which is the dict in
-which a node describes itself (see `Cluster.stats`).
+Operations, such as acquiring a lock, are measured as they run. All other values are read on each scrape from the
+*status*, which is the dict in which a node describes itself (see `Cluster.stats`). Its keys vary:
+
+* If this host has a member, the status is the member's, and that of this process's client is under "client". Otherwise
+  it is the client's own status.
+* "node" is missing if the node did not answer.
+* If the cluster has several *shards* (Raft groups), the top level describes shard 0, and "shards" lists all statuses.
+* "stuck_consumers", "consumer_groups" and "projections" describe the consumers of event streams.
 """
 
 from __future__ import annotations
@@ -28,7 +34,7 @@ from coordlib.operations.instruments import Finish, OperationName, Result
 
 __all__ = ["Metrics"]
 
-# These range from a lease read to a long wait for a lock.
+# These range from a read that the leader answers without asking other members, to a long wait for a lock.
 BUCKETS_SECONDS: Final = (0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 60)
 LOCK_BUCKETS_SECONDS: Final = (0.001, 0.005, 0.025, 0.1, 0.25, 1, 2.5, 5, 10, 30, 60, 300, 1800)
 
@@ -64,13 +70,16 @@ _NUMBERS: Final = (
      "Age of the oldest prepared branch of this process."),
 )  # fmt: skip
 
-# Statistics of the state machine that are not object counts.
+# The "state" section of a status mixes counts of objects, such as locks, with the statistics that match this.
 _NOT_AN_OBJECT_COUNT: Final = re.compile("^tx_|_bytes|_ms$|_index$|^(duplicates|errors|grants)$")
 
 
 class Metrics(Collector):
     """
     The Prometheus collector of one cluster object. It is also the `Instrument` that measures its operations.
+
+    Args:
+        stats: A function that returns the current status.
 
     Raises:
         ConfigError: PROMETHEUS_MULTIPROC_DIR is set, but is not a writable directory.
@@ -106,6 +115,7 @@ class Metrics(Collector):
         self._measured = (self._durations, self._errors, self._lock_waits, self._lock_holds, self._lock_timeouts)
 
     def begin(self, name: OperationName, target: str) -> Finish:
+        """Start timing an operation, and return the function that the caller calls with its result."""
         return partial(self._record, name, perf_counter())
 
     def _record(self, name: OperationName, began: float, result: Result) -> None:
@@ -129,9 +139,10 @@ class Metrics(Collector):
         try:
             status = self._stats()
         except CoordError:
-            status = {}
+            status = {}  # the scrape still succeeds, and reports `coordlib_up` as 0
         if "shards" in status:
-            # Values for the cluster object as a whole are reported with its first shard.
+            # Use the top level in place of the first entry of "shards". Both describe shard 0, but only the top level
+            # also has the values of the cluster object as a whole, such as "transactions_here".
             yield from _shard_metrics([status, *status["shards"][1:]])
         else:
             yield from _node_metrics(status)
@@ -157,7 +168,7 @@ def _stuck_consumers_metric(status: Status) -> Metric:
         "1 while a projection or a consumer group is stuck in this process.",
         labels=["kind", "name", "error"],
     )
-    for labels in status.get("stuck_consumers", ()):
+    for labels in status.get("stuck_consumers", ()):  # each item has the values of the three labels
         stuck.add_metric([printable(label) for label in labels], 1)
     return stuck
 
@@ -195,6 +206,7 @@ def _lag_metrics(kind: str, label: str, lags: dict[str, Lag]) -> Iterator[Metric
 
 
 def _node_metrics(status: Status) -> Iterator[Metric]:
+    """Yield the metrics that come from one shard's status."""
     yield GaugeMetricFamily("coordlib_up", "1 if the node answers.", "node" in status)
     if "node" in status:
         yield from _leader_metrics(status)
@@ -243,11 +255,12 @@ def _value_at(status: Status, path: str) -> Any:
         return status.get(section, {}).get(key)
     if key in status:
         return status[key]
-    # If the member runs in another process, this process's own values are under "client".
+    # The top level may be the status of this host's member. A value that only clients have is then under "client".
     return status.get("client", {}).get(key)
 
 
 def _log_metrics(status: Status) -> Iterator[Metric]:
+    """Yield where the replicated log is stored, and the health of each etcd server if it is stored in etcd."""
     if not status.get("is_client"):
         kind = GaugeMetricFamily("coordlib_log_info", "Where the log is stored: raft or etcd.", labels=["log"])
         kind.add_metric([status.get("log", "raft")], 1)

@@ -1,4 +1,12 @@
-"""A client for monitoring. It opens no session, so it writes nothing to the log and works without a quorum."""
+"""
+The client with which the command line and the status page ask the members about themselves.
+
+Unlike an application's client, it opens no session, so it writes nothing to the log and works without a quorum.
+
+A *status* is the dict in which one member describes itself. A *shard* is one of the cluster's Raft groups, and a
+`Survey` holds the statuses of all members for one shard. A new client cannot tell a member that is down from one that
+it has not connected to yet, so it keeps asking for missing statuses during a short *settling* period.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +48,9 @@ class MonitoringClient:
 
     Each instance talks to one shard. The instance for shard 0 owns those for the other shards (see `shards`).
 
+    `survey` and `surveys` collect the statuses, and `query` and `ask_gen` read the replicated state. `check_hosts`,
+    `check_events` and `compare_states` are slower checks that an operator requests.
+
     Entering a `with` block waits until one member responds, and raises `StartError` if none does.
 
     Args:
@@ -49,9 +60,9 @@ class MonitoringClient:
 
     def __init__(self, settings: ClientSettings, *others: ClientSettings) -> None:
         self._others = [MonitoringClient(other) for other in others]
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # keeps two threads from both creating `_others`
         self._timeout_ms = settings.timing.request_timeout_ms
-        self._hosts: list[ListedHost] = []
+        self._hosts: list[ListedHost] = []  # the answers that `check_hosts` has received
         self._connect(settings)
 
     def _connect(self, settings: ClientSettings) -> None:
@@ -72,6 +83,7 @@ class MonitoringClient:
         self.close()
 
     def close(self, *_: object) -> None:
+        """Disconnect from all shards. Ignore the arguments that a cluster object passes when it closes a component."""
         self.driver.stop(0)
         for other in self.shards[1:]:
             other.close()
@@ -82,14 +94,15 @@ class MonitoringClient:
         settings = self._settings
         count = self.driver.shard_count
         with self._lock:
-            # Without a group in the settings, the number of shards is learned from the members.
+            # If the settings name a Raft group, this client is for that shard alone. Otherwise, create the clients of
+            # the other shards once the members have reported how many there are.
             if settings.group is None and not self._others and self.driver.is_running:
                 self._others = [MonitoringClient(settings.for_shard(index, count)) for index in range(1, count)]
         return [self, *self._others]
 
     def check_hosts(self, node: str = "") -> None:
         """
-        Ask each endpoint in the settings which cluster it belongs to, so that later surveys report any strangers.
+        Ask each endpoint in the settings which cluster it belongs to, so that later surveys report non-members.
 
         If there are several clusters, observe the one that `foreign_endpoints` chooses, instead of the first to answer.
         Call this before any other method, and before sharing this client between threads.
@@ -112,7 +125,8 @@ class MonitoringClient:
         driver.begin()
         try:
             while True:
-                # Give a slow host more time than an address at which nothing listens.
+                # Give a slow host more time than an address at which nothing listens. `self.driver.names` has the
+                # endpoints at which this client's main driver has reached a member.
                 is_reachable = endpoint in self.driver.names or driver.has_connection(self._timeout_ms / 1000)
                 extra_ms = self._timeout_ms if is_reachable else 0
                 is_late = driver.clock() >= self._settled_ms + extra_ms
@@ -125,8 +139,10 @@ class MonitoringClient:
             client_stats = driver.stats()
         finally:
             driver.stop(0)
+        # A connection problem counts as a rejection, except in two cases in which the host is merely silent: it has
+        # accepted the main driver's connection, or its name could not be resolved.
         if endpoint in self.driver.names or client_stats["wire"].get("handshake-no-address"):
-            return ListedHost(endpoint, status={})  # the host is silent, but has not rejected us
+            return ListedHost(endpoint, status={})
         return ListedHost(endpoint, status={}, rejection=client_stats["wire_problems"].get(endpoint, ""))
 
     def _reconnect_without(self, unwanted: Sequence[str]) -> None:
@@ -145,7 +161,7 @@ class MonitoringClient:
 
         The shards are queried in parallel, because each query may have to wait for unresponsive members.
         """
-        if self._others:
+        if self._others:  # the other shards are already known
             return _in_parallel(shard.survey for shard in self.shards)
         first = self.survey()  # this reveals the number of shards
         return [first, *_in_parallel(shard.survey for shard in self.shards[1:])]
@@ -156,7 +172,7 @@ class MonitoringClient:
         while True:
             begin_ms = self.driver.clock()
             survey = self._survey_once(begin_ms)
-            # Only a member of a formed cluster knows whose answers are missing.
+            # Until the cluster is formed, the statuses do not list its members, so more answers may yet arrive.
             is_complete = survey.newest.get("is_formed") and not survey.silent
             if is_complete or begin_ms >= self._settled_ms:
                 return survey
@@ -165,7 +181,7 @@ class MonitoringClient:
     def _survey_once(self, begin_ms: int) -> Survey:
         statuses = self.driver.ask_status(self._timeout_ms / 1000)
         client_stats = self.driver.stats()
-        mismatches = client_stats["mismatches"]
+        mismatches = client_stats["mismatches"]  # the members that answer for another cluster or shard
         wire_problems = client_stats["wire_problems"]
         reasons = client_stats["problems"][1:]  # the first line only says that there is no contact with a leader
         return Survey(
@@ -185,6 +201,7 @@ class MonitoringClient:
         The returned survey includes only the members that completed the check.
         """
         self.survey()  # waits for the connections
+        # This query starts the check. The later ones only poll its progress, in the "events" section of each status.
         statuses = self.driver.ask_status(self._timeout_ms / 1000, checks_events=True)
         finished = {}
         silences = dict.fromkeys(statuses, 0)  # for each awaited member, its unanswered queries in a row
@@ -195,7 +212,8 @@ class MonitoringClient:
                     silences[name] += 1
                     if silences[name] > SILENCES_MAX:
                         del silences[name]
-                elif not events["checks"]:  # the member has restarted
+                elif not events["checks"]:
+                    # The member counts the checks that were requested. At 0, it has restarted and forgotten this one.
                     del silences[name]
                 elif events["is_checking"]:
                     silences[name] = 0
@@ -218,14 +236,14 @@ class MonitoringClient:
         return comparison
 
     def ask_gen(self, body: bytes, *, may_be_stale: bool) -> OpGen[Any]:
-        """Send one query as a step of an operation that runs on `driver`. See `query`."""
+        """Send one query like `query`, but from a generator that the caller is already running on `driver`."""
         kind = RequestKind.LOCAL_QUERY if may_be_stale else RequestKind.QUERY
         reply = yield Request(kind, body, self.driver.clock() + self._timeout_ms)
         return commands.decode_reply(reply)
 
     def query(self, bodies: Sequence[bytes], *, may_be_stale: bool) -> list[Any]:
         """
-        Send several queries at once, and return their decoded replies.
+        Send several encoded queries of the replicated state at once, and return their decoded replies.
 
         If `may_be_stale` is True, any member may answer, instead of only the leader.
 

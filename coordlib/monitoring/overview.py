@@ -1,10 +1,15 @@
 """
 The content of the status page and of `coordlib status --watch`, formatted for display.
 
-`take_overview` gathers everything into an `Overview`, from two sources. The members' statuses, which form one `Survey`
-for each shard, give the cluster's health and the figures of each member. Queries of the replicated state give the
-tables of locks, maps and so on. `_ShardReader` builds those tables for one shard, and the tables of several shards are
-then merged.
+A cluster consists of one or more *shards*, which are Raft groups with the same members. `take_overview` gathers
+everything about them into an `Overview`, from three sources, each of which has a section in this file:
+
+* The members' *statuses*, which are the dicts in which they describe themselves, give the cluster's health and the
+  figures of each member. A `Survey` holds the statuses for one shard.
+* The caller's `read_groups` function gives the progress of the consumer groups, which process the events of streams. A
+  group's *parked* events are those that it has set aside after all attempts to handle them have failed.
+* Queries of the replicated state give the tables of locks, maps and so on. `_ShardReader` builds those tables for one
+  shard, and the tables of several shards are then merged.
 
 The page and the command render whatever tables they are given. To show a new kind of state, add a method to
 `_ShardReader` and list it in `_ShardReader.tables`.
@@ -53,11 +58,16 @@ _NamedRow = TypeVar("_NamedRow", MapRow, StreamRow)
 ROWS_MAX: Final = 50  # per table
 RECENT_MAX: Final = 20  # the number of recent events, and of recent log messages
 OWNERS_NAMED: Final = 3  # further holders or waiters of a lock are only counted
-LOCK_PAGES_MAX: Final = 10  # per shard; see `summaries_gen`
-GROUP_LAG_MS_MAX: Final = 300_000  # as in docs/operate/alerts.yml
+LOCK_PAGES_MAX: Final = 10  # pages of locks to read per shard; beyond them, only the most contended locks are found
+GROUP_LAG_MS_MAX: Final = 300_000  # a consumer group that lags more is a problem, as in docs/operate/alerts.yml
 
 _RECIPE_LABELS: Final = {"group": "joined", "barrier": "waiting", "latch": "done"}
-"""The recipes that keep their items in a map named "coordlib.<kind>", and the word that follows the count of items."""
+"""
+The kinds of recipe that are listed, each with the word that follows its count of items, as in "3 waiting".
+
+A *recipe* is a coordination tool that is built on maps or locks. Each of these kinds has a map named "coordlib.<kind>",
+with a key for each *item*, such as a member of a group or a party that waits at a barrier.
+"""
 
 _BARRIER_MARKERS: Final = ("passed", "broken")
 """The items of a barrier that record how a round ended, and so are not waiting parties."""
@@ -74,7 +84,8 @@ class OverviewTable:
         empty: The text to show if there are no rows. Without it, an empty table is omitted.
         has_more: True if the rows were truncated.
         is_problem: True if the first rows, or all of them, need an operator's attention.
-        ranks: The sort key of each row, if the rows of several shards are not to be merged by name.
+        ranks: A sort key for each row, by which the rows of several shards are merged. Without it, they are sorted by
+            the first column if that is "Name", and otherwise interleaved.
     """
 
     title: str
@@ -94,7 +105,7 @@ class MemberOverview:
     role: str
     endpoint: str
     facts: dict[str, str] = field(default_factory=dict)
-    disk_used: float | None = None  # 0 to 1
+    disk_used: float | None = None  # the fraction of its disk that is full, if known
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +158,7 @@ def _read_state(
     failures: list[list[str]] = [[] for _ in surveys]
     for index, survey in enumerate(surveys):
         if not survey.newest.get("is_formed"):
-            continue
+            continue  # no member of this shard has answered, or the members have not created the cluster yet
         leader_answers = survey.leader in survey.statuses
         reader = _ShardReader(observer.shards[index], prefix.encode(), may_be_stale=not leader_answers)
         try:
@@ -162,7 +173,8 @@ def _read_state(
     else:
         tables = [_shards_table(surveys), *_merge_shard_tables(tables_by_shard)]
 
-    if len(readers) == len(surveys):  # the events of a consumer group may be on any shard
+    # The consumer groups are shown only if every shard could be read, because a group's events may be on any of them.
+    if len(readers) == len(surveys):
         try:
             groups = sorted(read_groups([reader.ask for reader in readers]), key=_urgency)
         except CoordError as error:
@@ -204,7 +216,8 @@ def _totals(surveys: Sequence[Survey]) -> dict[str, str]:
 
 def _members(surveys: Sequence[Survey]) -> list[MemberOverview]:
     endpoints: dict[str, str] = {}
-    for survey in reversed(surveys):  # a member has an endpoint in each shard, and that of the first shard is shown
+    # A member has an endpoint in each shard. Going backwards lets the first shard's endpoint overwrite the others.
+    for survey in reversed(surveys):
         endpoints.update(survey.endpoints)
     return [_member(surveys, name, endpoint) for name, endpoint in sorted(endpoints.items())]
 
@@ -229,7 +242,7 @@ def _member(surveys: Sequence[Survey], name: str, endpoint: str) -> MemberOvervi
         facts["Disk free"] = format_size(disks[0]["free_bytes"])
         disk_used = 1 - disks[0]["free_bytes"] / disks[0]["size_bytes"]
 
-    if surveys[0].etcd:
+    if surveys[0].etcd:  # the log is in etcd, so requests to etcd are shown in place of the disk
         del facts["Mean write"], facts["Disk free"]
     etcd = statuses[0].get("etcd")
     if etcd and etcd["requests"]:
@@ -359,7 +372,7 @@ def _interleave(sequences: Iterable[Sequence[T]]) -> list[T]:
     """Return the first item of each sequence, then the second item of each, and so on."""
     items: list[T] = []
     for layer in zip_longest(*sequences):
-        items += [item for item in layer if item is not None]
+        items += [item for item in layer if item is not None]  # `zip_longest` pads the shorter sequences with None
     return items
 
 
@@ -392,12 +405,14 @@ class _ShardReader:
 
     def _rows_with_prefix(self, listing: Any, row_type: type[_NamedRow]) -> tuple[list[_NamedRow], bool]:
         """Return the first rows of the query `listing` whose names have the prefix, and whether there are more."""
-        prefix = self._prefix.rstrip(b"\0")
+        prefix = self._prefix.rstrip(b"\0")  # `name_before` ignores trailing zero bytes, so the filter does the same
+        # The rows are the first field of the reply. One extra row is requested, to find out whether there are more.
         page, *_ = self.ask(listing.encode(after=name_before(prefix), limit=ROWS_MAX + 1))
         rows = [row for row in map(row_type.from_fields, page) if row.name.startswith(prefix)]
         return rows[:ROWS_MAX], len(rows) > ROWS_MAX
 
     def _locks(self) -> OverviewTable:
+        """Return the table of held locks, most contended first. A second round of queries names holders and waiters."""
         ask_gen = partial(self._observer.ask_gen, may_be_stale=self._may_be_stale)
         locks = run(self._observer.driver, summaries_gen(ask_gen, self._prefix, LOCK_PAGES_MAX))
         shown = dict(islice(locks.items(), ROWS_MAX))
@@ -428,6 +443,7 @@ class _ShardReader:
         return OverviewTable("Streams", columns, rows, empty="There are no streams.", has_more=has_more)
 
     def _events(self) -> OverviewTable:
+        """Return a table of those among the shard's newest events whose stream has the prefix, newest first."""
         body = Streams.scan.encode(0, UINT_MAX, is_backward=True, category=None, types=(), count=RECENT_MAX)
         recent = EventScan(*self.ask(body))
         rows = [
@@ -441,7 +457,8 @@ class _ShardReader:
         """
         Return a table of the committed transactions that have had unfinished branches for too long.
 
-        Recent transactions are omitted, because unfinished branches are normal under load.
+        A *branch* is a transaction's work in one database or service. Recent transactions are omitted, because their
+        branches normally take a moment to finish.
         """
         page = TxPage.from_fields(self.ask(Transactions.listing.encode(limit=ROWS_MAX, is_only_pending=True)))
         clock = TxClock(*self.ask(Transactions.clock.encode()))
@@ -468,7 +485,7 @@ class _ShardReader:
         has_more = False
         for kind, label in _RECIPE_LABELS.items():
             page = ScanPage(*self.ask(Maps.scan.encode(f"coordlib.{kind}".encode(), is_keys_only=True)))
-            counts = _count_items(kind, page.flat)
+            counts = _count_items(kind, page.flat)  # `flat` has only keys, because of `is_keys_only`
             for number, (name, count) in enumerate(counts.items(), start=1):
                 if name.encode().startswith(self._prefix):
                     # The items of the last recipe may continue on the next page.
@@ -481,7 +498,7 @@ class _ShardReader:
 
 
 def _lock_row(lock: LockSummary, contenders: list[ContenderRow]) -> tuple[str, ...]:
-    """Return the cells that describe `lock`. Its `contenders` were read later, by a separate query."""
+    """Return the cells that describe `lock`. Its `contenders` (holders, then waiters) come from a later query."""
     if not contenders or contenders[0].token != lock.token:
         # The lock has changed hands between the two queries, so show only what the summary knows.
         contenders = [ContenderRow(lock.owner, lock.state, lock.token, held_ms=0)]
@@ -504,7 +521,7 @@ def _lock_row(lock: LockSummary, contenders: list[ContenderRow]) -> tuple[str, .
 
 
 def _count_items(kind: str, keys: Iterable[bytes]) -> dict[str, int]:
-    """Count the items of each recipe of one kind, given the keys of their map. A key has a name and an item."""
+    """Count the items of each recipe of one kind, given their map's keys, which are (recipe name, item) pairs."""
     counts: dict[str, int] = {}
     for key in keys:
         parts = split_key(key)

@@ -1,6 +1,9 @@
 """
 OpenTelemetry tracing, with a span for each operation that runs inside one of the application's spans.
 
+`Cluster.trace` installs `Spans`. Each operation then calls `begin` with its name and its *target*, such as the name of
+a lock, and later passes its result to the function that `begin` has returned.
+
 Source: OpenTelemetry's semantic conventions for database clients, for RPC clients and for recording errors.
 """
 
@@ -17,13 +20,14 @@ from coordlib.txn.gtid import text_of
 
 __all__ = ["Spans"]
 
-# These spans are current while they last, so that they contain the spans that begin in the meantime.
+# The operations whose span becomes the current span, so that the spans that begin during them are its children.
 _PARENTS: Final = frozenset(("transaction", "transactions.call", "transactions.commit"))
 
-# These spans cover the application's own code, and not a request.
+# The operations whose span covers the application's own code, such as the body of a `with` block, and not a request.
 _INTERNAL: Final = frozenset(("transaction", "locks.hold"))
 
-_parent_of: Final = WeakKeyDictionary[trace.Span, trace.Span]()  # for each span that has been made current
+# The parent of each span of an operation in `_PARENTS`. See `_current_span`.
+_parent_of: Final = WeakKeyDictionary[trace.Span, trace.Span]()
 
 
 class Spans:
@@ -39,7 +43,9 @@ class Spans:
     def begin(self, name: OperationName, target: str) -> Finish:
         parent = _current_span()
         if not parent.is_recording():
-            return ignore_result  # otherwise each step of coordlib's own threads would begin a trace
+            # The application is not tracing this code. A span without a parent would begin a new trace, and so would
+            # every operation of coordlib's background threads.
+            return ignore_result
         span_name = target if name == "services.call" else name
         kind = trace.SpanKind.INTERNAL if name in _INTERNAL else trace.SpanKind.CLIENT
         span = self._tracer.start_span(span_name, trace.set_span_in_context(parent), kind, _attributes(name, target))
@@ -53,8 +59,8 @@ def _current_span() -> trace.Span:
     """
     Return the current span, or its parent if it is one of ours that has ended.
 
-    An application may commit a transaction inside a span of its own. Leaving that span then makes the transaction's
-    span current again, although it has ended.
+    Suppose that an application begins a transaction, opens a span of its own, and commits inside that span. When it
+    leaves its span, OpenTelemetry restores the previous one, which is the transaction's, although that has ended.
     """
     span = trace.get_current_span()
     while not span.is_recording() and span in _parent_of:
@@ -67,13 +73,15 @@ def _attributes(name: OperationName, target: str) -> dict[str, str]:
         return {"rpc.system.name": "coordlib", "rpc.method": target}
     attributes = {"db.system.name": "coordlib", "db.operation.name": name}
     if target:
+        # For a step of a transaction, the target names the participants. Otherwise it names a lock, a map or similar.
         key = "coordlib.participants" if name.startswith("transactions.") else "db.collection.name"
         attributes[key] = target
     return attributes
 
 
 def _make_current(span: trace.Span) -> None:
-    # A transaction may end in a copy of the context that began it, where `context.detach` would log an error.
+    # This is never undone with `context.detach`, which logs an error if a transaction ends in a copy of the context
+    # that began it. Instead, `_end` calls this function again with the parent.
     context.attach(trace.set_span_in_context(span))
 
 

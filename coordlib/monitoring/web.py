@@ -1,11 +1,15 @@
 """
-The ASGI application returned by `Cluster.asgi`.
+The ASGI application returned by `Cluster.asgi`, which serves health probes, Prometheus metrics and the status page.
+
+The *probes* tell an orchestrator whether to restart this process (/livez), and whether to send it traffic (/readyz).
+The status page consists of static files, which fetch their data from /overview and can post to /break-lock.
 
 The probes and the static files are public, and reveal nothing about the cluster's contents. All other paths require the
-token in the Authorization header. No cookies are used, so another site cannot send requests on a user's behalf.
+*HTTP token*, a password that the operator chooses, in the Authorization header. No cookies are used, so another site
+cannot send requests on a user's behalf.
 
-Each endpoint has its own small pool of threads, so that neither the application's endpoints nor many open status pages
-can delay a probe.
+Each blocking endpoint has its own small pool of threads, so that neither the application's endpoints nor many open
+status pages can delay a probe.
 """
 
 from __future__ import annotations
@@ -47,7 +51,10 @@ Endpoint: TypeAlias = Callable[[Request], Awaitable[Response]]
 
 ANSWER_MS: Final = 2000  # how long the page waits for a member
 THREADS_MAX: Final = 4  # per endpoint
-PREFIX_LENGTH_MAX: Final = 60  # characters, few enough that their bytes fit in a name
+
+PREFIX_LENGTH_MAX: Final = 60
+"""The most characters in the page's name filter. Members reject long names, and a character may take four bytes."""
+
 _FILES: Final = {
     "/": ("index.html", "text/html"),
     "/colours.css": ("colours.css", "text/css"),
@@ -94,7 +101,7 @@ def make_application(
 
 
 def _check_token(token: object, secrets: Sequence[str]) -> None:
-    if not isinstance(token, str) or not re.fullmatch("[!-~]{16,}", token):
+    if not isinstance(token, str) or not re.fullmatch("[!-~]{16,}", token):  # printable ASCII, without the space
         raise ConfigError("the HTTP token needs 16 or more ASCII characters, and no space: try `openssl rand -hex 16`")
     if token in [secret.strip() for secret in secrets]:
         raise ConfigError(
@@ -132,6 +139,7 @@ def _observer(node: MonitoredNode) -> MonitoringClient:
     `node.component` calls this on first use, and closes the client when the node closes.
     """
     timing = Timing(request_timeout_ms=ANSWER_MS)
+    # The settings for each shard, which is one of the Raft groups into which a cluster may be divided.
     shards = [
         replace(shard.observer_settings, name=f"page-{os.getpid()}", timing=timing)
         for shard in node.shards
@@ -168,8 +176,10 @@ class _Site:
             status = self._stats()
         except CoordError:
             status = {}
+        # The status is a dict in which the node describes itself. With several shards, it lists a status for each.
         shards = status.get("shards", [status])
         if not all("node" in shard for shard in shards):  # every complete status has this key
+            # "client" is present if this process's client has answered, so it is this host's member that has not.
             reason = "the member does not answer" if "client" in status else "the node does not answer"
             return _text(503, reason)
         if not all(shard.get("leader") for shard in shards) or not self._node.is_ready():
@@ -203,18 +213,20 @@ class _Site:
 
     def overview(self, request: Request) -> Response:
         prefix = request.query_params.get("prefix", "")[:PREFIX_LENGTH_MAX]
-        self._node.is_ready()  # starts the node, as every first use does
+        self._node.is_ready()  # called only to start the node, in case this request is its first use
         overview = take_overview(self._node.component(_observer), self._read_groups, prefix)
         return JSONResponse({**asdict(overview), "read_only": self._read_only}, headers=_HEADERS)
 
     def break_lock(self, request: Request) -> Response:
+        """Take a lock from its holder. The `token` parameter is the holder's fencing token, not the HTTP token."""
         if self._read_only:
             return _text(403, "This page is read-only. Start it with read_only=False, or with --http-writable.")
         name = request.query_params.get("name", "")
         token = request.query_params.get("token", "")
         if not name or not re.fullmatch("[0-9]{1,19}", token):
             return _text(400, "Give the lock's name and its holder's fencing token: ?name=...&token=...")
-        # Try every shard, because a recipe's lock is placed by the recipe's name, and not by its own.
+        # The name of a lock does not always determine its shard, because a recipe such as an election keeps its lock on
+        # the shard of the recipe's own name. So try each shard. Those without this holder raise `LockLost`.
         for shard in self._node.shards:
             with suppress(LockLost):
                 shard.run(_break_lock_gen(name.encode(), int(token)))
@@ -226,7 +238,8 @@ class _Site:
 
 
 def _break_lock_gen(name: bytes, token: int) -> operations.OpGen[None]:
-    # The guard protects a new holder that acquired the lock while the operator was deciding.
+    # The guard `(name, token)` makes the command fail unless that token still holds the lock. Without it, the command
+    # could break the lock of a new holder that acquired it while the operator was deciding.
     body = Locks.revoke.encode_guarded((name, token), name)
     reply = yield operations.Request(RequestKind.COMMAND, body, monotonic_ms() + ANSWER_MS)
     commands.decode_reply(reply)  # raises `LockLost` if the guard has failed

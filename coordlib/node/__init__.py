@@ -1,11 +1,13 @@
 """
 Members and clients, and the threads and processes that run them. A *node* is either of the two.
 
-* `client`: the client that runs behind every cluster object.
+A *member* is one of the servers that replicate the cluster's state. A *client* sends an application's requests to them.
+
+* `client`: the client that runs behind every cluster object, such as a `coordlib.Cluster`.
 * `member`: the server. Its log is implemented in `disk_log` (on its own disk) or in `etcd_log`.
 * `process`: the process or thread in which a member runs, and the supervisor that starts it.
 * `network`: the connections between nodes, and calls between applications.
-* `gossip`: the protocol that replicates eventual maps, with a client side and a member side.
+* `gossip`: the protocol that replicates eventually consistent maps, with a client side and a member side.
 
 In `client` and `member`, a *kernel* makes the decisions without doing any I/O. It describes the I/O that it needs as
 `actions`, which a *driver* carries out. Both drivers run the node thread's `loop`.

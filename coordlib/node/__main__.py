@@ -3,8 +3,8 @@
 import os
 
 if __name__ == "__main__":
-    # Fork so that the member is not a child of the application,
-    # which might wait for all its children or treat them as workers.
+    # The application has started this process, and might wait for all its children or treat them as workers. So fork
+    # and let the parent exit, which leaves the member running in a process that is not the application's child.
     if os.fork():
         os._exit(0)
     from coordlib.node.process.server import main

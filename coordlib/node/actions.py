@@ -2,9 +2,15 @@
 The I/O that a kernel asks for, represented as data.
 
 A kernel, which is the logic of a member or a client, performs no I/O itself. It records each message to send and each
-write to make as an *action* in its `Actions` object. The driver, or the simulator, then carries them out.
+write to make as an *action* in its `Actions` object. The *driver*, which is the thread that runs the kernel, then
+carries them out. In tests, the simulator can take the driver's place.
 
-A *route* is the byte string that identifies a client's connection to a member.
+A member is addressed by its name, and a client by its *route*, which is the byte string that identifies the client's
+connection to a member. A *peer* is another member.
+
+Most of the classes below are a member's work on *snapshots*, the files that hold its whole state at one log index. The
+leader sends its snapshot in chunks to a peer that is too far behind for the log. Those chunks use a separate connection
+for bulk data. `Actions` is at the end of the file.
 """
 
 from __future__ import annotations
@@ -40,7 +46,11 @@ Source: TypeAlias = str | bytes
 """The sender of a message: a member's name, or a client's route as bytes."""
 
 Asker: TypeAlias = bytes | tuple[str, bytes]
-"""The recipient of a reply: either a client's route, or the forwarding member together with its route to the client."""
+"""
+The recipient of a reply, which is a client's route.
+
+If another member has forwarded the client's request, it is that member's name and that member's route to the client.
+"""
 
 # The origins of a snapshot: this member took it, or received it from the leader.
 OWN = "own"
@@ -91,7 +101,8 @@ class SendEvents(NamedTuple):
     """
     An instruction to send stream events, starting at `position`, to `peer` over the connection for bulk data.
 
-    The peer needs these events before it can install the snapshot that it has received.
+    Events are stored in files of their own, to which a snapshot only refers by position. The peer therefore needs them
+    before it can install the snapshot that it has received.
     """
 
     peer: str
@@ -122,7 +133,7 @@ class Redirect(NamedTuple):
     """An instruction to close the connections to a member and open new ones to `endpoint`."""
 
     endpoint: str  # "" to open no new connections
-    is_new_member: bool  # forget the processes that had this name before
+    is_new_member: bool  # forget the processes that had this name before, because the member is new or gone
 
 
 class LogEvent(NamedTuple):
@@ -136,7 +147,9 @@ class LogEvent(NamedTuple):
 
 class InboundCall(NamedTuple):
     """
-    An incoming call from another application. It must be answered once, and `number` identifies it in the answer.
+    A call to a service that this process's application provides.
+
+    The application must answer it once, and identifies it by `number` in the answer.
 
     `deadline_ms` is a time on this node's clock. After that time the caller is no longer waiting, and an answer is
     dropped.
@@ -155,12 +168,15 @@ class SaveStates(NamedTuple):
     """
     An instruction to store changes to eventual maps atomically in the background, and then call `gossip.saved()`.
 
+    Eventual maps are replicated by gossip, outside the log. A *state* is the encoded form in which the members exchange
+    the content of one key, and each member numbers the changes to its own copy of the maps 1, 2, 3 and so on.
+
     `notes` records how far this member has read the other members' changes. It must never be ahead of the stored
-    states.
+    states, or after a restart the member would not ask again for the changes that it had not stored.
     """
 
-    states: list[tuple[bytes, bytes, int, bytes]]  # map, key, number, state
-    gone: list[tuple[bytes, bytes]]  # map and key of forgotten deletions
+    states: list[tuple[bytes, bytes, int, bytes]]  # map, key, number of the change, state
+    gone: list[tuple[bytes, bytes]]  # map and key of the deleted keys whose records are now to be removed too
     notes: bytes
     up_to: int  # the number of the last change included
 
@@ -196,17 +212,17 @@ class Actions:
 
     def __init__(self, group: int) -> None:
         self.group = group  # number of the Raft group that all messages belong to
-        self.links: dict[str, Redirect] = {}  # by member
+        self.links: dict[str, Redirect] = {}  # connections to replace, by member
         self.sends: dict[str, list[tuple[int, Any]]] = {}  # (group, message) pairs, by member
         self.client_sends: dict[bytes, list[tuple[int, Any]]] = {}  # the same, by a client's route
-        self.identity: DiskIdentity | None = None  # the new contents of the identity file
+        self.identity: DiskIdentity | None = None  # new contents for the file that identifies this disk and its cluster
         self.persist: list[Persist] | None = None  # a write to the Raft log
         self.disk: list[DiskAction] = []  # work on snapshots, and compaction of the log
-        self.save: SaveStates | None = None
+        self.save: SaveStates | None = None  # a write of eventual maps
         self.completed: list[Request] = []  # a client's requests that have finished
         self.changes: list[tuple[SessionView, SessionState]] = []  # a client's sessions that have changed state
         self.events: list[LogEvent] = []  # records for the Python logger
-        self.calls: list[InboundCall] = []  # for this process's application
+        self.calls: list[InboundCall] = []  # incoming service calls for this process's application
 
     def send(self, name: str, message: Any) -> None:
         """Queue a message for the member `name`."""

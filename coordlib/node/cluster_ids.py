@@ -1,9 +1,12 @@
 """
-The ids of clusters that have been restored or repaired.
+The ids of clusters that have been restored from a backup, or repaired after the loss of their quorum.
 
-Such an id consists of the time of the restore (6 bytes), 2 random bytes, and the id of the original cluster (16 bytes).
-Because it differs from the original id, members of the two clusters refuse each other. Because it has the same suffix,
-the new cluster can find the branches that the original cluster prepared in databases.
+A new cluster has an id of 16 bytes, its `cluster_uuid`. A restore or a repair creates a *successor*, whose id consists
+of the time of the restore (6 bytes), 2 random bytes, and the 16-byte id of the original cluster, which is its *origin*.
+
+Because the two ids differ, any surviving members of the old cluster and the members of the successor refuse each other.
+Because the origin stays the same, the successor can still find the transactions that the old cluster left prepared in
+databases.
 """
 
 from __future__ import annotations
@@ -27,4 +30,6 @@ def successor_of(cluster_uuid: bytes, now_ms: int, random: bytes) -> bytes:
 
 def replaces(one: bytes, other: bytes) -> bool:
     """Return True if both ids come from the same original cluster, and `one` was restored later than `other`."""
+    # The bytes before the origin begin with the big-endian time, so a later restore compares greater. The original id
+    # has no such bytes, and so compares less than all of its successors.
     return origin_of(one) == origin_of(other) and one[:-_ORIGIN_SIZE] > other[:-_ORIGIN_SIZE]

@@ -1,9 +1,18 @@
 """
-The node thread, which gives a kernel its input and performs its I/O. Members and clients run the same loop.
+The thread that runs a *node*, which is either a member of the cluster or a client. Both run the same loop.
+
+A node's logic is its *kernel*, which performs no I/O and only records the *actions* that it needs, such as messages to
+send. The *driver* owns the node thread, gives the kernel its input and carries out the actions. Below the driver, the
+*transport* moves frames over sockets, and `Links` turns those into authenticated messages for the kernel. This module
+has `BaseDriver`, which `member.driver` and `client.driver` extend.
 
 The loop sleeps in a single poll until there is input or a timer is due. In each *turn* it passes all waiting input to
 the kernel, fires the timers, and carries out the actions. In the meantime, the next batch accumulates in the queues.
-The parts that differ between members and clients are in `member.driver` and `client.driver`.
+Only the node thread may use the kernel. Other threads queue a *question*, a function that the next turn runs.
+
+A *stall* is a period in which the node thread should have run but did not, for example because the process was paused.
+A long stall can cost a member its leadership or a client its session. The application's log handlers may block, so the
+first part of this module moves their work from the node thread to a logging thread.
 """
 
 from __future__ import annotations
@@ -53,7 +62,7 @@ NO_QUORUM_MS: Final = 3000  # Log why there is no leader after this time, which 
 STOP_GRACE_SECONDS: Final = 5.0  # Added to the stop timeout, for closing files and sockets.
 SIGNAL_LATENCY_SECONDS: Final = 0.25  # the longest single wait, so that a pending signal is handled soon
 
-# How long to wait for log handlers, unless they are still busy with earlier records.
+# How long the node thread waits for the log handlers to take a record, unless they are still busy with earlier ones.
 LOG_WAIT_SECONDS: Final = 0.1
 LOG_IDLE_SECONDS: Final = 1.0  # the logging thread exits after being idle for this long
 LOG_BACKLOG_MAX: Final = 1000  # records waiting for slow handlers; older ones are dropped
@@ -73,6 +82,7 @@ def _handle(record: logging.LogRecord) -> None:
     try:
         logging.Logger.handle(log, record)
     except BaseException:
+        # The application's own threads get the handler's error as usual, but it must not kill one of coordlib's.
         if not thread.name.startswith("coordlib-"):
             raise
         logging.Handler().handleError(record)  # prints to standard error
@@ -100,7 +110,7 @@ class _NodeThread(CriticalThread):
         """Queue a record for the logging thread. If that thread was idle, wait briefly for the record to be written."""
         self._records.append(record)
         if self._writer.backlog > 1:
-            return  # a call of `_write` is already queued
+            return  # besides the running call of `_write`, another is already queued, and will find this record
         was_idle = self._written.is_set()
         written = Flag()
         try:
@@ -150,7 +160,7 @@ class Flag:
         while not self._is_set and (left_seconds := deadline - time.monotonic()) > 0:
             # Use short waits, because Python handles a signal that arrives just before a wait only after that wait.
             if self._waiting.acquire(timeout=min(left_seconds, SIGNAL_LATENCY_SECONDS)):
-                self.set()  # wake the next waiting thread
+                self.set()  # the flag is set; release the lock again, so that the next waiting thread wakes up too
         return self._is_set
 
 
@@ -189,17 +199,23 @@ class BaseDriver(Generic[K]):
 
     The public methods may be called from any thread, and from a signal handler regardless of what it has interrupted.
 
+    `begin` starts the node thread, which runs `_main`: first `_open`, then `_loop`, and finally `_end`. The node counts
+    as *started* only once it has a leader. A subclass implements `_open`, `_take_input`, `_carry_out` and
+    `_why_no_quorum`, and extends `_resources` if it opens more than the transport.
+
     Attributes:
         start_error: The error that stopped the node before it first had a leader.
         fatal: The error that stopped the node after it had started.
+        late_ms_max: The longest stall so far.
+        replica: This node's copy of the eventually consistent maps.
     """
 
     clock: Callable[[], int] = staticmethod(monotonic_ms)
     wall_clock: Callable[[], int] = staticmethod(wall_ms)
     _reconnect_ms_max: int  # the longest pause between two attempts to connect; set by each subclass
     _ping_ms = 1000  # the interval at which the transport probes its connections
-    _timers_due_ms = NEVER  # when postponed timers must run
-    _busy: str  # the text that tells users why the node thread may be late; set by each subclass
+    _timers_due_ms = NEVER  # while a flood of input postpones the timers, the time at which they must run anyway
+    _busy: str  # the likely cause of a stall, as a phrase for messages; set by each subclass
 
     def __init__(self, name: str, settings: MemberSettings | ClientSettings) -> None:
         self.start_error: CoordError | None = None
@@ -207,32 +223,40 @@ class BaseDriver(Generic[K]):
         self.late_ms_max = 0
         self.name = name
         self._shard_text = ""
-        if settings.group:
+        if settings.group:  # the node serves one shard, which is one of several Raft groups in the cluster
             shard, _ = place_of(settings.group)
             self._shard_text = f" (shard {shard})"
-        # Do this before anything is opened, so that an error leaves no port or file open.
+
+        # Derive the keys and find the transport before anything is opened, so that an error leaves nothing to close.
         self._keys = ClusterKeys.from_secrets(
             settings.secrets, settings.cluster, is_client=isinstance(settings, ClientSettings)
         )
         self._make_transport = find_transport(settings.transport)
         self._needs_keys = getattr(self._make_transport, "needs_keys", True)
         _load_cryptography_once()  # load it here, because coordlib's threads never import modules
-        self.replica = Replica(  # this node's copy of the eventual maps
+        self.replica = Replica(
             _random_id(),
             HybridClock(monotonic_ms, wall_ms()),
             threading.RLock(),
             size_bytes_max=settings.tuning.eventual_size_bytes_max,
         )
+
+        # The node thread and its life cycle.
         self._questions: deque[Callable[[], None]] = deque()  # functions to run in the node thread; see `ask`
         self._thread: threading.Thread | None = None
-        self._beginning = threading.Lock()  # Acquired once, by the node thread or by a stop that precedes it.
+        # This lock is acquired once and never released. The thread that gets it is responsible for calling `_end`. That
+        # is the node thread, unless `stop` is called before the node thread begins to run.
+        self._beginning = threading.Lock()
         self._started = Flag()  # set when the node first has a leader, or has stopped
         self._stop_deadline_ms: int | None = None  # set when the node is asked to stop
         self._stopped = Flag()
-        self._recent_log: deque[tuple[int, str]] = deque(maxlen=RECENT_LOG_MAX)
+
+        # Logging and warnings.
+        self._recent_log: deque[tuple[int, str]] = deque(maxlen=RECENT_LOG_MAX)  # (time in ms, text)
         self._late_warned_ms = 0  # when the last warning about a stall was logged
         self._quorum_warning_ms = 0  # when to warn if there is still no leader
-        self._quorum_timer = Timer(0)
+        self._quorum_timer = Timer(0)  # runs `_check_quorum`, starting in the first turn
+
         # Opened by the node thread.
         self._transport: FrameTransport | None = None
         self._links: Links | None = None
@@ -248,7 +272,8 @@ class BaseDriver(Generic[K]):
         """
         thread = self._thread = _NodeThread(self._main, f"coordlib-{self.name}")
         fork.register(self)
-        thread.start()  # not `self._thread`: a signal handler may have replaced it, see `_wake_or_begin`
+        # Use the local variable, because a signal handler may have replaced `self._thread` (see `_wake_or_begin`).
+        thread.start()
 
     def begin_stop(self, timeout_seconds: float) -> None:
         """Ask the node thread to stop within `timeout_seconds`, without waiting for it."""
@@ -265,8 +290,9 @@ class BaseDriver(Generic[K]):
         """
         self.begin_stop(timeout_seconds)
         if self._beginning.acquire(blocking=False):
-            self._end()  # the node thread will exit as soon as it starts
-        elif self._thread is not threading.current_thread():
+            # The node thread has not run yet, and will now exit as soon as it starts, so clean up in its place.
+            self._end()
+        elif self._thread is not threading.current_thread():  # the node thread cannot wait for itself
             self._stopped.wait(timeout_seconds + STOP_GRACE_SECONDS)
 
     def wait_for_start(self, timeout_seconds: float) -> bool:
@@ -286,6 +312,7 @@ class BaseDriver(Generic[K]):
         """The error that stopped the node, or None if it is still running or was asked to stop."""
         if self.fatal is not None:
             return self.fatal
+        # `_end` stores `ClusterClosed` if the node was asked to stop while it was starting, which is not a failure.
         return None if isinstance(self.start_error, ClusterClosed) else self.start_error
 
     @property
@@ -305,7 +332,7 @@ class BaseDriver(Generic[K]):
         """Run a short function in the node thread, where it can safely access the kernel, and return its result."""
         check_may_wait()
         done = Flag()
-        answer: list[Any] = []
+        answer: list[Any] = []  # receives the result; it stays empty if the question is not run in time, or raises
 
         def run() -> None:
             try:
@@ -346,6 +373,7 @@ class BaseDriver(Generic[K]):
         return answer
 
     def _wire_status(self) -> dict[str, Any]:
+        """Return the driver's part of the status. Each item of "recent_log" is a line's age in ms and its text."""
         links = self._links
         transport = self._transport
         assert links is not None and transport is not None
@@ -367,7 +395,8 @@ class BaseDriver(Generic[K]):
         if self._transport is not None:
             self._transport.wake()
         elif self._thread is None or not self._thread.is_alive():
-            # A signal handler has interrupted `begin`, and would wait for a thread that cannot start, so start another.
+            # The caller is a signal handler that has interrupted `begin`. That call cannot start its thread until the
+            # handler returns, so the handler would wait in vain for an answer. Start a second node thread instead.
             # `_beginning` lets only one of the two threads continue.
             self.begin()
 
@@ -377,7 +406,7 @@ class BaseDriver(Generic[K]):
         """Run the node from start to finish. This is the body of the node thread."""
         if not self._beginning.acquire(blocking=False):
             return  # the node has already been stopped, or another thread runs it
-        self._thread = threading.current_thread()
+        self._thread = threading.current_thread()  # if `_wake_or_begin` has created a second thread, this one has won
         try:
             self._open()
             self._loop()
@@ -401,7 +430,7 @@ class BaseDriver(Generic[K]):
         if isinstance(self._thread, _NodeThread):
             self._thread.close_log()
         self._stopped.set()
-        self._started.set()
+        self._started.set()  # after `_stopped`, so that a thread that waits for the start finds the node stopped
         self._questions.clear()
 
     def _failed(self, error: CoordError) -> None:
@@ -427,14 +456,14 @@ class BaseDriver(Generic[K]):
     def _make_links(self, kernel: K, cluster: str, disk_id: bytes = b"") -> Links:
         """Create the `Links` object that manages this node's connections. Clients leave `disk_id` empty."""
         assert self._transport is not None
-        incarnation = _random_id()
+        incarnation = _random_id()  # lets other nodes tell this run of the node from an earlier one with the same name
         is_member = bool(disk_id)
         identity = ChannelIdentity(cluster, self.name, incarnation, is_member, disk_id)
         return Links(self._transport, self._keys, identity, kernel, random_bytes=os.urandom, wall_clock=self.wall_clock)
 
     def _close(self) -> None:
         """Close all resources, even if closing one of them raises an error."""
-        with contextlib.ExitStack() as stack:
+        with contextlib.ExitStack() as stack:  # the callbacks run in reverse order, so the keys are erased last
             stack.callback(self._keys.wipe)
             for resource in self._resources():
                 if resource is not None:
@@ -488,14 +517,14 @@ class BaseDriver(Generic[K]):
         """
         Sleep until there is input or a timer is due, and then run one iteration of the node's event loop.
 
-        Return the current time, which the caller passes as `before` in the next call.
+        `before` is the time that the previous turn returned. Return this turn's time, for the next call.
         """
         timeout_ms = kernel.deadline - before
         if timeout_ms < 0:
             timeout_ms = 0
         events = transport.poll(timeout_ms / 1000)
         now = monotonic_ms()
-        late_ms = now - before - timeout_ms
+        late_ms = now - before - timeout_ms  # negative if input arrived before the timeout
         if late_ms > STALL_MS:
             # This process was paused, including the threads that fill the queues. Receive the delayed messages before
             # any timer fires, or a leader whose heartbeats are still queued would appear to have failed.
@@ -517,7 +546,8 @@ class BaseDriver(Generic[K]):
             self._timers_due_ms = min(self._timers_due_ms, now + POSTPONED_MS_MAX)
         else:
             self._timers_due_ms = NEVER
-            # Read the clock again, because a lease may only answer reads that arrived before the clock was read.
+            # Read the clock again, after taking the input. A leader answers reads on its own while its lease lasts.
+            # With a time from before those reads arrived, it could rely on a lease that had already expired by then.
             now = self.clock()
             if late_ms > 0:
                 kernel.was_late(late_ms, now)
@@ -526,14 +556,14 @@ class BaseDriver(Generic[K]):
             question = self._questions.popleft()
             question()
         self._carry_out(kernel, now)
-        if links.faults.events:
+        if links.faults.events:  # log lines about connection faults, such as dropped messages
             self._log(links.faults.events)
             links.faults.events.clear()
         return now
 
     def _check_quorum(self, kernel: K, now: int) -> None:
         """Log a warning if no leader has been available for a few seconds, and repeat it every minute."""
-        self._quorum_timer.set(now + NO_QUORUM_MS // 3)
+        self._quorum_timer.set(now + NO_QUORUM_MS // 3)  # check often enough that the warning is not much delayed
         if kernel.has_usable_leader or self._stop_deadline_ms is not None:
             self._quorum_warning_ms = now + NO_QUORUM_MS
         elif now >= self._quorum_warning_ms:
@@ -544,7 +574,7 @@ class BaseDriver(Generic[K]):
     def _was_late(self, late_ms: int, now: int) -> None:
         """Record a stall of the node thread, and log a warning if it was long."""
         self.late_ms_max = max(self.late_ms_max, late_ms)
-        self._quorum_warning_ms = now + NO_QUORUM_MS  # the time of the pause does not count
+        self._quorum_warning_ms = now + NO_QUORUM_MS  # a stall does not count as time without a leader
         is_warning_due = late_ms > STALL_WARNING_MS and now - self._late_warned_ms > WARN_EVERY_MS
         if is_warning_due and self._started.is_set():
             self._late_warned_ms = now
@@ -573,7 +603,7 @@ class BaseDriver(Generic[K]):
     def _log(self, events: list[LogEvent]) -> None:
         """Pass the kernel's log events to the Python logger, and keep their text for the status."""
         for event in events:
-            # A path may contain bytes that CBOR rejects.
+            # The status is sent as CBOR, which needs valid UTF-8. A file name in the message may not be valid.
             text = event.message.encode(errors="replace").decode()
             self._recent_log.append((self.clock(), text))
             fields = {f"coordlib_{name}": value for name, value in event.fields.items()}
@@ -583,7 +613,8 @@ class BaseDriver(Generic[K]):
 
 @cache
 def _load_cryptography_once() -> None:
-    # A member's thread must not wait for this lock, because its holder may be waiting for the member to start.
+    # `@cache` lets every call after the first skip the lock `fork.importing`. A member's thread must not wait for that
+    # lock, because the thread that holds it may be waiting for the member to start.
     with fork.importing:
         load_cryptography()
 

@@ -1,14 +1,23 @@
 """
-This node's view of the cluster's members. Each node has one `Membership`, which all of its components read.
+This node's view of which members the cluster has, and where to reach them. All of a node's components read one copy.
 
-The replicated list is `machine.members.MemberRegistry`. A node learns versions of that list from its own machine, from
-the configurations in its log, from its identity file and from other members. Every version is committed, so the newest
-one wins.
+The authoritative list is replicated, in `machine.members.MemberRegistry`. It has a *record* for each member, and its
+*version* rises with each change. At version 0 it has the *founders*, the members that created the cluster. A node
+learns versions from its own state machine, from its log, from the identity file on its disk and from other members.
+Only committed versions are passed around, so the newest one is always right.
 
-A member's own settings determine its address, and `disk_log.peers` describes how the other members follow a change.
+A member is identified by its name and its *disk id*. If it comes back with another disk, it has forgotten its votes and
+its log, and must not be taken for the same member.
 
-Consensus has a separate `Configuration` with the names that count towards quorums, which `member.reconfiguration`
-updates.
+A member's own settings determine its *endpoint*, or network address, so the endpoint in its record may be out of date.
+Up to three endpoints are therefore distinguished for each member (`disk_log.peers` decides when to try another):
+
+* The *listed* endpoint is the one in its record, or if that is empty, in this node's settings.
+* The *dialed* endpoint is the one at which this node is currently trying to reach it.
+* The *answered* endpoint is the one at which it last answered, if that was a new address.
+
+Raft does not read this view. It has its own `Configuration` with the names that count towards quorums, which
+`member.reconfiguration` updates.
 """
 
 from __future__ import annotations
@@ -28,15 +37,17 @@ class Membership:
     The names, endpoints and disks of all members. Until this node discovers a cluster, it lists the configured members.
 
     Attributes:
-        cluster_uuid, founders: The id and founding members of the discovered cluster. The id is b"" until then.
-        version, records: See `MemberRegistry`. A node that has been removed, or not yet added, has no record.
+        cluster_uuid: The id of the cluster, or b"" until this node has discovered it.
+        founders: The name and disk id of each founding member. The disk id is b"" if it is unknown.
+        version: The version of the replicated list that `records` comes from.
+        records: The record of each member, by name. A node that has been removed, or not yet added, has none.
         voters: The names of the voting members.
         disks: The disk id of each member, where known. Only that disk may vote under the member's name.
         endpoints: The address of each member, or "" if it is unknown. This is where the member last answered, or
             failing that, its `listed_endpoint`. It is shown to people and passed on to other nodes.
         dialed: The endpoint at which this node currently tries to reach each member. Unlike `endpoints`, it may keep
             changing while the member is down.
-        revision: Incremented on every change, so that readers can detect changes.
+        revision: A local counter that every change increments, even one of an endpoint, so that readers can detect it.
         on_change: Called after every change, for a reader that cannot wait until it next checks `revision`.
     """
 
@@ -48,11 +59,13 @@ class Membership:
         self.version = 0
         self.revision = 0
         self.on_change: Callable[[], None] = lambda: None
-        self._hints: dict[str, str] = {}  # by name: the endpoints that other members use
-        # The keys include the record's `since`, so that a new member does not inherit the endpoints of an earlier one
-        # with the same name.
+        # By name: endpoints that were passed on to this node, for members that would otherwise have none.
+        self._hints: dict[str, str] = {}
+        # The dialed and the answered endpoints. The keys include `since`, the log index that created the record, so
+        # that a new member does not inherit the endpoints of an earlier one with the same name. The key of an answer
+        # also includes the record's endpoint, so that the answer stops applying once the log has a newer address.
         self._chosen: dict[tuple[str, int], str] = {}  # by (name, since); see `dial`
-        self._answered: dict[tuple[str, int, str], str] = {}  # by (name, since, logged endpoint); see `note_answer`
+        self._answered: dict[tuple[str, int, str], str] = {}  # by (name, since, endpoint); see `note_answer`
         self._set_records(MemberRecord(name) for name in endpoints)
 
     def _set_records(self, records: Iterable[MemberRecord]) -> None:
@@ -65,14 +78,19 @@ class Membership:
         for name, record in self.records.items():
             self.dialed[name] = self._chosen.get((name, record.since)) or self.candidates(name)[0]
             answered = self._answered.get((name, record.since, record.endpoint))
+            # `next_endpoint` is set only while a member is being replaced, and is the address of its replacement.
             self.endpoints[name] = record.next_endpoint or answered or self.listed_endpoint(name)
         if self.node_id in self.records:
-            self.endpoints[self.node_id] = self.dialed[self.node_id]  # its own settings come first
+            self.endpoints[self.node_id] = self.dialed[self.node_id]  # this node knows its own address best
         self.revision += 1
         self.on_change()
 
     def listed_endpoint(self, name: str) -> str:
-        """Return a member's endpoint in the log, or in the settings if it is a founding member that has never moved."""
+        """
+        Return a member's endpoint according to its record, or "" if no endpoint is known.
+
+        The record of a founder that has never moved has no endpoint. The settings are used then, or else a hint.
+        """
         return self.records[name].endpoint or self.configured.get(name) or self._hints.get(name, "")
 
     def candidates(self, name: str) -> list[str]:
@@ -106,7 +124,8 @@ class Membership:
         """
         Return True if a node with this name and disk is a member.
 
-        Until the member list first changes, the name is sufficient, because `Peers.judge` checks the disk.
+        At version 0 the name is sufficient, because the disks of some founders may still be unknown. `Peers.judge`
+        checks the disk in that case.
         """
         if not self.version:
             return name in self.records
@@ -127,23 +146,24 @@ class Membership:
             self.version = version
             self._set_records(records)
         else:
+            # The list is not newer, but at version 0 it may have the disk id of a founder that this node lacks.
             self.learn_disks((record.name, record.disk_id) for record in records)
 
     def replace(self, records: Iterable[MemberRecord]) -> None:
-        """Replace the member list with the one from etcd. Member lists from the log are ignored from now on."""
+        """Take the member list from etcd, for a cluster whose log is there. `learn` has no effect from now on."""
         self.version = 1 << 62  # higher than any version in the log
         self._set_records(records)
 
     def learn_disks(self, disks: Iterable[tuple[str, bytes]]) -> bool:
         """Record the disk ids of founding members, ignoring empty ids. Return True if anything changed."""
         known = self.disks | {name: disk_id for name, disk_id in disks if disk_id and name in self.records}
-        if self.version or known == self.disks:
+        if self.version or known == self.disks:  # after version 0, disk ids come only from the replicated records
             return False
         self._set_records(MemberRecord(name, disk_id=known.get(name, b"")) for name in self.records)
         return True
 
     def learn_endpoints(self, endpoints: Iterable[Sequence[str]]) -> None:
-        """Record the given endpoints for the members that have no known endpoint yet."""
+        """Keep the given (name, endpoint) pairs as hints, for those members that have no known endpoint yet."""
         lacking = {name: endpoint for name, endpoint in endpoints if self.endpoints.get(name) == ""}
         if lacking:
             self._hints |= lacking

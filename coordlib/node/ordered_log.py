@@ -1,11 +1,19 @@
 """
 The interface between a member and its consensus algorithm: an ordered, durable log with a leader.
 
-The member's `ConsensusGroup` applies this log. It knows nothing of votes, disks or followers, so the log can be
-implemented in different ways.
+There are three implementations. `ReplicatedLog` uses Raft and the members' own disks, and `EtcdLog` uses etcd. Until
+there is a cluster, `Formation` stands in as a log without a leader.
 
-`ReplicatedLog` uses Raft and the members' own disks, and `EtcdLog` uses etcd. Until there is a cluster, `Formation`
-stands in as a log without a leader.
+Three parts of a member use the log, each through its own protocol:
+
+* The *group* (`ConsensusGroup`) proposes commands and applies the committed ones. It uses `OrderedLog`, and so knows
+  nothing of votes, disks or followers.
+* The *kernel* (`MemberKernel`) passes the time and the messages of other members to the log, through `MemberLog`.
+* `Leadership` moves the leadership to the most suitable member, through `Consensus`.
+
+Before the leader answers a query, it must *confirm* that it is still the leader, or it might answer from an outdated
+state. It does so by hearing from a quorum, or by relying on its *lease*, a short period in which no other member can be
+elected. A *read* is any object by which the group identifies such a request for confirmation.
 
 To add another log, create it in `MemberKernel._enter_cluster`. The kernel needs a `MemberLog`, of which `Formation` is
 the shortest example, and a matching `Consensus`.
@@ -35,21 +43,23 @@ class OrderedLog(Protocol):
     * A read in `confirmed` arrived while this member was the leader, and the accompanying index covers everything that
       was committed by then.
 
-    The group consumes the contents of `committed`, `confirmed`, `failed` and `restored`.
+    The log delivers its results in `committed`, `confirmed`, `failed` and `restored`, and the group removes them.
 
     Attributes:
         term: The number of the current leadership, or 0 if there has been no leader yet.
         leader: The name of the leader, or "" if it is unknown.
+        is_handing_over: True while this member is transferring its leadership (see `hand_over`).
         last_index: The index of the newest local entry, whether committed or not.
-        received_ms: The monotonic time at which the newest command or snapshot arrived here, or a later time.
+        received_ms: The monotonic time at which the newest command or snapshot arrived here, or a later time. A new
+            leader continues the cluster's clock from it, and a time that is too early would make things expire early.
         snapshot_index: The last index covered by the newest locally saved snapshot.
         snapshot_size_bytes: The size of that snapshot.
-        is_saving_snapshot: True while `save_snapshot` is in progress, or while the log needs no snapshot from this
-            member.
+        is_saving_snapshot: True if the group must not call `save_snapshot` now, either because a snapshot is being
+            saved, or because the log needs none from this member.
         wants_commits: Set by the group when its member needs committed entries immediately, because callers are waiting
             for changes.
         committed: The entries to apply, in order.
-        has_news: Set when the leader or any of the following attributes has changed. The group clears it.
+        has_news: Set when `leader`, `confirmed`, `failed` or `restored` has changed. The group clears it.
         confirmed: Confirmed reads, each with the index that must be applied before it is answered.
         failed: Reads that can no longer be confirmed, because this member has lost the leadership.
         restored: A complete snapshot that must replace the state before anything in `committed` is applied. The entries
@@ -134,7 +144,9 @@ class MemberLog(OrderedLog, Protocol):
 
     def peer_up(self, name: str, *, is_same_run: bool) -> None:
         """
-        Handle a new connection to a member. `is_same_run` is False if it may have restarted since its last message.
+        Handle a new connection to the member `name`.
+
+        `is_same_run` is False if that member's process may have restarted since its last message.
         """
 
     def peer_down(self, name: str) -> None: ...
@@ -147,7 +159,8 @@ class MemberLog(OrderedLog, Protocol):
 
     def status(self) -> dict[str, Any]: ...
 
-    def problems(self) -> list[str]: ...
+    def problems(self) -> list[str]:
+        """Return a message for operators about each current problem of the log."""
 
 
 class Consensus(Protocol):

@@ -1,9 +1,9 @@
 """
 The timers of a node. This module performs no I/O.
 
-Each component of a kernel owns a `Timer`, and sets it whenever it has future work to do. The kernel adds the timers to
-its `TimerScheduler`. Each iteration of the node's event loop then compares the time with a single deadline, and skips
-the components that have neither input nor a timer that is due.
+The logic of a member or a client, its *kernel*, consists of components such as the session. Each component owns a
+`Timer`, and sets it whenever it has future work to do. The kernel adds the timers to its `TimerScheduler`. Each
+iteration of the node's event loop then compares the time with a single deadline, instead of asking every component.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Final
 __all__ = ["NEVER", "Timer", "TimerScheduler"]
 
 NEVER: Final = 1 << 62
+"""A time that no clock reaches, which is the time of a timer that is not set."""
 
 
 class Timer:
@@ -46,8 +47,8 @@ class TimerScheduler:
     Runs the callbacks of the timers that are due. A node has only about a dozen timers, so they are not kept sorted.
 
     Attributes:
-        deadline: No timer is due before this time. If a timer has been postponed, it is possible that none is due at
-            this time either.
+        deadline: No timer is due before this time. Setting a timer to a later time does not move the deadline, so `run`
+            may find that nothing is due yet. It then recomputes the deadline.
     """
 
     def __init__(self) -> None:
@@ -62,6 +63,7 @@ class TimerScheduler:
             timer.set(timer.at)
 
     def remove(self, timers: Mapping[Timer, object]) -> None:
+        """Remove the timers that are the keys of `timers`, which can be the mapping that was passed to `add`."""
         for timer in timers:
             del self._callbacks[timer]
 

@@ -1,9 +1,16 @@
 """
-The client that runs behind every cluster object.
+The client that runs behind every cluster object, and sends the application's requests to the members.
 
-Start reading at `kernel`, which is a complete client without I/O. Within the kernel, `session` sends requests and
-keep-alives, `local_queries` polls one member for changes, and `copies` maintains the local copies of sequential maps.
-The session uses `lock_notices` to learn of granted and broken locks, and `lock_expiries` to enforce their ttls.
-`driver` is the thread that runs the kernel, and `supervisor` is a second thread that keeps this host's member running.
-`lock_listing` is an operation that both the API and the status page run, to list the locks that are held.
+The *kernel* is the client's logic, which performs no I/O. Start reading at `kernel`, which is built from these parts:
+
+* `session` sends requests to the leader, and keep-alives that show that this process is still running. It uses
+  `lock_notices` to learn of granted and broken locks, and `lock_expiries` to enforce their ttls.
+* `local_queries` sends the queries that any member can answer without the leader, such as polls for changes.
+* `copies` maintains this process's copies of sequential maps, which the application reads without a request.
+
+The other modules are outside the kernel:
+
+* `driver` is the thread that runs the kernel and performs its I/O.
+* `supervisor` is a second thread, which keeps this host's member running.
+* `lock_listing` lists the locks that are held, for both the API and the status page.
 """
