@@ -126,7 +126,7 @@ class Table(_Leaves[V]):
         freeze: A function that serialises a value for views, or None if the values are already bytes.
     """
 
-    __slots__ = ("_count", "_owned", "_space", "freeze", "views")
+    __slots__ = ("_count", "_space", "_unshared_ids", "freeze", "views")
 
     # The most keys in one leaf. It is small because the first change to a shared leaf freezes all of its values.
     KEYS_MAX: ClassVar = 32
@@ -137,7 +137,7 @@ class Table(_Leaves[V]):
         self._count = 0
         self._space = space
         # The `id()` of each leaf that was created after the latest view was opened, and so is shared with no view.
-        self._owned: set[int] = set()
+        self._unshared_ids: set[int] = set()
         self.views: tuple[TableView, ...] = ()  # the open views
 
     def __len__(self) -> int:
@@ -156,17 +156,17 @@ class Table(_Leaves[V]):
         number = bisect_right(bounds, key)
         if key not in leaves[number]:
             return None
-        leaf = self._own(number)
+        leaf = self._unshare(number)
         old = leaf.pop(key)
         self._count -= 1
         if len(leaf) < self.KEYS_MAX // 4:
-            self._join(number)
+            self._merge_with_neighbour(number)
         return old
 
     def touch(self, key: bytes) -> None:
         """Prepare for the value of `key` to be modified in place, so that open views keep the old value."""
         bounds, _ = self._index
-        self._own(bisect_right(bounds, key))
+        self._unshare(bisect_right(bounds, key))
 
     def clear(self) -> None:
         """Remove all items without freeing them immediately. Open views are not affected."""
@@ -184,14 +184,14 @@ class Table(_Leaves[V]):
         bounds, leaves = self._index
         view = TableView(self, bounds, leaves.copy())
         self.views = (*self.views, view)
-        self._owned.clear()  # every leaf is now shared with the new view
+        self._unshared_ids.clear()  # every leaf is now shared with the new view
         return view
 
     def _leaf_for(self, key: bytes) -> dict[bytes, V]:
         """Return the writable leaf in which `key` belongs, first splitting it if it is full."""
         bounds, leaves = self._index
         number = bisect_right(bounds, key)
-        leaf = self._own(number) if self.views else leaves[number]
+        leaf = self._unshare(number) if self.views else leaves[number]
         if len(leaf) < self.KEYS_MAX or key in leaf:
             return leaf
         keys = sorted(leaf)
@@ -201,15 +201,15 @@ class Table(_Leaves[V]):
         self._replace(number, number + 1, [lower, upper], [keys[middle]])
         return lower if key < keys[middle] else upper
 
-    def _own(self, number: int) -> dict[bytes, V]:
+    def _unshare(self, number: int) -> dict[bytes, V]:
         """Return leaf `number` for modification, first copying it if it is shared with an open view."""
         _, leaves = self._index
         leaf: dict[bytes, Any] = leaves[number]
-        if not self.views or id(leaf) in self._owned:
+        if not self.views or id(leaf) in self._unshared_ids:
             return leaf
         copy = leaf.copy()
         leaves[number] = copy
-        self._owned.add(id(copy))
+        self._unshared_ids.add(id(copy))
         for view in self.views:
             view.held_bytes += getsizeof(leaf)
         if self.freeze is not None:
@@ -219,12 +219,12 @@ class Table(_Leaves[V]):
                 leaf[key] = self.freeze(value)
         return copy
 
-    def _join(self, number: int) -> None:
+    def _merge_with_neighbour(self, number: int) -> None:
         """Merge a leaf that has become small with a neighbour, if their items fit into a single leaf."""
         _, leaves = self._index
         for left in (number - 1, number):  # the first leaf of the pair: try the left neighbour, and then the right one
             if 0 <= left < len(leaves) - 1 and len(leaves[left]) + len(leaves[left + 1]) <= self.KEYS_MAX:
-                merged = {**self._own(left), **self._own(left + 1)}
+                merged = {**self._unshare(left), **self._unshare(left + 1)}
                 self._replace(left, left + 2, [merged], new_bounds=[])
                 break
 
@@ -235,7 +235,7 @@ class Table(_Leaves[V]):
         leaves = [*leaves[:first], *new, *leaves[end:]]
         self._index = bounds, leaves
         if self.views:
-            self._owned.update(map(id, new))
+            self._unshared_ids.update(map(id, new))
 
 
 class BytesTable(Table[bytes]):
@@ -260,7 +260,7 @@ class BytesTable(Table[bytes]):
         else:
             growth = len(value) - len(old)
             if self.views:
-                self._hold(key, old)
+                self._charge_views(key, old)
         self.size_bytes += growth
         self._space.size_bytes += growth
         leaf[key] = value
@@ -271,7 +271,7 @@ class BytesTable(Table[bytes]):
             size = len(key) + len(old) + ENTRY_OVERHEAD_BYTES
             self.size_bytes -= size
             self._space.size_bytes -= size
-            self._hold(key, old)
+            self._charge_views(key, old)
         return old
 
     def clear(self) -> None:
@@ -279,7 +279,7 @@ class BytesTable(Table[bytes]):
         self._space.size_bytes -= self.size_bytes
         self.size_bytes = 0
 
-    def _hold(self, key: bytes, old: bytes) -> None:
+    def _charge_views(self, key: bytes, old: bytes) -> None:
         """Add the size of a replaced or deleted value to the `held_bytes` of each view that still refers to it."""
         for view in self.views:
             if view.get(key) is old:

@@ -69,7 +69,7 @@ class MonitoringClient:
         self._settings = settings
         self.driver = ClientDriver(settings, wants_session=False)
         self.driver.begin()
-        self._settled_ms = 0  # the time at which `SETTLE_MS` ends, or 0 until `_begin_settling` is called
+        self._settling_end_ms = 0  # the time at which `SETTLE_MS` ends, or 0 until `_begin_settling` is called
 
     def __enter__(self) -> Self:
         try:
@@ -129,7 +129,7 @@ class MonitoringClient:
                 # endpoints at which this client's main driver has reached a member.
                 is_reachable = endpoint in self.driver.names or driver.has_connection(self._timeout_ms / 1000)
                 extra_ms = self._timeout_ms if is_reachable else 0
-                is_late = driver.clock() >= self._settled_ms + extra_ms
+                is_late = driver.clock() >= self._settling_end_ms + extra_ms
                 if statuses := driver.ask_status(self._timeout_ms / 1000):
                     (status,) = statuses.values()
                     return ListedHost(endpoint, status)
@@ -152,8 +152,8 @@ class MonitoringClient:
 
     def _begin_settling(self) -> None:
         """Start the period in which the members have to connect, unless it has already started."""
-        if not self._settled_ms:
-            self._settled_ms = self.driver.clock() + min(SETTLE_MS, self._timeout_ms)
+        if not self._settling_end_ms:
+            self._settling_end_ms = self.driver.clock() + min(SETTLE_MS, self._timeout_ms)
 
     def surveys(self) -> list[Survey]:
         """
@@ -174,7 +174,7 @@ class MonitoringClient:
             survey = self._survey_once(begin_ms)
             # Until the cluster is formed, the statuses do not list its members, so more answers may yet arrive.
             is_complete = survey.newest.get("is_formed") and not survey.silent
-            if is_complete or begin_ms >= self._settled_ms:
+            if is_complete or begin_ms >= self._settling_end_ms:
                 return survey
             time.sleep(0.05)
 

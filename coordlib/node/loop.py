@@ -214,7 +214,7 @@ class BaseDriver(Generic[K]):
     wall_clock: Callable[[], int] = staticmethod(wall_ms)
     _reconnect_ms_max: int  # the longest pause between two attempts to connect; set by each subclass
     _ping_ms = 1000  # the interval at which the transport probes its connections
-    _timers_due_ms = NEVER  # while a flood of input postpones the timers, the time at which they must run anyway
+    _postponed_until_ms = NEVER  # while a flood of input postpones the timers, the time at which they must run anyway
     _busy: str  # the likely cause of a stall, as a phrase for messages; set by each subclass
 
     def __init__(self, name: str, settings: MemberSettings | ClientSettings) -> None:
@@ -246,7 +246,7 @@ class BaseDriver(Generic[K]):
         self._thread: threading.Thread | None = None
         # This lock is acquired once and never released. The thread that gets it is responsible for calling `_end`. That
         # is the node thread, unless `stop` is called before the node thread begins to run.
-        self._beginning = threading.Lock()
+        self._right_to_run = threading.Lock()
         self._started = Flag()  # set when the node first has a leader, or has stopped
         self._stop_deadline_ms: int | None = None  # set when the node is asked to stop
         self._stopped = Flag()
@@ -289,7 +289,7 @@ class BaseDriver(Generic[K]):
         method again has no effect.
         """
         self.begin_stop(timeout_seconds)
-        if self._beginning.acquire(blocking=False):
+        if self._right_to_run.acquire(blocking=False):
             # The node thread has not run yet, and will now exit as soon as it starts, so clean up in its place.
             self._end()
         elif self._thread is not threading.current_thread():  # the node thread cannot wait for itself
@@ -397,14 +397,14 @@ class BaseDriver(Generic[K]):
         elif self._thread is None or not self._thread.is_alive():
             # The caller is a signal handler that has interrupted `begin`. That call cannot start its thread until the
             # handler returns, so the handler would wait in vain for an answer. Start a second node thread instead.
-            # `_beginning` lets only one of the two threads continue.
+            # `_right_to_run` lets only one of the two threads continue.
             self.begin()
 
     # -- the node thread -----------------------------------------------------------------------------------
 
     def _main(self) -> None:
         """Run the node from start to finish. This is the body of the node thread."""
-        if not self._beginning.acquire(blocking=False):
+        if not self._right_to_run.acquire(blocking=False):
             return  # the node has already been stopped, or another thread runs it
         self._thread = threading.current_thread()  # if `_wake_or_begin` has created a second thread, this one has won
         try:
@@ -541,11 +541,11 @@ class BaseDriver(Generic[K]):
         if events:
             links.receive(events, now)
         self._take_input(kernel, now)
-        if len(events) >= POLLED_MAX and now < self._timers_due_ms:
+        if len(events) >= POLLED_MAX and now < self._postponed_until_ms:
             # More input is probably waiting, so postpone the timers until it has been read.
-            self._timers_due_ms = min(self._timers_due_ms, now + POSTPONED_MS_MAX)
+            self._postponed_until_ms = min(self._postponed_until_ms, now + POSTPONED_MS_MAX)
         else:
-            self._timers_due_ms = NEVER
+            self._postponed_until_ms = NEVER
             # Read the clock again, after taking the input. A leader answers reads on its own while its lease lasts.
             # With a time from before those reads arrived, it could rely on a lease that had already expired by then.
             now = self.clock()
