@@ -22,6 +22,8 @@ else:
     _import_once = cache(import_module)
 
     class _Asyncio:
+        """A stand-in for the module, which imports it when one of its attributes is first used."""
+
         def __getattr__(self, name: str) -> object:
             if name.startswith("__"):  # tools such as doctest look for these on all objects of a module
                 raise AttributeError(name)
@@ -32,6 +34,7 @@ else:
 
 def running_loop() -> asyncio.AbstractEventLoop | None:
     """Return the event loop that is running in this thread, if there is one."""
-    # The function is also missing while another thread is in the middle of importing asyncio.
+    # No loop can be running if asyncio has not been imported. `get_loop` is then None, as it also is while another
+    # thread is in the middle of importing asyncio.
     get_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
     return None if get_loop is None else get_loop()

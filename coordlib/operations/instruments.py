@@ -1,8 +1,11 @@
 """
 What coordlib measures for metrics and traces, and the interface of the instruments that record it.
 
-Dashboards rely on the names in `OperationName`, which docs/operate/monitoring.md lists. An operation that is run
-without a name is not measured.
+An *operation* is the implementation of an API call, written as a generator. The API wraps it in `Instruments.measure`,
+which reports its start and its `Result` to each installed `Instrument`.
+
+Dashboards rely on the names in `OperationName`, which docs/operate/monitoring.md lists. An operation that has no
+name there is not measured.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ class Result(NamedTuple):
 
     Attributes:
         failure: A code from a small set, such as an error's `code` or an abort's `reason`, or "" if it has not failed.
-        cause: A description of the failure, without any keys or values.
+        cause: A description of the failure that contains none of the application's keys or values.
         gtid: The id of the transaction that the operation has finished or voted on, if any.
         outcome: For a transaction, "committed", "aborted" or "unknown".
     """

@@ -52,7 +52,12 @@ def start_thread(function: Callable[[], T], name: str) -> Future[T]:
 
 
 def clean_up(work: Work) -> None:
-    """Call `work`, such as a release or a rollback. Do so in the background if the current thread must not wait."""
+    """
+    Call `work`, such as a release or a rollback. Do so in the background if the current thread must not wait.
+
+    The garbage collector can run clean-up code on one of coordlib's own threads, such as the one that talks to the
+    cluster. That thread would deadlock if it waited for an answer from the cluster.
+    """
     if may_wait():
         work()
     else:
@@ -60,7 +65,11 @@ def clean_up(work: Work) -> None:
 
 
 def clean_up_later(work: Work) -> None:
-    """Call `work` in a new daemon thread, outside the caller's transaction and lock blocks, and log any error."""
+    """
+    Call `work` in a new daemon thread, and log any error.
+
+    The thread has an empty context, so `work` runs outside the caller's transaction and lock blocks.
+    """
 
     def run() -> None:
         try:
@@ -79,8 +88,8 @@ class WorkerPool:
     """
     A pool of daemon threads that are started on demand. Work starts in the order in which it was submitted.
 
-    The pool is thread-safe. It is also safe to use from a signal handler, because workers never wait for the pool's
-    lock. A forked child must create its own pool.
+    The pool is thread-safe. It is also safe to use from a signal handler that has interrupted `submit`, because the
+    pool's lock is re-entrant and its threads never wait for that lock. A forked child must create its own pool.
 
     Args:
         name: The name of the pool's threads, which should start with "coordlib-".
@@ -101,13 +110,14 @@ class WorkerPool:
         self._threads_max = threads_max
         self._idle_seconds = idle_seconds
         self._on_error = on_error
-        # None signals that the pool is closed.
+        # None in the queue tells the threads that the pool is closed.
         self._queue: queue.SimpleQueue[Work | None] = queue.SimpleQueue()
         self._lock = threading.RLock()
         self._threads: set[threading.Thread] = set()
-        self._unfinished: list[None] = []  # a counter that needs no lock: `append` and `pop` are atomic
+        # The length of this list is the `backlog`. Unlike an int, it needs no lock, as `append` and `pop` are atomic.
+        self._unfinished: list[None] = []
         self._is_closed = False
-        self._drops_work = False
+        self._drops_work = False  # the pool was closed without `drain`, so queued work is skipped
 
     @property
     def backlog(self) -> int:
@@ -136,7 +146,7 @@ class WorkerPool:
         except BaseException as error:
             if isinstance(error, RuntimeError) and self._threads:
                 return  # no new thread is available, but an existing one will get to the work
-            self._unfinished.pop()
+            self._unfinished.pop()  # `submit` has counted the work, but will not queue it now
             raise
         else:
             self._threads.add(thread)
@@ -181,7 +191,7 @@ class WorkerPool:
                     return None
             else:
                 if work is None:
-                    self._queue.put(None)  # for the next thread
+                    self._queue.put(None)  # put the signal back, so that the next thread exits too
                 return work
 
     def _retire(self) -> bool:
@@ -191,10 +201,11 @@ class WorkerPool:
         Return False if it may be needed for newly submitted work.
         """
         if not self._lock.acquire(blocking=False):
-            return False
+            return False  # `submit` may be running, and counting on this thread
         try:
             thread = threading.current_thread()
-            # A thread is not in the set if `_start_thread` was interrupted. No work counts on such a thread.
+            # Stay if the other threads are too few for the backlog. If `_start_thread` was interrupted, this thread is
+            # not in the set. `submit` has then never counted on it, so it may always exit.
             if thread in self._threads and len(self._threads) <= self.backlog:
                 return False
             self._threads.discard(thread)

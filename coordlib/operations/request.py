@@ -1,13 +1,30 @@
 """
 Requests, the operations that yield them, and the runner that executes operations in a thread.
 
-An *operation* is a generator of steps, which are requests to the cluster, pauses, or application I/O. The same request
-object travels from the caller to the node thread and back::
+An *operation* implements an API call once for both threads and asyncio. It is a generator of *steps*, which are
+requests to the cluster, pauses, or application I/O. A *runner* performs each step, and sends the result back into the
+generator. Requests are carried out by the *node thread*, the background thread of a cluster object that talks to the
+members. The same request object travels from the caller to that thread and back::
 
     operation ──yields──▶ runner ──sets `wake`, submits──▶ node ──sets `reply` or `error`, wakes──▶ runner ──▶ operation
 
-The runners are `run` (in a thread), `start` (in the background) and `tasks.arun` (in asyncio). The simulator has its
-own.
+A *session* is a client's registration with the cluster, which owns its locks and expires unless it is kept alive. A
+*command* changes the replicated state, and is identified by its session and its *sequence* number in that session. A
+*query* only reads. A *call* goes to a service in another application. A *detached* request has no waiting caller.
+
+This module has four parts:
+
+1. `SessionView`, the state of a session that the node thread shares with callers.
+2. `Request`, and the subclasses that the node treats specially:
+
+   * to undo a command or stop waiting: `Withdrawal`, `Expiry` and `Interruption`;
+   * to wait without sending at once: `GrantWait`, `Join`, `QueuedCall` and `PiggybackedCommand`;
+   * to read before later writes: `OrderedQuery`;
+   * to announce a commit early: `Decision`, `EarlyCall` and `ResumedCall`.
+
+3. The steps that are not requests: `Pause`, `Do` and `Together`.
+4. The runners `run` (in a thread) and `start` (in the background). `tasks.arun` is the runner for asyncio, and the
+   simulator has its own.
 """
 
 from __future__ import annotations
@@ -77,8 +94,8 @@ class SessionState(IntEnum):
 
     OPENING = 0
     CONNECTED = 1
-    SUSPENDED = 2
-    LOST = 3
+    SUSPENDED = 2  # the client is out of contact with the leader, but the session may still be alive
+    LOST = 3  # the session has expired, or may have
     CLOSED = 4
     INHERITED = 5  # this is a forked child, and the session belongs to its parent
 
@@ -112,9 +129,10 @@ class SessionView:
     Attributes:
         valid_until_ms: The time, on the node's clock, until which the session is guaranteed to be alive. It never
             decreases.
-        grants: The locks held in this session, by sequence. Any thread may add or remove one, so iterate over a copy.
-        notices: The leader's latest notices about locks, as sequence -> (token, whether it was broken). A notice can
-            arrive before the caller has its grant.
+        grants: The locks held in this session, by the sequence of the command that acquired them. Any thread may add or
+            remove one, so iterate over a copy.
+        notices: What the leader has last announced about each lock request, as sequence -> (fencing token, whether the
+            lock was broken). Notices are stored because one can arrive before the caller has added itself to `grants`.
         commits, aborts: The number of transactions since the last keep-alive, which reports them to the leader.
     """
 
@@ -169,10 +187,12 @@ class Request:
     A command, query or service call that the application sends through its node. An operation may only yield it once.
 
     Args:
-        kind: A RequestKind.
+        kind: A `RequestKind`.
+        body: The encoded command, query or call.
         deadline_ms: The time at which the request times out, on the node's clock.
-        sequence: For a WAIT, the command to wait for. For a LOCAL_QUERY, the log index that must be applied first. For
-            a FLUSH, the number of the write that must be durable, or 0 for none.
+        sequence: Its meaning depends on `kind`. For a WAIT, it is the sequence of the command to wait for. For a
+            LOCAL_QUERY, it is the log index that the member must have applied before it answers. For a FLUSH, it is the
+            number of the write to an eventual map that must be durable, or 0 for none.
         view: The only session in which the request may be sent. By default, a command uses the current session.
         is_detached: If True, no caller waits for the request and it has no deadline. It is retransmitted until it is
             answered or its session expires.
@@ -181,7 +201,7 @@ class Request:
 
     Attributes:
         reply, error: The outcome. The node sets exactly one of them, once.
-        sequence, view: Once a command has been sent, these identify it.
+        sequence, view: For a command, the node sets these when it sends the command, and they then identify it.
         wake: Called when the request completes, in `loop` if that is set and in the node thread otherwise. It is None
             if no caller is waiting.
         is_cancelled: Set by the caller of a CALL when it stops waiting. The node no longer sends such a call.
@@ -235,12 +255,12 @@ class Request:
         self.loop: AbstractEventLoop | None = None
         self.is_cancelled = False
         # Bookkeeping that only the node uses.
-        self.request_id = 0
-        self.attempts = 0
-        self.is_queued = False
+        self.request_id = 0  # matches the reply to the request
+        self.attempts = 0  # how often it has been sent
+        self.is_queued = False  # it is waiting to be sent, or sent again
         self.sent_ms = 0  # when it was first sent
         self.refusals = 0  # attempts that were answered with `Overloaded`
-        self.resend_ms = 0
+        self.resend_ms = 0  # when to send it again if there is no reply
 
     def give_up(self) -> CoordError:
         """
@@ -279,6 +299,8 @@ class Expiry(Withdrawal):
     """
     A request to undo a command at a later time. The node thread runs it, even if the caller no longer exists.
 
+    This enforces the `ttl` of a lock.
+
     The node thread repeatedly calls `hold_until` with the current time to find out when the request is due. If the
     result is not in the future, the command is undone. If the result is FOREVER_MS, the request is discarded.
     """
@@ -312,7 +334,11 @@ class OrderedQuery(Request):
 
 
 class QueuedCall(Request):
-    """A call that may wait behind other calls to the same service, because its caller holds nothing they could need."""
+    """
+    A call that may wait in this process until earlier calls to the same service have been answered.
+
+    Waiting cannot cause a deadlock, because the caller's transaction holds nothing that those calls could need.
+    """
 
     __slots__ = ("service",)
 
@@ -323,9 +349,11 @@ class QueuedCall(Request):
 
 class EarlyCall(Request):
     """
-    A call that travels with a `Decision`, and is delivered only if that decision commits the branch `bqual` of `gtid`.
+    A call that travels with a `Decision`, so that the callee learns of a commit directly from the leader.
 
-    It may not be delivered even then, so it must be followed by a `ResumedCall`. The callee may receive both.
+    `gtid` is the transaction's id, and `bqual` identifies the callee's *branch*, which is its part of the transaction.
+    The leader delivers the call only if the decision commits that branch. The call may be lost even then, so it must be
+    followed by a `ResumedCall`. The callee may receive both.
     """
 
     __slots__ = ("bqual", "gtid")
@@ -337,7 +365,11 @@ class EarlyCall(Request):
 
 
 class ResumedCall(Request):
-    """A call that takes the answer to an `EarlyCall`, and is only sent if no such answer can be expected."""
+    """
+    The follow-up to an `EarlyCall`, which completes with the callee's answer to that call.
+
+    If no such answer can be expected, it is sent as an ordinary call with the same body instead.
+    """
 
     __slots__ = ("early",)
 
@@ -367,15 +399,17 @@ class PiggybackedCommand(Request):
 
 class Interruption(Request):
     """
-    A background request that makes a waiting request return early.
+    A background request that makes another request, `query`, return early. The effect depends on the kind of `query`:
 
-    A local query receives an empty reply. A QUERY or a WAIT completes as if its deadline had passed, even if it is
-    submitted later. A cancelled CALL gives up its place in the queue.
+    * A local query receives an empty reply.
+    * A QUERY or a WAIT completes as if its deadline had passed, even if it is submitted after the interruption.
+    * A cancelled CALL gives up its place in the queue.
     """
 
     __slots__ = ("query",)
 
     def __init__(self, query: Request) -> None:
+        # The kind determines which part of the node receives the interruption. It must be the part that has `query`.
         is_remote = query.kind in (RequestKind.QUERY, RequestKind.WAIT, RequestKind.CALL)
         kind = query.kind if is_remote else RequestKind.LOCAL_QUERY
         super().__init__(kind, b"", is_detached=True, to=query.to)
@@ -475,7 +509,7 @@ def wake_all(requests: Iterable[Request]) -> None:
         wake = request.wake
         if wake is None:
             continue
-        if request.loop is None:
+        if request.loop is None:  # the caller is a thread, not an asyncio task
             wake()
         else:
             by_loop.setdefault(request.loop, []).append(wake)
@@ -504,13 +538,14 @@ class RequestDriver(Protocol):
 
 def run(driver: RequestDriver, operation: OpGen[T]) -> T:
     """Run an operation to completion in the calling thread, and return its result."""
+    # `resume(result)` continues the operation: with `send` after a step has succeeded, or `throw` after it has failed.
     resume: Callable[[Any], Step] = operation.send
     result: Any = None
     while True:
         try:
             while True:  # inside the `try`, so that an interrupt between two steps also reaches the operation
                 step = resume(result)
-                result = None  # if this is an exception, its traceback and this frame would form a cycle
+                result = None  # an exception kept here would form a reference cycle with this frame, via its traceback
                 if isinstance(step, Request) and not step.is_detached:
                     result = _wait(driver, step, _submit(driver, step))
                 else:
@@ -533,7 +568,7 @@ def run(driver: RequestDriver, operation: OpGen[T]) -> T:
 
 def _perform(driver: RequestDriver, step: Step) -> Any:
     """Execute any step other than a request that waits for a reply, and return the step's result."""
-    if isinstance(step, Request):
+    if isinstance(step, Request):  # it is detached, so there is no reply to wait for
         driver.submit(step)
         return b""
     if isinstance(step, Do):
@@ -624,7 +659,7 @@ def start(driver: RequestDriver, operation: OpGen[None]) -> None:
     def resume() -> None:
         nonlocal request
         try:
-            if request is None:
+            if request is None:  # the first call
                 step = next(operation)
             elif request.error is not None:
                 step = operation.throw(request.error)

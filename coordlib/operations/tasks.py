@@ -1,8 +1,14 @@
 """
 The runner that executes operations in asyncio tasks.
 
-An *operation* is a generator of steps, such as requests to the cluster. `request` defines the steps, and has the
-blocking counterpart of this runner.
+An *operation* implements an API call as a generator of *steps*: a `Request` to the cluster, a `Pause`, application I/O
+(`Do`), or several of those at once (`Together`). `arun` awaits each step, and sends its result back into the generator.
+The module `request` defines the steps, and has the blocking counterpart of this runner.
+
+Requests are carried out by the *node thread*, which talks to the members and wakes the task when a request completes. A
+*detached* request is only submitted, and not waited for.
+
+`wait_in_loop` and `in_thread` cross between threads and event loops, one in each direction.
 """
 
 from __future__ import annotations
@@ -44,6 +50,7 @@ async def arun(driver: RequestDriver, operation: OpGen[T]) -> T:
 
     If the task is cancelled, this raises CancelledError, and the operation withdraws its request in the background.
     """
+    # `resume(result)` continues the operation: with `send` after a step has succeeded, or `throw` after it has failed.
     resume: Callable[[Any], Step] = operation.send
     result: Any = None
     while True:
@@ -53,14 +60,14 @@ async def arun(driver: RequestDriver, operation: OpGen[T]) -> T:
             returned: T = stop.value
             return returned
         finally:
-            result = None  # an exception would form a cycle with this frame through its traceback
+            result = None  # an exception kept here would form a reference cycle with this frame, via its traceback
         try:
             if isinstance(step, Request) and not step.is_detached:
                 result = await _submit_and_wait(driver, step)
             else:
                 result = await _perform(driver, step)
             resume = operation.send
-        except GeneratorExit:
+        except GeneratorExit:  # this coroutine is being closed, and may not await anything more
             _abandon(driver, operation)
             raise
         except BaseException as error:
@@ -91,10 +98,12 @@ def in_thread(driver: RequestDriver, operation: OpGen[Any], blocking_seconds: fl
     """
     Return a step that runs all of `operation` without the help of the calling task's event loop.
 
-    It gets a thread with an event loop of its own, so that cancelling the task has the same effect as in `arun`.
+    The operation then makes progress even while other tasks block that loop. It gets a thread with an event loop of its
+    own, so that cancelling the calling task has the same effect as in `arun`.
 
     Args:
-        blocking_seconds: How long to keep other tasks from running while the operation is unfinished.
+        blocking_seconds: How long the calling task blocks its event loop while it waits for the operation. If the
+            operation takes longer, the task awaits the rest, so that other tasks can run.
     """
     return Do(partial(run, driver, operation), partial(_arun_in_thread, driver, operation, blocking_seconds))
 
@@ -103,14 +112,15 @@ async def _arun_in_thread(driver: RequestDriver, operation: OpGen[T], blocking_s
     """Run `operation` as a task in a new thread's event loop, and wait until it has finished, even if cancelled."""
 
     def run_loop() -> None:
-        with closing(loop), suppress(BaseException):  # the task keeps its exception
+        with closing(loop), suppress(BaseException):  # the exception is read from `task` below
             loop.run_until_complete(task)
 
     try:
         loop = asyncio.new_event_loop()
         task = loop.create_task(arun(driver, operation))
         loop_finished = start_thread(run_loop, "coordlib-io")
-    except (OSError, RuntimeError):  # there are no descriptors or threads left, but the operation still has to clean up
+    except (OSError, RuntimeError):
+        # No descriptors or threads are left. Run the operation in this task instead, because it still has to clean up.
         return await arun(driver, operation)
     with suppress(TimeoutError):
         loop_finished.result(blocking_seconds)  # this deliberately blocks the caller's event loop
@@ -147,14 +157,15 @@ def _abandon(driver: RequestDriver, operation: OpGen[Any]) -> None:
 
 async def _perform(driver: RequestDriver, step: Step) -> Any:
     """Execute any step other than a request that waits for a reply, and return the step's result."""
-    if isinstance(step, Request):
+    if isinstance(step, Request):  # it is detached, so there is no reply to wait for
         driver.submit(step)
         return b""
     if isinstance(step, Pause):
         return await asyncio.sleep(step.seconds)
     if isinstance(step, Do):
         if step.arun is not None:
-            return await step.arun()  # in the caller's task, which may own locks
+            return await step.arun()  # not in a new task, because the step may need locks that this task owns
+        # The step has only a blocking implementation, which `_perform_together` runs on a thread.
         (outcome,) = await _perform_together(driver, (step,))
         if isinstance(outcome, Failure):
             raise outcome.error
@@ -176,7 +187,7 @@ async def _submit_and_wait(driver: RequestDriver, request: Request) -> bytes:
         _watches[loop] = watch
     watch.add(request, driver.clock)
     try:
-        if isinstance(request, Join):
+        if isinstance(request, Join):  # it waits for another operation's request, and is not sent itself
             request.add(request)
         else:
             driver.submit(request)
@@ -205,9 +216,10 @@ class _DeadlineWatch:
     __slots__ = ("_is_running", "_requests")
 
     def __init__(self) -> None:
-        # An entry keeps its loop alive, so it must be removed when its task stops waiting.
-        self._requests: dict[Request, Callable[[], int]] = {}  # with the clock of its node
-        self._is_running = False
+        # Each waiting request, with the clock on which its deadline is measured. A request refers to its loop, and
+        # would keep the loop alive in `_watches`, so it must be removed when its task stops waiting.
+        self._requests: dict[Request, Callable[[], int]] = {}
+        self._is_running = False  # a call of `_wake_overdue` is scheduled
 
     def add(self, request: Request, clock: Callable[[], int]) -> None:
         self._requests[request] = clock
@@ -243,6 +255,8 @@ async def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]
     if not steps:
         await asyncio.sleep(0)  # deliver a pending cancellation, as any step would
     tasks = [asyncio.ensure_future(_awaitable_of(driver, step), loop=loop) for step in steps]
+
+    # Wait for all steps. If this task is cancelled, cancel the steps that allow it, and continue to wait.
     interrupt: BaseException | None = None
     pending = set(tasks)
     while pending:
@@ -254,6 +268,8 @@ async def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]
                 if isinstance(step, Request) or step.arun is not None:  # a thread cannot be cancelled
                     task.cancel()
             pending = {task for task in pending if not task.done()}
+
+    # Collect the outcomes. A cancellation or a KeyboardInterrupt is not an outcome, and is raised instead.
     outcomes: list[StepResult] = []
     for task in tasks:
         failure = asyncio.CancelledError() if task.cancelled() else task.exception()
@@ -273,5 +289,6 @@ def _awaitable_of(driver: RequestDriver, step: Request | Do) -> Awaitable[Any]:
         return _submit_and_wait(driver, step)
     if step.arun is not None:
         return step.arun()
-    # The loop's executor has few threads, and all may be waiting for a row or connection that this step would free.
+    # Start a new thread instead of using the loop's executor. The executor has few threads, and all of them may be
+    # waiting for a database row or a connection that this step would free.
     return asyncio.wrap_future(start_thread(step.run, "coordlib-io"))

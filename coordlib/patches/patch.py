@@ -1,9 +1,13 @@
 """
 Declaring and applying patches, and keeping track of those that do not fit.
 
+coordlib replaces a function of another library where no public hook does the job, for example to notice that a Flask
+view has raised. Each replacement is declared, so that it can be documented and checked against the installed library.
+
 A `Patch` replaces one attribute of another library, a `PatchSet` groups the patches that are installed together, and a
 `PrivateName` is an attribute that coordlib only reads. If the installed version of the library does not match one of
-these declarations, that is a *misfit*. It is logged once, and makes `check` raise if the declaration is essential.
+these declarations, that is a *misfit*. It is logged once. If the declaration is *essential*, which means that
+transactions would be unsafe without it, `check` raises from then on.
 """
 
 from __future__ import annotations
@@ -29,12 +33,14 @@ Wrap = Callable[[Function], Function]
 """A function that takes the original function and returns its replacement."""
 
 # Patches apply to the whole process, so this state does too.
-_installed: Final[set[Patch]] = set()
+_installed: Final[set[Patch]] = set()  # the patches that are in effect for the whole process
 _verified: Final[set[Patch]] = set()  # the patches that are known to fit
 _misfits: Final[dict[PrivateName | Patch, str]] = {}  # each with its error message
 
 
 class Library(NamedTuple):
+    """A patched library, as it is named on the reference page and in error messages."""
+
     name: str
     tested_versions: str
 
@@ -45,19 +51,22 @@ PYTHON: Final = Library("Python", "3.11 to 3.15")
 class When(Enum):
     """The moment at which a patch is applied. The values are the terms that the reference page uses."""
 
-    TRANSACTION = "first transaction"
-    REGISTRATION = "registration"
-    BRANCH = "branch"
-    CALLEE = "callee"
-    CALLER = "caller"
-    DEFERRAL = "deferral"
-    CHECK = "check"
+    TRANSACTION = "first transaction"  # when the process sets up a middleware, or begins or joins a transaction
+    REGISTRATION = "registration"  # when a SQLAlchemy engine or a Django database is registered
+    BRANCH = "branch"  # on one connection, while it takes part in a transaction
+    CALLEE = "callee"  # when the process prepares to take part in the transactions of its callers
+    CALLER = "caller"  # when the middleware for an HTTP client is created
+    DEFERRAL = "deferral"  # when the library is named in `defer_until_commit()`
+    CHECK = "check"  # when `testing.report_effects()` is called
 
 
 @dataclass(frozen=True, eq=False)
 class Patch:
     """
     The declaration of one attribute that coordlib replaces in another library.
+
+    `install` and `install_in_subclasses` patch a class or a module permanently. `apply` and `wrap` patch a single
+    object, until `remove` is called. The *owner* is whichever class, module or object has the attribute.
 
     Attributes:
         module: The name of the module that contains the target.
@@ -88,12 +97,12 @@ class Patch:
         """Replace the target with `wrap(original)` in the whole process, if it fits. Later calls have no effect."""
         if self in _installed:
             return
-        with fork.importing:
+        with fork.importing:  # makes forks wait for the import, and keeps two threads from patching at once
             owner = self._find_unpatched_owner()
             if owner is None:
                 return
             original = getattr(owner, self.attribute)
-            if isinstance(original, property):
+            if isinstance(original, property):  # wrap its getter, and keep its setter and deleter
                 setattr(owner, self.attribute, original.getter(wrap(original.__get__)))
             else:
                 setattr(owner, self.attribute, wraps(original)(wrap(original)))
@@ -139,7 +148,7 @@ class Patch:
         return owner
 
     def apply(self, instance: object, replacement: object) -> None:
-        """Replace the attribute on one object, if it fits. Inside a transaction, call `check` before relying on it."""
+        """Replace the attribute on one object, if it fits. A misfit raises nothing here; call `check` for that."""
         if self.fits(instance):
             setattr(instance, self.attribute, replacement)
 
@@ -153,7 +162,7 @@ class Patch:
         vars(instance).pop(self.attribute, None)
 
     def fits(self, owner: object) -> bool:
-        """Return True if `owner` can be patched, and record a misfit otherwise. Only the first success costs time."""
+        """Return True if `owner` can be patched, and record a misfit otherwise. A success is cached."""
         if self in _verified:
             return True
         if not self.require(owner, self.attribute, *self.needs):
@@ -270,16 +279,17 @@ def _takes_exactly(function: Function, count: int) -> bool:
     try:
         signature = inspect.signature(function)
         given = signature.bind(*range(count)).arguments
-    except TypeError:
+    except TypeError:  # the function does not accept this number of arguments
         return False
     except ValueError:  # compiled functions may have no signature
         return True
     remaining = [parameter for name, parameter in signature.parameters.items() if name not in given]
-    return all(parameter.default is parameter.empty for parameter in remaining)  # true of *args and **kwargs
+    # `bind` has succeeded, so each remaining parameter either has a default, or is *args or **kwargs, which are fine.
+    return all(parameter.default is parameter.empty for parameter in remaining)
 
 
 def check() -> None:
     """Raise `ConfigError` if a patch that safety depends on did not fit."""
-    for declared, message in _misfits.copy().items():
+    for declared, message in _misfits.copy().items():  # a copy, because another thread may record a misfit
         if declared.is_essential:
             raise ConfigError(message)

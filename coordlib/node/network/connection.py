@@ -1,4 +1,10 @@
-"""An authenticated connection, and the interfaces through which its messages reach a kernel."""
+"""
+An authenticated connection, and the interfaces through which its messages reach a kernel.
+
+`links` and `acceptor` share these classes. The *kernel* is the logic of a member or a client, and the *transport* owns
+the sockets. A *frame* is what the transport carries, usually an encrypted batch of messages. A *route* is the byte
+string by which the transport identifies a connection that this node has accepted.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +24,7 @@ __all__ = ["Batch", "FaultLog", "MemberListener", "PeerConnection", "PeerListene
 Batch: TypeAlias = Sequence[tuple[int, Any]]
 """The messages of one frame, as (Raft group number, message) pairs."""
 
-Address = TypeVar("Address", int, bytes)
+Address = TypeVar("Address", int, bytes)  # int for a connection that this node has opened, bytes for an accepted one
 
 
 class PeerConnection(Generic[Address]):
@@ -30,7 +36,8 @@ class PeerConnection(Generic[Address]):
     Attributes:
         address: The transport's id of a connection that this node has opened, or the route of one that it has accepted.
         channel: The ciphers, and the identity of the peer.
-        handler: Receives each batch, as `handler(source, messages, now)`. It determines what the peer is allowed to do.
+        handler: Receives each batch, as `handler(source, messages, now)`. The acceptor chooses the handler according
+            to what the peer may do, for example `peer_messages` for a member and `client_messages` for a client.
         source: How the peer is identified to the handler: a member's name, or a route.
         was_used: Set by each frame, so that idle connections can be found.
     """
@@ -48,7 +55,11 @@ class PeerConnection(Generic[Address]):
 
 
 class PeerListener(Protocol):
-    """The interface through which `Links` reports connections and messages to a kernel."""
+    """
+    The interface through which `Links` reports connections and messages to a kernel.
+
+    A *peer* here is a member, and `name` is its name. An `incarnation` is an id that changes whenever it restarts.
+    """
 
     timers: TimerScheduler
 
@@ -58,14 +69,21 @@ class PeerListener(Protocol):
 
 
 class MemberListener(PeerListener, Protocol):
-    """The interface of a member's kernel, which also accepts connections from members and clients."""
+    """
+    The interface of a member's kernel, which also accepts connections from members and clients.
+
+    `node.member.kernel` implements and documents the methods.
+    """
 
     scheduler: WorkScheduler
 
+    # Connecting members. A *stranger* presents itself as a member, but `admits` does not recognise it as one.
     def admits(self, name: str, disk_id: bytes) -> bool: ...
     def watch_membership(self, on_change: Callable[[], None]) -> None: ...
     def stranger_messages(self, name: str, route: bytes, messages: Batch) -> None: ...
     def peer_incarnation(self, name: str, incarnation: int) -> None: ...
+
+    # Connecting clients. `client_attached` returns the route of a client that it has evicted to make room, if any.
     def can_reach(self, source: str | bytes) -> bool: ...
     def client_attached(self, route: bytes, name: str) -> bytes | None: ...
     def client_messages(self, route: bytes, messages: Batch, now: int) -> None: ...

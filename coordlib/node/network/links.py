@@ -1,12 +1,23 @@
 """
 The connections between this node and its peers. This module performs no I/O.
 
-The transport below moves frames, and the kernel above handles messages. `Links.receive` and `Links.send` are the whole
-path between them: they find the `PeerConnection`, decrypt or encrypt, and decode or encode. The rest of this module
-opens connections and keeps them alive, while `acceptor` handles the connections that other nodes open.
+The *transport* below owns the sockets and moves *frames*, which are handshake steps or encrypted batches of messages.
+The *kernel* above is the logic of a member or a client, and handles messages. `Links.receive` and `Links.send` are the
+whole path between them: they find the `PeerConnection`, decrypt (*open*) or encrypt (*seal*), and decode or encode.
 
-A member keeps two connections to every other member, one for control and one for bulk data (snapshots). A client keeps
-one connection to every known member. Malformed input cannot stop the node; it is dropped, counted, and logged once.
+There are two kinds of connection:
+
+* An outgoing connection is one that this node has opened. The transport identifies it by a positive id, and reconnects
+  it automatically. Its state is kept in a `_Dialer`. Most of this module opens such connections and keeps them alive.
+* An incoming connection is one that this node, a member, has accepted. The transport reports it with the id 0 and a
+  *route*, which is a byte string that identifies it. `acceptor` handles its handshake.
+
+Once the transport has connected, the dialer sends a HELLO. The peer's WELCOME completes the *handshake*, which yields a
+`Channel` with fresh keys. The handshake is repeated from time to time to renew those keys (a *rekey*). The transport
+may also have a handshake of its own before that, whose failure it reports as `HandshakeFailed`.
+
+A member opens two connections to every other member, one in each *lane*: control, and bulk data (snapshots). A client
+opens one to every known member. Malformed input cannot stop the node; it is dropped, counted, and logged once.
 """
 
 from __future__ import annotations
@@ -49,6 +60,7 @@ Each HELLO invalidates the previous one, so with a fixed interval a busy member 
 CLIENTS_NAMED_MAX: Final = 20
 """The maximum number of clients that `Links.keys_status` lists."""
 
+# The explanation for the operator of each `HandshakeFailed.reason` on an outgoing connection.
 _HANDSHAKE_TEXTS: Final = {
     "wrong-key": "it ends the connection during the handshake. Either COORDLIB_SECRET or the name of the cluster "
     "differs, a change of secret has revoked our client key, or a proxy answers for a member that is down",
@@ -67,17 +79,18 @@ class _Dialer:
         self.id = id
         self.endpoint = endpoint
         self.lane = lane
-        self.name = name  # the peer's name; a client may only learn it from the handshake
-        self.is_named = bool(name)  # only this member may answer
-        self.initiator = initiator
+        self.name = name  # the peer's name, or "" until a handshake has revealed it
+        self.is_named = bool(name)  # the name was given in advance, so no other member may answer
+        self.initiator = initiator  # our side of the handshake
         self.is_up = False  # the transport is connected
         self.is_established = False  # the handshake is done
         self.hello_ms = 0  # when the last HELLO, which begins a handshake, was sent
         self.hello_wait_ms = HELLO_AGAIN_MS  # how long to wait for its answer
-        self.established_ms = 0
+        self.established_ms = 0  # when the last handshake was completed
 
     @property
     def label(self) -> str:
+        """How the peer is identified in `Links.problems` and in the log."""
         return self.name or self.endpoint
 
 
@@ -90,9 +103,10 @@ class Links:
         wall_clock: Returns the current time in milliseconds since 1970, which determines when client keys expire.
 
     Attributes:
+        faults: The counters and log lines for dropped messages and failed handshakes.
         names: For each endpoint, the name of the peer that last answered there.
         problems: For each peer or endpoint without a connection, an explanation.
-        refusals: The `problems` of the peers that have rejected a handshake since the last one succeeded.
+        refusals: Those `problems` that say that a peer has rejected a handshake. Any successful handshake clears them.
         on_send: A hook that lets the simulator observe the messages sent to each peer.
     """
 
@@ -122,13 +136,17 @@ class Links:
         self._random_bytes = random_bytes
         self._frames_received = 0
         self._frames_sent = 0
-        self._dialers: dict[int, _Dialer] = {}
-        self._dialed: dict[int, PeerConnection[int]] = {}  # by the id of their dialer
-        # The connection on which messages are sent to each peer.
+
+        # The outgoing connections, by the transport's id.
+        self._dialers: dict[int, _Dialer] = {}  # all of them, connected or not
+        self._dialed: dict[int, PeerConnection[int]] = {}  # those that have keys with which to open incoming frames
+        # For each lane, the connection on which messages are sent to a member, by the member's name.
         self._control: dict[str, PeerConnection[int]] = {}
         self._bulk: dict[str, PeerConnection[int]] = {}
-        self._timer = Timer(0)
+        self._timer = Timer(0)  # the first `tick` is due at once
         kernel.timers.add({self._timer: self.tick})
+
+        # The incoming connections.
         member = cast(MemberListener, kernel)  # a client does not listen, so its acceptor never gets a frame
         responder = self.responder_type(keys, identity, random_bytes=random_bytes, wall_clock=wall_clock)
         self._acceptor = Acceptor(
@@ -155,7 +173,7 @@ class Links:
                 ended_routes.append(event.route)
             elif type(event) is HandshakeFailed:
                 self._handshake_failed(event, now)
-            elif event.connection in self._dialers:
+            elif event.connection in self._dialers:  # an outgoing connection has come up or gone down
                 is_up = type(event) is ConnectionUp
                 self._transport_changed(self._dialers[event.connection], is_up, now)
         for route in ended_routes:  # last, because frames of a route may follow the report of its end
@@ -165,12 +183,14 @@ class Links:
         """Handle a frame from the dialer with this `id`, or from the accepted connection at `route` if `id` is 0."""
         self._frames_received += 1
         connection = self._dialed.get(id) if id else self._accepted.get(route)
+        # A frame that was sealed with the connection's current keys starts with the channel's prefix. Any other frame
+        # goes to the code for handshakes.
         if connection is not None and frame.startswith(connection.channel.prefix):
             try:
                 plaintext = connection.channel.open(frame)
                 is_from_client = not id and not connection.channel.peer.is_member
                 if is_from_client and self._acceptor.defers(route, plaintext):
-                    return
+                    return  # the member is busy, and has queued the batch to be decoded later
                 messages = decode_messages(plaintext, is_from_client=is_from_client)
             except ProtocolError as error:
                 if id:
@@ -199,7 +219,7 @@ class Links:
         if connection is not None:
             try:
                 plaintext = encode_messages(messages)
-            except LocalProtocolError:
+            except LocalProtocolError:  # the batch is too large for one frame
                 return self._send_in_halves(partial(self.send, name, is_bulk=is_bulk), messages)
             if self._transport.send(connection.address, connection.channel.seal(plaintext)):
                 self._frames_sent += 1
@@ -218,14 +238,14 @@ class Links:
         if connection is not None:
             try:
                 plaintext = encode_messages(messages)
-            except LocalProtocolError:
+            except LocalProtocolError:  # the batch is too large for one frame
                 return self._send_in_halves(partial(self.reply, route), messages)
             try:
                 if self._transport.reply(route, connection.channel.seal(plaintext)):
                     self._frames_sent += 1
                     return True
             except LocalProtocolError:
-                pass  # the keys are used up, because the client has not renewed them
+                pass  # the keys may seal no more frames, and the client has not renewed them in time
         self.faults.counters["clients_dropped"] += 1
         self._acceptor.drop(route, messages)
         return False
@@ -277,7 +297,8 @@ class Links:
             self.connect(endpoint)
 
     def connect_missing(self, endpoints: dict[str, str]) -> None:
-        """Connect this client to each member in `endpoints` to which it has no connection yet."""
+        """Connect this client to each member in `endpoints` (name -> endpoint) to which it has no connection yet."""
+        # Skip the endpoints that are being dialed, and the names of the members that are connected at any endpoint.
         covered = {dialer.endpoint for dialer in self._dialers.values()} | set(self._control)
         for name, endpoint in endpoints.items():
             if endpoint and name not in covered and endpoint not in covered:
@@ -285,9 +306,10 @@ class Links:
 
     def disconnect_former(self, endpoints: dict[str, str]) -> None:
         """
-        Disconnect this client from members that are not in `endpoints` or have moved.
+        Disconnect this client from members that are not in `endpoints` (name -> endpoint) or have moved.
 
-        Configured endpoints are kept.
+        A member counts as moved only if the connection to its old endpoint is not working. The connections that were
+        opened without a name, which are those to the endpoints in the client's settings, are always kept.
         """
         for dialer in list(self._dialers.values()):
             has_moved = not dialer.is_established and endpoints.get(dialer.name) != dialer.endpoint
@@ -305,7 +327,8 @@ class Links:
     def _transport_changed(self, dialer: _Dialer, is_up: bool, now: int) -> None:
         dialer.is_up = is_up
         if is_up:
-            dialer.initiator.use_epoch(0)  # the peer may have restarted with our newest secret
+            # Offer our newest secret first. Even if the peer lacked it before, it may have restarted with it since.
+            dialer.initiator.use_epoch(0)
             self._restart_handshake(dialer, now)
             return
         was_just_established = dialer.is_established and now - dialer.established_ms < HELLO_AGAIN_MS
@@ -325,7 +348,8 @@ class Links:
         del table[dialer.name]
         if dialer.lane == Lane.CONTROL:
             self._kernel.peer_down(dialer.name)
-            # A client may have a second connection to the member. After a new handshake by `tick`, that one takes over.
+            # A client may have a second, unused connection to the same member. Make `tick` repeat the handshake there,
+            # so that `_finish_handshake` puts that connection in the place of the lost one.
             for other in self._dialers.values():
                 if other.name == dialer.name and other.lane == Lane.CONTROL:
                     other.is_established = False
@@ -346,7 +370,7 @@ class Links:
         self._acceptor.drop_expired(now)
         for dialer in self._dialers.values():
             if not dialer.is_up:
-                continue
+                continue  # the transport is still trying to connect
             if dialer.is_established:
                 dialer.initiator.forget_previous_keys()
                 is_old = dialer.initiator.needs_rekey((now - dialer.established_ms) / 1000)
@@ -369,7 +393,7 @@ class Links:
 
     def _send_hello(self, dialer: _Dialer, now: int, *, is_rekey: bool = False) -> None:
         dialer.hello_ms = now
-        if not is_rekey:
+        if not is_rekey:  # during a rekey, the old keys stay in use until the new ones are ready
             self._dialed.pop(dialer.id, None)
         self._transport.send(dialer.id, dialer.initiator.hello(is_rekey=is_rekey))
 
@@ -381,13 +405,13 @@ class Links:
         except ProtocolError as error:
             self._report_bad_frame(dialer, error, now)
             return
-        if isinstance(result, Opened):
+        if isinstance(result, Opened):  # a late batch, sealed with the keys from before a rekey
             self._kernel.peer_messages(dialer.name, messages, now)
-        elif isinstance(result, Channel):
+        elif isinstance(result, Channel):  # a WELCOME
             self._finish_handshake(dialer, result, now)
-        elif not isinstance(result, Rejected):
+        elif not isinstance(result, Rejected):  # the peer no longer has our connection's keys, and wants a new HELLO
             self._restart_handshake(dialer, now)
-        elif result.retry_epoch_index is not None:
+        elif result.retry_epoch_index is not None:  # rejected, but the peer accepts another of our secrets
             dialer.initiator.use_epoch(result.retry_epoch_index)
             self._restart_handshake(dialer, now)
         else:
@@ -396,11 +420,12 @@ class Links:
             self.faults.report(dialer.label, result.code, result.message, now)
 
     def _finish_handshake(self, dialer: _Dialer, channel: Channel, now: int) -> None:
+        """Start to use the `channel` that a handshake has produced, and report a new peer to the kernel."""
         if not dialer.is_up:
-            self.faults.counters["late-welcome"] += 1  # its connection has been lost since
+            self.faults.counters["late-welcome"] += 1  # the connection was lost after the peer had answered
             return
         name = channel.peer.node
-        was_established = dialer.is_established  # if so, this handshake has only renewed the keys
+        was_established = dialer.is_established  # if true, this handshake has only renewed the keys
         dialer.name = name
         self.names[dialer.endpoint] = name
         dialer.is_established = True
@@ -432,7 +457,7 @@ class Links:
 
     def _handshake_failed(self, event: HandshakeFailed, now: int) -> None:
         """Record and log an explanation for a failed transport-level handshake."""
-        if not event.connection:
+        if not event.connection:  # the id 0 stands for an incoming connection
             self._report_incoming_failure(event, now)
         elif event.connection in self._dialers:
             self._report_outgoing_failure(self._dialers[event.connection], event.reason, now)
@@ -451,7 +476,9 @@ class Links:
         is_first = dialer.label not in self.problems
         self.problems[dialer.label] = text
         if reason == "wrong-key" and is_first:
-            return  # a member that exits during the handshake looks like one with another secret, but only once
+            # A member that exits in the middle of the handshake causes this failure too, but only once. Wait for a
+            # second failure before blaming the secret.
+            return
         self.faults.report(dialer.label, f"handshake-{reason}", text, now)
         if reason in ("wrong-key", "refused-key", "protocol"):
             self.refusals[dialer.label] = text
@@ -474,14 +501,14 @@ class Links:
     def keys_status(self) -> dict[str, list[str]]:
         """Return the progress of a secret rotation: this node's secret ids, and some clients with an older secret."""
         ids = self._keys.epoch_ids
-        older_ids = ids[1:]
+        older_ids = ids[1:]  # the newest secret comes first
         older = [connection for connection in self._accepted.values() if connection.channel.epoch_id in older_ids]
         old_clients: list[str] = []
         for connection in older:
             if len(old_clients) >= CLIENTS_NAMED_MAX:
                 break
             peer = connection.channel.peer
-            # A member may only detect that a client has gone by sending something, so send an empty batch.
+            # A member may not notice that a client has gone until it sends something. Test each with an empty batch.
             if not peer.is_member and self.reply(connection.address, []):
                 old_clients.append(peer.node)
         return {"ids": [id.hex() for id in ids], "old_clients": old_clients}

@@ -3,8 +3,8 @@ How a member shares its time and memory among its clients. This module performs 
 
 Before a member does any work for a client, it asks `WorkScheduler.admits`. Normally the answer is yes, and the work
 runs immediately. Under load the answer is no, and the member calls `defer`, which puts the work in that client's queue.
-The node's loop calls `serve` to run the queues in turn, so that one busy client cannot starve the others. Work that
-does not fit into the queues, or that has waited too long, is refused with `Overloaded`.
+In each iteration of its loop, the member calls `serve` to run the queues in turn, so that one busy client cannot starve
+the others. Work that does not fit into the queues, or that has waited too long, is refused with `Overloaded`.
 
 Work is admitted while three budgets last:
 
@@ -17,7 +17,12 @@ Work is admitted while three budgets last:
 A *notice* is a reply that answers no request. The scheduler sends two kinds: WANTS_RECEIPT, and BUSY, which tells a
 client that its work is queued, so that it neither resends the work nor switches to another member.
 
-Timers and messages between members never wait here, and a keep-alive waits only for its frame to be decoded.
+A *frame* is a batch of messages as it arrives from the network. A client is identified by an `Asker`: either its
+*route*, which is the transport's address of its connection, or, if another member forwards its requests, that member's
+name together with the route there.
+
+Timers and messages between members never wait here. A keep-alive, which renews a client's session, waits only for its
+frame to be decoded.
 """
 
 from __future__ import annotations
@@ -43,7 +48,11 @@ WAIT_MS_MAX: Final = 3000
 """How long work may wait in a queue before it is refused."""
 
 SMALL_BYTES: Final = 512
-"""The approximate overhead of a request. Commands and replies up to this size are limited only by their number."""
+"""
+The approximate memory overhead of a request, which is added to the size of each task in a queue.
+
+It is also the size up to which a command or a reply counts as *small*. Those are limited only by their number.
+"""
 
 SHORT_QUEUE_BYTES: Final = 16 * SMALL_BYTES
 """Queues up to this size are served before the others."""
@@ -55,7 +64,7 @@ RECEIPT_MS_MAX: Final = 10_000
 """How long to wait for a receipt. The transport normally disconnects an unresponsive client sooner."""
 
 DOUBTFUL_RECEIPT_MS_MAX: Final = 1000
-"""How long to wait for a client that is not known to send receipts. It may be running version 0.1, which sends none."""
+"""How long to wait for a receipt from a client that has never sent one. It may run version 0.1, which sends none."""
 
 BUSY_SHARE: Final = 8
 """
@@ -84,6 +93,8 @@ _QueueKey: TypeAlias = tuple[WorkKind, Asker]
 class Slice:
     """
     A period of work, which ends after `duration_ms` or when `size_bytes` have been processed.
+
+    For a slice that is limited only by time, leave `size_bytes` at its default and never subtract from `left_bytes`.
 
     Attributes:
         left_bytes: The number of bytes that may still be processed. The caller subtracts what it processes.
@@ -120,7 +131,7 @@ class _Task(NamedTuple):
 class _Unconfirmed(NamedTuple):
     """Replies for which a receipt has been requested."""
 
-    number: int  # of the receipt that confirms them
+    number: int  # the number of the receipt that will confirm these replies
     size_bytes: int
     sent_ms: int
 
@@ -129,11 +140,14 @@ class WorkScheduler:
     """
     Decides when a member does the work that its clients request.
 
+    The first group of methods manages the queues of work. The second group counts replies (`charge`) until the clients
+    confirm them (`take_receipt`).
+
     Attributes:
-        clock: Returns the monotonic time in ms. Unlike `now`, it advances during an iteration of the loop.
+        clock: Returns the monotonic time in ms. Unlike the `now` arguments, it advances during an iteration of the loop.
         log_has_room: Returns True if a command of the given size may be appended now.
-        notices: The notices to send. The sender removes them, and must send them after the replies that have been
-            passed to `charge`, because a receipt confirms the replies that came before the request for it.
+        notices: The notices to send. The kernel removes them, and must send them after the replies that it has passed
+            to `charge`. Otherwise a client could send a receipt before it has read the replies that this confirms.
         timers: The timers and their callbacks, to be added to the kernel's.
     """
 
@@ -161,7 +175,8 @@ class WorkScheduler:
         self._wake_timer = Timer()
         self._reminder_timer = Timer()
         self.timers: dict[Timer, Callable[[int], None]] = {
-            self._wake_timer: lambda now: None,  # the kernel calls `serve` in every iteration
+            # This timer only has to cause another iteration of the loop, because each iteration calls `serve`.
+            self._wake_timer: lambda now: None,
             self._reminder_timer: self._send_reminders,
         }
 
@@ -173,7 +188,7 @@ class WorkScheduler:
             if size_bytes > SMALL_BYTES:
                 return False  # a large request must not take the room that others have been waiting for
             if (kind, client) in self._queues:
-                return False  # it must not overtake the client's earlier work
+                return False  # the request must not overtake the client's earlier work
         if not self._has_memory(kind, client, size_bytes) or not self._slice.has_room():
             return False
         self._slice.left_bytes -= size_bytes
@@ -186,7 +201,7 @@ class WorkScheduler:
         if kind is WorkKind.COMMAND:
             return self.log_has_room(size_bytes)
         budget_bytes = self._tuning.unconfirmed_size_bytes_max
-        if client in self._unconfirmed:
+        if client in self._unconfirmed:  # the client owes a receipt, so it may use only a share of the budget
             return self._unconfirmed_bytes * BUSY_SHARE < budget_bytes
         return self._unconfirmed_bytes < budget_bytes
 
@@ -215,8 +230,8 @@ class WorkScheduler:
         """
         Queue the decoding of a frame.
 
-        If the queues are full, decode the client's oldest frames immediately, because only decoded requests can be
-        refused.
+        If the queues are full, decode the client's oldest frames immediately. A frame cannot be refused as a whole,
+        because an error has to name the request that it answers.
         """
         key = (WorkKind.FRAME, route)
         now = self.clock()
@@ -225,7 +240,7 @@ class WorkScheduler:
             self._pop(key).run(now)
 
     def finish_frames(self, route: bytes) -> None:
-        """Decode the last frames of a client that has disconnected, because they may contain its answers to calls."""
+        """Decode the last frames of a client that has disconnected, which may answer calls from other clients."""
         key = (WorkKind.FRAME, route)
         now = self.clock()
         while key in self._queues:
@@ -253,16 +268,21 @@ class WorkScheduler:
         """
         Serve the short queues for one slice, and then all queues for another.
 
-        This way, light clients are answered quickly.
+        The first slice ensures that a client with little work is answered quickly, however long the other queues are.
         """
         if self._queues:
             short_queues = [key for key in self._queues if self._queue_bytes[key] <= SHORT_QUEUE_BYTES]
             self._serve_slice(short_queues, now)
             self._serve_slice(self._queues, now)
-        self._slice.renew()
+        self._slice.renew()  # the work that `admits` lets through afterwards gets a slice of its own
 
     def _serve_slice(self, keys: Iterable[_QueueKey], now: int) -> None:
-        """Serve these queues round-robin. A blocked queue keeps its place, so it is the first to get free memory."""
+        """
+        Serve these queues round-robin for one slice.
+
+        A queue that is waiting for memory is left out of the rest of the slice. Only `_pop` moves a queue to the back,
+        so such a queue stays near the front, and gets the memory first when some becomes free.
+        """
         self._slice.renew()
         rotation = deque(keys)
         while rotation and self._slice.has_room():
@@ -278,12 +298,12 @@ class WorkScheduler:
         of the slice.
         """
         began_ms = self.clock()
-        stop_at_bytes = max(0, self._slice.left_bytes - RECEIPT_BYTES)
+        stop_at_bytes = max(0, self._slice.left_bytes - RECEIPT_BYTES)  # `left_bytes` counts down to this value
         has_worked = False
         while key in self._queues and self._can_proceed(key, now):
             has_worked = True
             task = self._pop(key)
-            # A frame runs however late it is, because it may contain a keep-alive.
+            # A frame, which has no `refuse`, runs however late it is, because it may contain a keep-alive.
             if task.refuse is None or now - task.queued_ms < WAIT_MS_MAX:
                 self._slice.left_bytes -= task.size_bytes
                 task.run(now)
@@ -312,7 +332,7 @@ class WorkScheduler:
         return task
 
     def end_turn(self, now: int) -> None:
-        """Prepare for the next iteration of the node's loop, and request it at once if waiting work can continue."""
+        """Prepare for the next iteration of the node's loop, and have it begin at once if queued work can run."""
         self._slice.renew()
         if self._queues and any(self._can_proceed(key, now) for key in self._queues):
             self._wake_timer.set(now)
@@ -322,7 +342,7 @@ class WorkScheduler:
         for kind in WorkKind:
             self._queues.pop((kind, route), None)
             self._kind_bytes[kind] -= self._queue_bytes.pop((kind, route), 0)
-        self._confirm_up_to(route, self._last_receipt)
+        self._confirm_up_to(route, self._last_receipt)  # as if the client had confirmed everything
         self._known_to_confirm.discard(route)
 
     # -- replies -------------------------------------------------------------------------------------------
@@ -335,6 +355,8 @@ class WorkScheduler:
         self._slice.left_bytes -= size_bytes
         self._reminder_timer.no_later_than(now + BUSY_MS)
         recent_bytes = self._recent_bytes.pop(client, 0) + size_bytes
+        # If the budget is very small, ask for a receipt sooner, so that the uncounted bytes stay below a client's share
+        # of it.
         if recent_bytes < min(RECEIPT_BYTES, self._tuning.unconfirmed_size_bytes_max // BUSY_SHARE):
             self._recent_bytes[client] = recent_bytes
             return
@@ -347,7 +369,8 @@ class WorkScheduler:
         """
         Return True if a call may be relayed to the client `callee`, and if so, count it like a reply.
 
-        The call is refused if the callee owes a receipt and half of the memory budget is in use.
+        A *call* is a message from one application to another. It occupies the transport's buffers just as a reply does,
+        so it is refused if the callee owes a receipt and half of the memory budget is in use.
         """
         if callee in self._unconfirmed and 2 * self._unconfirmed_bytes >= self._tuning.unconfirmed_size_bytes_max:
             return False
@@ -355,12 +378,12 @@ class WorkScheduler:
         return True
 
     def _request_receipt(self, client: Asker) -> None:
-        body = cbor.encode((0, self._node_id, self._last_receipt))  # see `ReplyStatus.WANTS_RECEIPT`
+        body = cbor.encode((0, self._node_id, self._last_receipt))  # the body of every notice starts with 0
         self.notices.append((client, Reply(NOTICE_ID, ReplyStatus.WANTS_RECEIPT, body)))
 
     def take_receipt(self, client: Asker, number: int) -> None:
         """Stop counting the replies that `client` received before the request for the receipt `number`."""
-        if isinstance(client, bytes):  # it is connected to this member, and not forwarded by another one
+        if isinstance(client, bytes):  # a route, so the client is connected directly to this member
             self._known_to_confirm.add(client)
         self._confirm_up_to(client, number)
 
@@ -373,6 +396,7 @@ class WorkScheduler:
 
     def _send_reminders(self, now: int) -> None:
         """Send the periodic notices. This runs every `BUSY_MS` for as long as work or receipts are outstanding."""
+        # Start counting again, so that a client that receives only a trickle of replies is never asked for a receipt.
         self._recent_bytes.clear()
         waiting_clients = dict.fromkeys(client for _, client in self._queues)
         for client in waiting_clients:
@@ -386,6 +410,6 @@ class WorkScheduler:
         """Stop waiting for the client's receipts that are long overdue, and ask again for those that are only late."""
         timeout_ms = RECEIPT_MS_MAX if client in self._known_to_confirm else DOUBTFUL_RECEIPT_MS_MAX
         while replies and now - replies[0].sent_ms >= timeout_ms:
-            self._confirm_up_to(client, replies[0].number)  # this removes it from `replies`
+            self._confirm_up_to(client, replies[0].number)  # this removes `replies[0]`
         if replies and now - replies[-1].sent_ms >= BUSY_MS:
             self._request_receipt(client)

@@ -1,4 +1,9 @@
-"""The limit on the requests that a client has in flight. This module performs no I/O."""
+"""
+The limit on the requests that a client has in flight, which means sent but not answered yet.
+
+The limit keeps a burst of requests from overloading their receiver. A client has one `Window` for its commands, one for
+its queries, and one for its queued calls to each service of another process. This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,7 @@ class Window:
     """
     Limits the number and total size of the requests in flight. Further requests wait in order of arrival.
 
-    A request that exceeds the size limit on its own is admitted when the window is empty.
+    A request that exceeds the size limit on its own is admitted when no other request is in flight.
 
     Attributes:
         waiting: The requests that have not been admitted yet, as an ordered set.
@@ -22,8 +27,8 @@ class Window:
     def __init__(self, count_max: int, size_bytes_max: int) -> None:
         self.waiting: OrderedDict[Request, None] = OrderedDict()
         self._count_max = count_max
-        self._free_bytes = size_bytes_max
-        self._sizes: dict[Request, int] = {}  # of the admitted requests
+        self._free_bytes = size_bytes_max  # negative while an oversized request is in flight
+        self._sizes: dict[Request, int] = {}  # the size in bytes of each admitted request
 
     @property
     def is_empty(self) -> bool:
@@ -56,6 +61,6 @@ class Window:
         return True
 
     def leave(self, request: Request) -> None:
-        """Remove a request, whether it was admitted or is waiting."""
+        """Remove a request, whether it was admitted or is waiting. Call `admit_next` to use the freed room."""
         self._free_bytes += self._sizes.pop(request, 0)
         self.waiting.pop(request, None)

@@ -1,7 +1,13 @@
 """
 The processes and threads in which members run, and the supervisors that start them.
 
-Start reading at `host_supervisor`: the cluster objects on a host start one `server`, and share it through its
-`directory`. `memory_supervisor` runs the member behind `local()`. `restore` builds a data directory from a backup, and
-`move` migrates a stopped cluster to or from etcd.
+All cluster objects on a host share one member. Each of them has a *supervisor*, a thread that starts the member if it
+is not running.
+
+* `host_supervisor` is that supervisor. Start reading there.
+* `server` runs the member, usually in a process of its own, and decides when it stops.
+* `directory` has the files through which the supervisors and the server coordinate.
+* `memory_supervisor` runs the in-memory member behind `local()`.
+* `restore` and `move` are offline tools. The first builds a data directory from a backup, and the second migrates a
+  stopped cluster to or from etcd.
 """

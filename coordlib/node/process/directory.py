@@ -1,19 +1,28 @@
 """
 The files through which the processes on a host share one member.
 
+A host may run many application processes, each with its own cluster objects, but only one member. These files tell
+whether the member is running, who needs it, and with which settings it should run. `host_supervisor` uses them to start
+the member, and `server` to decide when it stops.
+
 Each cluster object that needs the member *attaches* to it with a *version*: a fingerprint of the code and settings that
-it expects the member to have. The member runs with the version that `wanted` chooses among the attached ones.
+it expects the member to have. Several versions can be attached at once, for example during a deployment. The member
+runs with the one that `wanted` chooses. A *run* is one life of the member, from its start to its exit.
 
-The files are kept in the member's `data_dir`, or in a private runtime directory if the log is in etcd::
+The files are kept in the member's `data_dir`, or in a private, temporary *runtime directory* if the log is in etcd::
 
-    lock             locked by the process that is running the member, or is about to start it
+    lock             the *directory lock*, held by the process that is running the member or is about to start it
     socket           where the member listens for clients on this host
     member.json      the `Run` record of the current or most recent member
-    turns            the attachments lock, held briefly by a process that reads or changes the attachments
+    turns            the *attachments lock*, held briefly by a process that reads or changes the attachments
     attached-<name>  one per `MemberVersion`; its cluster objects hold shared locks on it until they close or their
                      process exits
 
-Invariant: a member runs only while its process holds the lock. The other files only determine when it starts and stops.
+The operating system releases the locks of a process that dies. An `attached-*` file is therefore in use exactly if an
+attempt to lock it exclusively fails.
+
+Invariant: a member runs only while its process holds the directory lock. The other files only determine when it starts
+and stops.
 """
 
 from __future__ import annotations
@@ -53,7 +62,8 @@ LOCK_WAIT_SECONDS_MAX: Final = 1.0  # see `MemberDirectory._locking_attachments`
 # These settings affect only clients, so they are no part of a `MemberVersion`.
 _CLIENT_TIMES: Final = ("session_ttl_ms", "request_timeout_ms", "start_timeout_ms", "transaction_timeout_ms")
 
-# The values of `MemberVersion.claim`. A container that arrives after one with at least the same claim gets one less.
+# The values of `MemberVersion.claim`, depending on whether a container owns the member's address. A container that
+# arrives after one with at least the same claim gets one less, so the full ranking is 3, 2, 1, 0.
 _CLAIM_WITH_ADDRESS: Final = 3
 _CLAIM_WITHOUT_ADDRESS: Final = 1
 
@@ -63,7 +73,7 @@ class MemberVersion:
     """
     A fingerprint of the code, settings and secrets that a cluster object expects this host's member to run with.
 
-    Cluster objects with equal versions can share a member.
+    Cluster objects with equal versions can share a member. Only the first three attributes count for equality.
 
     Attributes:
         digests: Hashes of the code, of the process's network, and of each setting that affects the member.
@@ -71,8 +81,8 @@ class MemberVersion:
         is_pinned: True if the version belongs to `coordlib serve`, whose member is never replaced by a cluster object.
         made_ms: When the first cluster object with this version was created, on the host's monotonic clock.
         has_failed: True if a member failed to start with this version.
-        claim: A rank for how likely the other members are to reach a member in this version's network. See
-            `MemberDirectory.version_for`.
+        claim: Matters only if containers with separate networks share the directory. The higher it is, the more likely
+            the other members are to reach a member in this version's container. See `MemberDirectory.version_for`.
     """
 
     digests: dict[str, str]
@@ -84,11 +94,14 @@ class MemberVersion:
 
     @classmethod
     def of(cls, settings: MemberSettings, made_ms: int, *, is_pinned: bool = False) -> MemberVersion:
+        """Return the version of this process's code with `settings`. Its `claim` is left at 0."""
         values = asdict(settings)
         values.update(values.pop("timing"))
         values.update(values.pop("tuning"))
         values["code"] = _code_digest()
         values["network"] = system.identify_network()
+        # The secrets are represented by `key_ids` instead. `is_restart` differs from one start to the next, and the two
+        # paths only say where this directory is.
         for name in ("secrets", "is_restart", "data_dir", "runtime_dir", *_CLIENT_TIMES):
             del values[name]
         keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster)
@@ -99,6 +112,7 @@ class MemberVersion:
 
     @fork.cached_property
     def name(self) -> str:
+        """The part of the version's file name after `ATTACHED_PREFIX`. Equal versions have the same name."""
         return _digest([self.digests, self.key_ids, self.is_pinned])
 
     def shares_network(self, other: MemberVersion) -> bool:
@@ -116,8 +130,8 @@ def wanted(attached: Sequence[MemberVersion]) -> MemberVersion | None:
     """
     Choose which of the versions requested by this host's cluster objects the member should run with.
 
-    Only the versions with the highest `claim` are considered. Among them, the version of `coordlib serve` wins, and
-    otherwise the newest one does. Return None if `attached` is empty.
+    Only the versions with the highest `claim` are considered. Among them, the pinned version of `coordlib serve` wins,
+    and otherwise the newest one does. Return None if `attached` is empty.
 
     A version is skipped if it shares no secret with an older one, because its secret may be wrong and the member would
     then lock out the older cluster objects. A version that has failed to start is chosen only if there is no
@@ -167,12 +181,13 @@ class Run:
     The record of one run of a member process, from start to exit. Only the holder of the directory lock writes it.
 
     Attributes:
+        version: The version that the member runs with, or None in the empty record that stands for no known run.
         is_running: True until the member records its own exit. If this is True but the lock is free, the member was
             killed.
         problem: Why the member stopped, or "" if it was asked to stop.
         is_final: True if a restart would not help, or could do harm.
-        reported: The last problem that a cluster object logged.
-        next_ms: The earliest time at which the next run may start.
+        reported: The last problem that a cluster object logged, so that the other processes do not log it again.
+        next_ms: The earliest time, on the host's monotonic clock, at which the next run may start if this one fails.
         failures: The number of consecutive failed runs before this one.
     """
 
@@ -189,6 +204,8 @@ class MemberDirectory:
     """
     The directory through which the processes on a host share a member. The module docstring lists its files.
 
+    The methods come in three groups: the directory and its lock, the `Run` record, and the attachments.
+
     All methods may block on the disk, and raise OSError unless documented otherwise.
     """
 
@@ -197,7 +214,7 @@ class MemberDirectory:
         self.path = settings.directory
         self._settings = settings
         _, self._shard_count = place_of(settings.group)
-        # With shards, each has a directory of its own inside this one.
+        # A cluster with shards has a member for each shard. `path` is then the shard's subdirectory of `_top`.
         self._top = os.path.dirname(self.path) if self._shard_count > 1 else self.path
 
     def make(self) -> None:
@@ -209,7 +226,7 @@ class MemberDirectory:
         """
         settings = self._settings
         files = PosixFileSystem()
-        if settings.data_dir is None:
+        if settings.data_dir is None:  # the log is in etcd, so this is a runtime directory
             os.makedirs(self.path, 0o700, exist_ok=True)
             if not ownership.is_private(self.path):
                 raise StartError(f"{self.path} is not a private directory of this user: remove it, or set TMPDIR")
@@ -219,7 +236,8 @@ class MemberDirectory:
         count = self._shard_count
         top = self._top
         check_shards(top, count)
-        # Create them all, because `mark_shard` writes into another shard's directory.
+        # Create the directories of all shards, because a starting member records its shard in another shard's directory
+        # (see `mark_shard`).
         for index in range(count):
             files.make_directory(directory_of(top, index, count))
         if self.has_identity():
@@ -240,6 +258,7 @@ class MemberDirectory:
         """
         version = MemberVersion.of(self._settings, made_ms, is_pinned=is_pinned)
         attached = self.attached()
+        # Processes in the same network are equally reachable, so they all have the same claim.
         if neighbours := [other for other in attached if other.shares_network(version)]:
             return replace(version, claim=max(other.claim for other in neighbours))
         host = host_of(self._settings.endpoint)
@@ -257,6 +276,7 @@ class MemberDirectory:
             return 0
 
     def has_identity(self) -> bool:
+        """Return True if the directory has an identity file, which a member writes when it first opens it."""
         return os.path.exists(f"{self.path}/{IDENTITY_NAME}")
 
     def try_lock(self) -> PosixLock | None:
@@ -264,7 +284,7 @@ class MemberDirectory:
         lock = self._open(LOCK_NAME)
         if system.try_lock(lock.fileno()):
             return lock
-        lock.hand_over()
+        lock.hand_over()  # only closes the descriptor
         return None
 
     def has_lock(self, lock: PosixLock, version: MemberVersion | None = None) -> bool:
@@ -298,7 +318,7 @@ class MemberDirectory:
                 if not self._attached():
                     shutil.rmtree(self.path, ignore_errors=True)
 
-    # -- the run
+    # -- the record of the member's run
 
     def read_run(self) -> Run:
         """
@@ -337,6 +357,8 @@ class MemberDirectory:
         """
         with self._locking_attachments():
             lock = self._open(ATTACHED_PREFIX + version.name)
+            # The exclusive lock is available only if no other cluster object holds a shared one. The first object
+            # describes the version in the file, and then converts its lock to a shared one.
             is_first = system.try_lock(lock.fileno())
             if is_first:
                 _overwrite(lock.fileno(), asdict(version))
@@ -358,6 +380,7 @@ class MemberDirectory:
         return not attached
 
     def mark_failed(self, version: MemberVersion) -> None:
+        """Record that a member could not start with `version`, so that `wanted` prefers any other version."""
         with self._locking_attachments(), open(f"{self.path}/{ATTACHED_PREFIX}{version.name}", "r+b") as file:
             _overwrite(file.fileno(), asdict(replace(version, has_failed=True)))
 
@@ -376,9 +399,10 @@ class MemberDirectory:
 
     def mark_standby(self) -> PosixLock:
         """
-        Record that a command keeps the member running in place of an application, until the returned lock is released.
+        Record that `coordlib locks run`, rather than an application, keeps the member running.
 
-        The mark is a shared lock on `data_dir` itself. Other users can forge it, so nothing may wait for it.
+        The mark is a shared lock on the directory itself, and lasts until the returned lock is released. Any user who
+        can read the directory can lock it too, so no code may wait for this lock.
         """
         with self._locking_attachments():
             mark = self._open(".", os.O_RDONLY)
@@ -386,14 +410,19 @@ class MemberDirectory:
         return mark
 
     def is_vacant(self) -> bool:
-        """Return True if no process keeps the member running, or a command does so with our code and settings."""
+        """
+        Return True if `coordlib locks run` may take charge of the member without disturbing an application.
+
+        That is the case if nothing is attached. It is also the case if the only attached version is our own, and
+        another such command has called `mark_standby`.
+        """
         with self._locking_attachments():
             attached = self._attached()
             if self._settings.data_dir is None or attached != [MemberVersion.of(self._settings, made_ms=0)]:
                 return not attached
             mark = self._open(".", os.O_RDONLY)
             try:
-                return not system.try_lock(mark.fileno())  # it is locked by `mark_standby`
+                return not system.try_lock(mark.fileno())  # locking fails if `mark_standby` holds its shared lock
             finally:
                 mark.release()
 
@@ -413,13 +442,14 @@ class MemberDirectory:
         return [name for name in os.listdir(self.path) if name.startswith(ATTACHED_PREFIX)]
 
     def _attached(self) -> list[MemberVersion]:
+        """Return the versions whose files are in use. The caller must hold the attachments lock."""
         versions = []
         for name in self._attached_names():
             lock = self._open(name, os.O_RDONLY)
             try:
                 is_in_use = not system.try_lock(lock.fileno())
                 if is_in_use:
-                    content = os.pread(lock.fileno(), 1 << 16, 0)
+                    content = os.pread(lock.fileno(), 1 << 16, 0)  # far more than the size of the file
                     versions.append(MemberVersion(**_decode(content)))
             except (ValueError, TypeError):
                 pass  # the file is damaged, or the first process to attach could not write it
@@ -436,8 +466,8 @@ class MemberDirectory:
         cluster object using the member. If the inter-process lock is not free within `LOCK_WAIT_SECONDS_MAX`, the block
         runs without it, so that a suspended process cannot stall the others.
         """
-        # Avoid locking `data_dir` itself, because any user who can read a directory can lock it. A runtime directory is
-        # private, and is removed while this lock is held.
+        # A `data_dir` has a file for this lock, because any user who can read a directory could lock the directory
+        # itself. A runtime directory is locked directly, because it is private, and is removed under this lock.
         lock = self._open(".", os.O_RDONLY) if self._settings.data_dir is None else self._open(ATTACHMENTS_LOCK_NAME)
         try:
             deadline = time.monotonic() + LOCK_WAIT_SECONDS_MAX
@@ -482,7 +512,7 @@ def _owners(data_dir: str) -> set[int]:
         with contextlib.suppress(OSError):
             try:
                 owners.add(os.stat(f"{directory}/{IDENTITY_NAME}").st_uid)
-            except PermissionError:
+            except PermissionError:  # this user cannot look inside, so go by the owner of the directory
                 owners.add(os.stat(directory).st_uid)
     return owners
 

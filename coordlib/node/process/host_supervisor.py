@@ -1,19 +1,29 @@
 """
-The supervisor of a member that is shared by all processes on a host. See `node.client.supervisor`.
+The supervisor of a member that is shared by all processes on a host.
 
-The supervisors on a host coordinate through the member's `directory`. The first one to find the lock free reports why
-the previous member stopped, and starts the next one (see `server`):
+Each started cluster object has a *supervisor*, whose job is to keep this host's member running. The base class in
+`node.client.supervisor` has a thread that calls `_check_member` periodically, and `_release_member` at the end.
 
-* immediately after a normal exit, provided that its own version is the wanted one;
+The supervisors on a host coordinate through the files in the member's directory (see `MemberDirectory`):
+
+* Each one *attaches* there with its *version*, a fingerprint of its cluster object's code and settings. If the attached
+  versions differ, `wanted` chooses the one that the member should run with.
+* A running member holds the *directory lock*, so a free lock means that no member is running.
+* The `Run` record says how the last member ended, and when the next one may start.
+
+The first supervisor to find the lock free logs why the previous member stopped. A supervisor with the wanted version
+then starts the next one (see `server`):
+
+* immediately after a normal exit;
 * with backoff after kill -9, a failed write, or a port that was in use;
-* never after corruption, removal from the cluster, or a violated invariant.
+* never after corruption, removal from the cluster, or a violated invariant. Such a failure is *final*.
 
-A version is a fingerprint of a cluster object's code and settings (see `MemberVersion`). Only the first cluster object
-with a given version ignores a backoff or a permanent failure, because its arrival means that the application has been
-restarted.
+A *newcomer* is a supervisor that has attached while no other one with its version was attached. Its arrival means that
+the application has been restarted, perhaps because the operator has fixed the problem. It therefore ignores a backoff
+and even a final failure, and tries once to start the member.
 
-Invariant: once a cluster object has seen its member in a cluster, it never starts a member that could form another
-cluster.
+Invariant: once a cluster object has seen its member in a cluster (`has_run`), it never starts a member that could form
+another cluster.
 """
 
 from __future__ import annotations
@@ -62,7 +72,13 @@ class HostSupervisor(Supervisor):
     """
     Starts, watches and restarts the member that the processes on this host share.
 
+    The base class provides `problem` and `final_problem`, which explain why the member is down, and `settled`, which
+    lets the cluster object's `start()` stop waiting for the member. `_fail_start` makes `start()` raise an error, and
+    does nothing once `settled` is set.
+
     Args:
+        has_run: True if this cluster object has seen its member in a cluster before, here or in the parent process.
+        is_inherited: True if this supervisor continues the work of the parent process after a fork.
         made_ms: When the cluster object was created. The member runs with the settings of the newest cluster objects.
         make_server: A factory for a `Server` that runs the member on a thread, or None to run it in a separate process.
     """
@@ -81,18 +97,31 @@ class HostSupervisor(Supervisor):
         self._made_ms = made_ms
         self._is_inherited = is_inherited
         self._make_server = make_server
-        self._version: MemberVersion
+
+        # This cluster object's place in the directory.
+        self._version: MemberVersion  # set by the first `_attach`
         self._attachment: PosixLock | None = None  # the lock that marks this cluster object as a user of the member
-        self._is_first = False  # the first with its version, until it starts or finds a member
+        self._is_first = False  # this supervisor is a newcomer, and has neither started nor found a member yet
+        self._has_compared = False  # `_compare_versions` has reached a conclusion, or is not needed
+
+        # The member, if this supervisor has started it. At most one of the first two is set.
         self._server: Server | None = None  # a member running on a thread of this process
-        self._process: _Process | None = None  # a member process started by this supervisor
-        self._error: CoordError | None = None  # the error that stopped `_server` or `_process`
-        self._not_before_ms = 0  # a backoff that could not be recorded in the directory
-        self._listening: object = None  # identifies the socket that the client was last told to use
-        self._reported = ""  # the last problem that could not be recorded in the directory
-        self._has_compared = False  # `_compare_versions` has reached a final result, or is not needed
+        self._process: _Process | None = None  # a member running in a separate process
+        self._error: CoordError | None = None  # the error that stopped it, until `_restart_if_stopped` handles that
+
+        # Private substitutes for the shared `Run` record, which cannot be written on a failing disk, for example.
+        self._not_before_ms = 0  # this supervisor starts no member before this time
+        self._reported = ""  # a problem that this supervisor has logged, and must not log again
+
+        self._listening: object = None  # the result of `_identify_listener` when the client last reconnected
 
     def _check_member(self, now: int) -> bool:
+        """
+        Attach to the directory if necessary, and start the member if it is not running and a start is due.
+
+        Return False if a member that answers cannot be relied on yet, because this supervisor is backing off after an
+        error, or because the member does not run with the wanted version yet.
+        """
         try:
             if self._attachment is None and self._is_guest():
                 self._reconnect_if_replaced()
@@ -128,6 +157,8 @@ class HostSupervisor(Supervisor):
         if not problem:
             return False
         self.problem = problem
+        # Only a `start()` that is still waiting can fail. A guest that is past its start relies on the owner's
+        # processes to restart the member.
         is_starting = not self._is_inherited and not self.settled.is_set()
         if is_starting and not self._directory.read_run().is_running:
             raise StartError(problem)
@@ -139,7 +170,9 @@ class HostSupervisor(Supervisor):
         if self._attachment is not None and self._directory.has_lock(self._attachment, self._version):
             return
         if self.has_run and self._settings.data_dir is not None:
-            os.makedirs(self._directory.path, 0o700, exist_ok=True)  # so that new workers see it was emptied
+            # If the directory has been deleted, recreate it, so that the `Run` record can tell new workers that it has
+            # lost its data.
+            os.makedirs(self._directory.path, 0o700, exist_ok=True)
         else:
             self._directory.make()
         is_new = self._attachment is None
@@ -150,12 +183,13 @@ class HostSupervisor(Supervisor):
         is_continuing = self.has_run and (self._is_inherited or not is_new)
         self._is_first = is_first and not is_continuing
         if not self._is_first:
-            self._has_compared = self.has_run
-            self.settled.set()  # the local member is only the nearest route, so don't wait for it
+            self._has_compared = self.has_run  # a cluster object that has seen its member has compared already
+            # Only a newcomer's `start()` waits for this host's member. Any other can use whichever member answers.
+            self.settled.set()
 
     def _check_member_exit(self) -> None:
         """Check whether the member that this supervisor started has exited, and record its error if so."""
-        is_recorded = True
+        is_recorded = True  # whether the member has written its error into the `Run` record
         if self._process is not None and self._process.has_ended():
             self._error = self._process.error
             is_recorded = self._process.is_recorded
@@ -163,7 +197,7 @@ class HostSupervisor(Supervisor):
         elif self._server is not None and self._server.should_stop():
             self._error, is_recorded = self._finish_server(self._server)
             if isinstance(self._error, StorageFailed):
-                # A write has failed in this process, so it must not open the directory again.
+                # A write has failed in this process, so this process must never open the storage again.
                 self._not_before_ms = _NEVER_MS
                 self._report_here(f'{self._error}. With isolation="thread", restart this process', is_final=True)
                 self._fail_start(self._error)
@@ -171,6 +205,7 @@ class HostSupervisor(Supervisor):
             self._report_here(str(self._error))
 
     def _finish_server(self, server: Server) -> tuple[CoordError | None, bool]:
+        """Stop the member on our thread. Return its error, if any, and whether the `Run` record was written."""
         self._server = None
         outcome = server.finish()
         server.release()
@@ -184,18 +219,25 @@ class HostSupervisor(Supervisor):
             run = self._directory.read_run()
             if lock is not None:  # no member is running
                 run = self._update_record(run, error)
+
+            # Adopt the last run's problem as our own, except in a newcomer, which is about to try again.
             if run.problem and not self._is_first:
                 self.problem = run.problem
                 self.final_problem = run.problem if run.is_final else ""
             if run.is_final and not (self._is_first or self.has_run):
-                self._report_here(run.problem, is_final=True)  # the processes that logged it may have exited
+                # This cluster object has never seen the member work. Log the reason again, because the processes that
+                # logged it at the time may have exited.
+                self._report_here(run.problem, is_final=True)
+
             if self._is_emptied():
                 self._fail_start(StartError(_EMPTIED.format(self._directory.path)))
-            elif error is not None:
+            elif error is not None:  # our own member has just failed; a later check may restart it
                 self._fail_start(error)
             elif lock is not None and self._is_start_due(run, now):
                 self._start(lock, run, now)
         finally:
+            # A member on our thread keeps using the lock. A member process has taken the lock over, in which case
+            # `release` does nothing.
             if lock is not None and self._server is None:
                 lock.release()
 
@@ -214,13 +256,15 @@ class HostSupervisor(Supervisor):
         if self._is_emptied():
             run.problem = _EMPTIED.format(self._directory.path)
             run.is_final = True
+        # Log a problem that no process has logged yet. A newcomer skips this, because it is about to try again.
         if run.problem not in ("", run.reported) and not self._is_first:
             run.reported = run.problem
             if run.problem != self._reported:
                 self._report(run.problem, is_final=run.is_final)
+                # A final problem is remembered, so that `_report_here` does not repeat it. Any other may occur again.
                 self._reported = run.problem if run.is_final else ""
         if run != last and not self._directory.write_run(run):
-            self._reported = run.problem
+            self._reported = run.problem  # the record cannot say that it has been logged, so remember that here
         return run
 
     def _is_emptied(self) -> bool:
@@ -229,7 +273,8 @@ class HostSupervisor(Supervisor):
 
     def _is_start_due(self, run: Run, now: int) -> bool:
         """Return True if this supervisor should start a member now, given the record of the last `run`."""
-        # A time that is further ahead than the longest backoff comes from another clock, as after a reboot.
+        # Ignore a `next_ms` that is further ahead than the longest backoff. It was measured on another monotonic clock,
+        # such as the one before a reboot.
         is_backing_off = run.problem and run.next_ms - BACKOFF_MS_MAX <= now < run.next_ms
         if (run.is_final or is_backing_off) and not self._is_first:
             return False
@@ -239,14 +284,15 @@ class HostSupervisor(Supervisor):
         """Record a new run in the directory, and start a member that takes over `lock`."""
         run = self._next_run(last, now)
         differences = self._version.differences(last.version or self._version)
+        # Warn only if the change affects running applications: this one, or those that still use the old version.
         if differences and (self.has_run or last.version in self._directory.attached()):
             text = "%s: the member of this host is replaced by one that differs in: %s"
             log.warning(text, self._client.label, differences, extra={"event": "member.replaced"})
         self._directory.remove_unused_versions()
         if not self._directory.write_run(run):
-            self._not_before_ms = now + BACKOFF_MS_MAX
+            self._not_before_ms = now + BACKOFF_MS_MAX  # the record cannot hold the backoff, so keep one here
         self._is_first = False
-        settings = replace(self._settings, is_restart=self.has_run)
+        settings = replace(self._settings, is_restart=self.has_run)  # a restarted member forms no new cluster
         if self._make_server is None:
             self._process = _Process(settings, self._version, lock)
         else:
@@ -255,6 +301,7 @@ class HostSupervisor(Supervisor):
 
     def _next_run(self, last: Run, now: int) -> Run:
         """Return the record of a run that starts now, with the backoff that applies if this run fails too."""
+        # The series of failures continues, unless the application was restarted or the last run began long ago.
         is_failing = bool(last.problem) and not self._is_first and now < last.next_ms + STABLE_MS
         failures = last.failures + 1 if is_failing else 0
         backoff_ms = backoff(failures, BACKOFF_MS_MIN, BACKOFF_MS_MAX)
@@ -271,7 +318,7 @@ class HostSupervisor(Supervisor):
 
     def _identify_listener(self) -> object:
         """Return a value that changes whenever a new member starts listening for this host's clients."""
-        if self._settings.local_socket is None:
+        if self._settings.local_socket is None:  # there is no socket file, so only our own server can be observed
             if self._server is not None and self._server.driver.has_opened:
                 return id(self._server)
             return False
@@ -283,10 +330,11 @@ class HostSupervisor(Supervisor):
 
     def _compare_versions(self) -> bool:
         """
-        Compare the member's code and settings with this cluster object's, and return True if the result is final.
+        Compare the member's code and settings with this cluster object's, and return True if that is concluded.
 
-        The result is final if the member is running with this cluster object's version, or if another version takes
-        precedence. In the latter case, any differences are logged as a warning.
+        It is concluded if the member is running with this cluster object's version, or if another version takes
+        precedence. In the latter case, any differences are logged as a warning. The result is False while the member
+        has yet to be started or replaced, and the caller then asks again later.
         """
         if self._attachment is None:
             return False
@@ -299,7 +347,8 @@ class HostSupervisor(Supervisor):
         elif not running.is_running or running.version != self._version:
             return False
         elif self._settings.data_dir is not None and not self._directory.has_identity():
-            return False  # any member that answers now has the same port but another directory
+            # Our member has not opened its directory yet. A member that answers on its port must be a different one.
+            return False
         self._has_compared = True
         return True
 
@@ -321,7 +370,9 @@ class HostSupervisor(Supervisor):
         log.warning(text, self._client.label, self.problem, extra={"event": "member.differs"})
 
     def _note_member(self, now: int) -> None:
-        self._is_first = False  # the member may have been started by a process that was since killed
+        """Record that the client is connected to the correct member. The base class calls this."""
+        # A newcomer may find a member that is running already, left behind by a process that was killed.
+        self._is_first = False
         super()._note_member(now)
 
     def _report_here(self, problem: str, *, is_final: bool = False) -> None:
@@ -338,6 +389,7 @@ class HostSupervisor(Supervisor):
             self._report(problem, is_final=is_final)
 
     def _release_member(self) -> None:
+        """Stop a member on our thread, and detach. A member process exits when it finds that nothing is attached."""
         try:
             if self._server is not None:
                 self._finish_server(self._server)
@@ -355,8 +407,9 @@ class HostSupervisor(Supervisor):
 
     def _wait_for_member(self) -> None:
         """Wait until the member has exited and freed its directory and port, or another cluster object attaches."""
-        deadline = time.monotonic() + END_SECONDS - 1
+        deadline = time.monotonic() + END_SECONDS - 1  # give up a second before `close()` stops waiting for this thread
         while (lock := self._directory.try_lock()) is None:
+            # Another supervisor may also hold the lock briefly, and that is not worth waiting for.
             is_locked_by_member = self._process is not None or self._directory.read_run().is_running
             if not is_locked_by_member or self._directory.attached():
                 return
@@ -385,8 +438,9 @@ class _Process:
         self.error: CoordError | None = None
         self.is_recorded = True
         self._name = settings.node or settings.cluster
-        self._unread = b""
+        self._unread = b""  # the output after the last newline
         given = {"settings": asdict(settings), "version": asdict(version), "lock": lock.fileno()}
+        # The title only labels the process in the output of `ps`.
         title = f"member {settings.node or '(log in etcd)'} of cluster {settings.cluster} in {settings.directory}"
         paths = [_FIRST_PATHS.get(path, resolved) for path, resolved in _resolved_paths().items()]
         with fork.starting:
@@ -402,10 +456,10 @@ class _Process:
                 start_new_session=True,  # isolate it from signals sent to the application's group
             )
             assert process.stdin is not None and process.stderr is not None
-            lock.hand_over()
+            lock.hand_over()  # closes our descriptor without unlocking, so the new process alone holds the lock
             with contextlib.suppress(BrokenPipeError), process.stdin:
                 process.stdin.write(json.dumps(given).encode() + b"\n")
-        process.wait()  # it forks and exits immediately; the member is its child
+        process.wait()  # the process that we started forks and exits immediately; the member is its child
         self._pipe = process.stderr
         os.set_blocking(self._pipe.fileno(), False)
 
@@ -419,15 +473,16 @@ class _Process:
         for line in lines:
             text = line.decode(errors="replace")
             log.warning("%s: the member's process wrote: %s", self._name, text, extra={"event": "member.output"})
-        if data != b"":  # only the end of the pipe reads as b""
+        if data != b"":  # only the end of the pipe reads as b"", so the process is still running
             return False
         self.close()
+        # The last output of `server.main` is its outcome, as JSON without a newline. A killed process writes none.
         try:
             code, message, self.is_recorded = json.loads(self._unread)
         except ValueError:
             code = StartError.code
             message = _KILLED
-        if code:
+        if code:  # rebuild the exception of the class that has this code
             self.error = commands.error_reply(commands.encode_coded_error(code, message))
         return True
 
@@ -436,6 +491,7 @@ class _Process:
 
 
 def _resolved_paths() -> dict[str, str]:
+    """Return the real, absolute path of each entry of `sys.path`."""
     resolved = {}
     for path in sys.path:
         with contextlib.suppress(OSError):  # a relative path whose working directory was removed
@@ -447,7 +503,8 @@ _FIRST_PATHS: Final = _resolved_paths()
 """
 `sys.path` as resolved at import time.
 
-By the time a member starts, a symbolic link may point to a different release.
+By the time a member starts, a deployment may have pointed a symbolic link at a different release. The member must still
+import the code that this process runs.
 """
 
 

@@ -1,4 +1,9 @@
-"""The in-memory member behind `local()`, which runs on a thread of the application. See `node.client.supervisor`."""
+"""
+The in-memory member behind `local()`, which runs on a thread of the application.
+
+A *supervisor* starts a cluster object's member and watches it. The base class in `node.client.supervisor` has a thread
+that calls `_check_member` periodically, and `_release_member` when the cluster object closes.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +44,7 @@ class MemorySupervisor(Supervisor):
         self._is_announced = False  # the client has been told to connect to the member
 
     def _check_member(self, now: int) -> bool:
+        """Start the member at the first call, and connect the client once it listens. Return False if it has failed."""
         member = self.member
         if not self._has_begun:
             self._has_begun = True
@@ -46,7 +52,7 @@ class MemorySupervisor(Supervisor):
         if member.has_opened and not self._is_announced:
             self._is_announced = True
             self._client.connect_to_member()
-        if member.error is not None and not self.final_problem:
+        if member.error is not None and not self.final_problem:  # report the failure only once
             self.problem = str(member.error)
             self.final_problem = self.problem
             self._report(self.problem, is_final=True)

@@ -1,20 +1,27 @@
 """
 Offline tools that move a stopped cluster from the members' disks to etcd or back, or restore a backup into etcd.
 
-The result is a new cluster, just as after a restore. `node.process.restore` explains why no token or id is ever
-repeated.
+`coordlib move` and `coordlib restore` call them. The result is a new cluster, just as after a restore: `skip_ahead`
+advances its counters, so that it repeats no fencing token or id of the original.
 
 Invariant: the source is disabled before the target is enabled. After a crash, at most one of them can run, and
 repeating the same command completes the move.
 
-A directory is disabled by changing the cluster name in its identity file. A cluster in etcd is disabled by writing the
-`closed` key, whose value is a *note* for the operator. The note also says which command wrote it, so that a repeated
-command recognises its own unfinished work. `node.etcd_log.layout` lists the other keys.
+A directory is disabled by changing the cluster name in its identity file. A cluster in etcd is disabled, or *closed*,
+by writing the `closed` key. Its value gives the operator the *reason*. The reason also says which command wrote it, so
+that a repeated command recognises its own unfinished work.
 
-A move to etcd works like one last election in the old cluster. Each member permanently closes its directory, and then
-casts a vote in etcd that contains the position of its last log entry. A member copies its state once a quorum has voted
-with logs no newer than its own. That member therefore has every acknowledged write (Raft §5.4.1), and the remaining
-members are too few to make progress.
+These are the other keys that matter here (`node.etcd_log.layout` lists all of them):
+
+* CLUSTER holds the *keyring*, whose keys encrypt the cluster's data. A cluster exists if this key does.
+* RECORDS is the prefix of the log's records, and TAIL is the position after the last of them.
+* STATE holds the snapshot, and REPLICA the eventual maps. Each is an *archive*: a list of blocks that is spread over
+  many keys but replaced atomically. An archive is stored with *notes*, which are a few values that describe it.
+
+A move to etcd works like one last election in the old cluster. Each member permanently disables its directory, and then
+casts a *vote* in etcd that contains the position of its last log entry. A member copies its state once a quorum has
+voted with logs no newer than its own. That member therefore has every acknowledged write (Raft §5.4.1), and the
+remaining members are too few to make progress.
 """
 
 from __future__ import annotations
@@ -71,7 +78,7 @@ __all__ = ["StoredCluster"]
 
 REQUEST_SECONDS: Final = 30.0
 RECORDS_READ_MAX: Final = 128  # the number of log records that one request reads
-_LOST: Final = b"etcd has lost"  # the prefix of the text that members write to `closed`
+_LOST: Final = b"etcd has lost"  # how the reason begins if the members have closed the cluster
 _RESTORING: Final = b"a restore has not ended. Run `coordlib restore` again"
 _CHANGED: Final = "another process has used this cluster in etcd in the meantime. Stop that process and try again"
 
@@ -115,6 +122,7 @@ class StoredCluster:
 
     def exists(self) -> bool:
         """Return True if a cluster has been created under this key prefix in etcd."""
+        # `HEAD` reads the keys CLOSED, CLUSTER and LEADER, and the registrations of the running members.
         return CLUSTER in self._read(*HEAD)
 
     def endpoints(self) -> list[str]:
@@ -123,7 +131,7 @@ class StoredCluster:
         if CLOSED in stored:
             raise self._closed_error(stored[CLOSED])
         if CLUSTER in stored:
-            self._keyring.read(stored[CLUSTER])
+            self._keyring.read(stored[CLUSTER])  # load the keys that decrypt the registrations
         return [member.endpoint for member in members_in(stored, self._keyring).values()]
 
     # -- to etcd -------------------------------------------------------------------------------------------
@@ -132,7 +140,8 @@ class StoredCluster:
         """
         Restore a backup into an unused key prefix.
 
-        See `skip_ahead` for the meaning of `now_ms` and `not_before_ms`.
+        `pieces` are the encoded parts of the backup, and `events_limit` is the maximum size of its events in bytes. See
+        `skip_ahead` for the meaning of `now_ms` and `not_before_ms`.
         """
         kind, original_uuid, *_ = cbor.decode(next(pieces))  # a `BackupHeader`, unless the backup has shards
         if kind != Piece.HEADER:
@@ -161,11 +170,14 @@ class StoredCluster:
         This permanently disables the directory, and records the member's last log position in etcd. If a quorum of
         members has done so with logs no newer than this member's, this member's state is copied to etcd.
 
+        `found` is what the storage has recovered from the directory. `machine` and `events` are the result of replaying
+        its log. The remaining arguments are those of `restore`.
+
         Returns:
             The members on which the move can be continued, or an empty list if the move is complete.
         """
         identity = found.identity
-        group = found.groups[0]
+        group = found.groups[0]  # a cluster without shards has only the Raft group 0
         check_clock(machine.date_ms, now_ms, not_before_ms)
         _check_events(machine, events, events_limit)
         uuid_hex = identity.cluster_uuid.hex().encode()
@@ -189,13 +201,14 @@ class StoredCluster:
         self._write_if([Compare(CLOSED, note)], PutOp(votes_folder + identity.node_id.encode(), vote))
         disk_ids = {name: disk_id for name, _, disk_id in machine.members()}
         voters = self._voters_up_to(votes_folder, disk_ids, last.term, last.index)
-        lacks_quorum = needs_repair(found, voters)
+        lacks_quorum = needs_repair(found, voters)  # this tests whether the given members form a quorum
         if lacks_quorum:
+            # An empty list would mean that the move is complete, so name this member if no other is left.
             return sorted(disk_ids.keys() - voters) or [identity.node_id]
 
         # 3. Copy this member's state, which opens the target.
         with closing(EventualFile(directory)) as file:
-            states, _ = file.load()
+            states, _ = file.load()  # the contents of the eventual maps
         skip_ahead(machine, now_ms, not_before_ms)
         self._write_cluster(note, identity.cluster_uuid, machine, events, states)
         return []
@@ -204,7 +217,8 @@ class StoredCluster:
         """
         Return the members whose votes in `folder` show a log that ends at or before the given entry.
 
-        A vote counts only if it came from the member's disk in `disk_ids`, in which b"" stands for any disk.
+        A vote counts only if it came from the member's disk in `disk_ids`. If a disk's id is unknown, it is b""
+        there, and any disk is accepted.
         """
         voters = set()
         for key, vote in self._read(_get_folder(folder)).items():
@@ -240,7 +254,7 @@ class StoredCluster:
         """
         keyring = self._keyring
         cluster_uuid = successor_of(original_uuid, machine.date_ms, os.urandom(2))
-        keyring.read(keyring.first(cluster_uuid))
+        keyring.read(keyring.first(cluster_uuid))  # create a keyring with a new random key, and load it
         log_start = Position()
         self._write_if(
             [Compare(CLOSED, note)],
@@ -248,11 +262,12 @@ class StoredCluster:
             PutOp(CLUSTER, keyring.value),
             PutOp(TAIL, log_start.encode()),
         )
-        machine.kind(MemberRegistry).found([])  # in etcd, members register themselves
-        guard = Compare(CLUSTER, keyring.value)  # a later attempt would replace this value
+        machine.kind(MemberRegistry).found([])  # clear the list of members, because in etcd they register themselves
+        # Each further write is conditional on our keyring, so it fails if a later attempt has stored its own.
+        guard = Compare(CLUSTER, keyring.value)
 
-        # Each archive is stored with a few values that describe it.
-        horizon_ms = 0
+        # Write the eventual maps, and then the snapshot. The last transaction of the snapshot also deletes `closed`.
+        horizon_ms = 0  # the time before which deletions from eventual maps may have been forgotten
         term = 0
         maps_notes = [horizon_ms]
         state_notes = [machine.applied_index, term, *log_start]
@@ -297,7 +312,8 @@ class StoredCluster:
     def _check_movable(self, stored: dict[bytes, bytes], note: bytes) -> None:
         """Load the cluster's keyring, and raise UsageError unless the cluster exists, has stopped, and may be moved."""
         reason = stored.get(CLOSED, b"")
-        # A closed cluster may be moved if this same move has closed it, or if etcd has lost some of its data.
+        # A closed cluster may be moved if an earlier attempt at this same move has closed it, or if its members have
+        # closed it because etcd lost some of its data.
         if reason not in (b"", note) and not reason.startswith(_LOST):
             raise self._closed_error(reason)
         if CLUSTER not in stored:
@@ -311,7 +327,7 @@ class StoredCluster:
             )
 
     def _read_archive(self, key: bytes, stored: dict[bytes, bytes], take: Callable[[bytes], None]) -> Sequence[Any]:
-        """Read the archive stored at `key` in etcd, call `take` with each block, and return the archive's metadata."""
+        """Read the archive stored at `key` in etcd, call `take` with each block, and return the archive's notes."""
         archive = Archive(key, self._keyring)
         archive.take(stored.get(key, b""))
         self._run(archive.read_gen(take))
@@ -329,7 +345,9 @@ class StoredCluster:
             loader.install_events(events)
             sink.finish()
             records.restart(index, term, Position(*position))
-        page: dict[bytes, bytes] = {}  # the records that were read last
+
+        # Apply the records after the snapshot, up to the tail of the log.
+        page: dict[bytes, bytes] = {}  # the records that the last request to etcd returned
         while records.position.encode() != stored.get(TAIL):
             key = records.next_key
             if key not in page:
@@ -359,7 +377,7 @@ def _make_empty_directory(directory: str) -> None:
 
 def _apply(machine: Machine, events: MemoryEvents, index: int, data: bytes) -> None:
     """Apply a log entry to `machine`, and append any events that it produces to `events`."""
-    if not data:
+    if not data:  # the entry is not a command
         machine.skip(index)
         return
     for consequence in machine.apply(index, data).consequences:

@@ -1,10 +1,17 @@
 """
-Offline tools that create a one-member cluster from a backup or from a surviving member's data directory.
+Offline tools that create a one-member cluster from a backup (`restore`) or from a survivor's data directory (`repair`).
 
-The original cluster kept running after this state was saved, and there is no way to know how far it got. Its tokens,
-ids, revisions, positions and sessions may still be in use somewhere. The new cluster therefore continues from numbers
-that are derived from the wall clock, and that grow faster than any cluster can consume them. This works even if the
-same backup is restored twice. See docs/internals/adr/0010-restore.md.
+The commands `coordlib restore` and `coordlib repair` call them after a cluster has lost its quorum for good.
+
+The *original* cluster kept running after the state was saved, and there is no way to know how far it got. The numbers
+that it issued may still be in use somewhere: fencing tokens, ids, revisions of maps, positions of events, and sessions.
+`skip_ahead` therefore makes the new cluster continue from numbers that are derived from the wall clock, and that grow
+faster than any cluster can consume them. This works even if the same backup is restored twice. See
+docs/internals/adr/0010-restore.md.
+
+A backup is a sequence of CBOR arrays called *pieces*, each of which starts with its kind (see `Piece`). A cluster may
+be divided into *shards*, each with its own Raft group, state machine and directory. A directory's *identity file* names
+its member and its cluster, and lists the *founders*, which are the members that formed the cluster.
 
 Invariant: the new cluster never issues a token, id, revision or position that the original could have issued, and never
 presumes the outcome of a transaction that the original could have decided.
@@ -58,15 +65,20 @@ __all__ = [
     "skip_ahead",
 ]
 
-# These four constants determine numbers that are stored on disk. They must never change, because a later restore must
-# produce higher numbers than an earlier one.
+# These four constants convert the time of a restore into the numbers from which the new cluster continues. They must
+# never change, because a later restore must produce higher numbers than an earlier one. A fencing token consists of a
+# 15-bit *restore epoch*, which is the day of the restore, and a 48-bit counter of the locks that have been granted.
 EPOCH_MS: Final = 24 * 60 * 60 * 1000  # 15 bits of restore epochs last until 2114
 GRANTS_PER_MS: Final = 1 << 20  # a day's worth uses a third of the 48-bit counter's range
 ENTRIES_PER_MS: Final = 100  # a log index has 48 bits, which last until about the same year
 EVENTS_PER_MS: Final = 1000  # keeps positions below 2**53, so JavaScript can represent them
 
 SLACK_MS: Final = 60_000
-"""A safety margin for clock skew, and for id windows, which are rounded up to whole units of up to 10 seconds."""
+"""
+A safety margin for clock skew, and for the rounding of id windows.
+
+An *id window* is a period for which a process may mint ids. It is rounded up to whole time units of up to 10 seconds.
+"""
 
 UNFINISHED: Final = "(unfinished restore: empty this directory, and restore again)"
 """The cluster name that a directory carries until it is fully restored, so that no member starts with partial data."""
@@ -78,7 +90,7 @@ class BackupHeader(NamedTuple):
     kind: int  # always `Piece.HEADER`
     cluster_uuid: bytes
     applied_index: int
-    date_ms: int  # of the last write
+    date_ms: int  # the wall-clock time of the last write
 
 
 def open_directory(directory: str, cluster: str, node: str) -> SegmentStorage:
@@ -112,7 +124,7 @@ def restore(
         )
     check_clock(BackupHeader(*cbor.decode(first_header)).date_ms, now_ms, not_before_ms)
     names = os.listdir(directory) if os.path.isdir(directory) else []
-    if IDENTITY_NAME in names or counts_in(names):
+    if IDENTITY_NAME in names or counts_in(names):  # it has an identity file, or the subdirectories of shards
         raise UsageError(
             f"{directory} belongs to a member already. Nothing was changed. Move it aside, or give another data_dir"
         )
@@ -143,7 +155,7 @@ def restore(
 def _read_start(pieces: Iterator[bytes]) -> tuple[int, bytes]:
     """Read a backup up to its first header, and return the number of shards and that header."""
     piece = next(pieces)
-    kind, count, *_ = cbor.decode(piece)
+    kind, count, *_ = cbor.decode(piece)  # the second field is a count only in a SHARDS piece
     if kind == Piece.SHARDS:
         return count, next(pieces)
     return 1, piece
@@ -180,10 +192,11 @@ def repair(storage: LogStorage, found: RecoveredDisk, machine: Machine, now_ms: 
     skip_ahead(machine, now_ms, not_before_ms)
     identity = found.identity
     cluster_uuid = successor_of(identity.cluster_uuid, machine.date_ms, identity.disk_id)
-    # Change the UUID first: the old members must never receive the new state, and this one must not lead alone with the
-    # old state.
+    # The order of the three writes matters if the repair is interrupted. The UUID changes first, so that the old
+    # members never receive the new state. The list of members changes last, so that this member cannot lead alone with
+    # the old state.
     storage.set_identity(identity._replace(cluster_uuid=cluster_uuid))
-    ((number, group),) = found.groups.items()
+    ((number, group),) = found.groups.items()  # a directory holds exactly one Raft group
     _save_as_only_member(storage, machine, identity, term=group.hard_state.term + 1, group=number)
     storage.set_identity(_identity_of_only_member(identity, cluster_uuid))
 
@@ -193,7 +206,7 @@ def load_backup(pieces: Iterable[bytes], events: EventStorage) -> tuple[Machine,
     machine = Machine(events=events)
     sink = machine.begin_restore()
     states: list[SavedState] = []
-    events.resume(1, 1)
+    events.resume(1, 1)  # begin with an empty range of events
     for kind, *fields in map(cbor.decode, pieces):
         if kind == Piece.STATE:
             sink.feed(*fields)
@@ -205,7 +218,7 @@ def load_backup(pieces: Iterable[bytes], events: EventStorage) -> tuple[Machine,
                 number = len(states) + 1  # a backup has no change numbers, so they start again from 1
                 states.append((id, key, number, state))
     sink.finish()
-    events.resume(*sink.events())
+    events.resume(*sink.events())  # align the stored events with the range that the restored state expects
     return machine, states
 
 
@@ -223,7 +236,7 @@ def load_directory(storage: LogStorage, found: RecoveredDisk) -> Machine:
     if group is None or not (group.snapshot or group.entries):
         raise UsageError("this member has no data. Repair another survivor, or use `coordlib restore`")
     events = storage.events(number)
-    founders = tuple((name, "", disk_id) for name, disk_id in found.identity.disks)
+    founders = tuple((name, "", disk_id) for name, disk_id in found.identity.disks)  # "" is an unknown endpoint
     machine = Machine(events=events, initial_members=founders)
     if group.snapshot is not None:
         sink = machine.begin_restore()
@@ -238,7 +251,7 @@ def load_directory(storage: LogStorage, found: RecoveredDisk) -> Machine:
         for consequence in machine.apply(entry.index, entry.data).consequences:
             if isinstance(consequence, EventsAppended):
                 events.append(consequence.position, consequence.events)
-    if events.first > machine.kind(Streams).first:
+    if events.first > machine.kind(Streams).first:  # the state refers to older events than the disk has
         raise UsageError(
             "this member was catching up, and lacks events. Repair another survivor, or use `coordlib restore`"
         )
@@ -254,7 +267,7 @@ def known_endpoints(identity: DiskIdentity, machine: Machine) -> set[tuple[str, 
     """
     pairs = {(record.name, record.endpoint) for record in machine.kind(MemberRegistry).records().values()}
     if identity.member_list:
-        _, rows, other_endpoints = cbor.decode(identity.member_list)
+        _version, rows, other_endpoints = cbor.decode(identity.member_list)
         records = [MemberRecord._make(row) for row in rows]
         pairs.update((record.name, record.endpoint) for record in records)
         pairs.update((name, endpoint) for name, endpoint, *_ in other_endpoints)
@@ -269,8 +282,9 @@ def needs_repair(found: RecoveredDisk, alive: Iterable[str]) -> bool:
     """
     identity = found.identity
     (group,) = found.groups.values()
-    configuration = Configuration(tuple(name for name, _ in identity.disks))
+    configuration = Configuration(tuple(name for name, _ in identity.disks))  # the founders
     if group.snapshot is not None:
+        # `repair` replaces the log with a snapshot of a one-member cluster, and then makes the identity file match it.
         is_identity_old = bool(identity.member_list) or configuration != group.snapshot.configuration
         configuration = group.snapshot.configuration
         is_log_repaired = configuration == Configuration((identity.node_id,)) and not group.entries
@@ -284,11 +298,14 @@ def needs_repair(found: RecoveredDisk, alive: Iterable[str]) -> bool:
 
 def check_clock(date_ms: int, now_ms: int, not_before_ms: int) -> None:
     """Raise UsageError if the times for `skip_ahead` are implausible for a state that was last written at `date_ms`."""
+    # Even a state without writes has a lower bound, because no correct clock shows a time before `DEFAULT_EPOCH_MS`.
     if max(now_ms, not_before_ms) + SLACK_MS < max(date_ms, DEFAULT_EPOCH_MS):
         raise UsageError(
             "the clock of this machine is behind the last write, so tokens and ids could repeat. Nothing was changed. "
             "Set the clock. If the clocks of the original were ahead, give their latest time as --not-before"
         )
+    # Ids can skip at most `SKIP_MS_MAX`, which is a year. Allow half of that, which leaves room for the margins that
+    # `skip_ahead` adds.
     if not_before_ms > max(now_ms, date_ms) + SKIP_MS_MAX // 2:
         raise UsageError(
             "--not-before is more than half a year ahead. Nothing was changed. Check that you used the right unit"
@@ -301,6 +318,10 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
 
     The resulting gaps in revisions and event positions are recorded in the state.
 
+    The state machine has three clocks. Its *date* is the wall-clock time of its last write. *Elapsed time* measures
+    durations, and never jumps. *Transaction time* is the elapsed time plus an offset that only grows, and is part of
+    each transaction's id. Calling the `function` of a command runs it directly, without a log entry.
+
     Args:
         now_ms: The current wall-clock time. The original cluster must have stopped before this time.
         not_before_ms: The time of the original cluster's newest id, if that could be later than `now_ms`. If `now_ms`
@@ -309,16 +330,17 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
     if now_ms < machine.date_ms:
         now_ms = not_before_ms  # this clock is no guide to when the original stopped
     now_ms = max(now_ms, machine.date_ms + 1)
-    age_ms = now_ms - DEFAULT_EPOCH_MS
+    age_ms = now_ms - DEFAULT_EPOCH_MS  # the time since the start of 2025, from which the new numbers are derived
 
     # Skip log indexes, which are also the maps' revisions, and the positions of events.
     expire = Sessions.expire.encode([live.session for live in machine.sessions.live()])
     index = max(machine.applied_index + 1, age_ms * ENTRIES_PER_MS)
-    machine.kind(Maps).gaps.append([machine.applied_index, index - 1])
+    machine.kind(Maps).gaps.append([machine.applied_index, index - 1])  # the last kept and the last skipped revision
     machine.kind(Streams).skip_to(age_ms * EVENTS_PER_MS)
 
-    # Expire the sessions with an entry at the new index, and advance the clocks. Elapsed time has been paused since the
-    # last write, but the date and the original's transactions have advanced.
+    # Expire the sessions with an entry at the new index, and advance the clocks. Elapsed time continues from the last
+    # write, or starts at `now_ms` if there was none. The date becomes `now_ms`. Transaction time must overtake that of
+    # the original, which has kept running since the last write.
     transactions = machine.kind(Transactions)
     transaction_ms = max(now_ms, not_before_ms, transactions.now_ms + now_ms - machine.date_ms)
     entry = commands.pack_entry(machine.elapsed_ms or now_ms, session=0, sequence=0, acknowledged=0, command=expire)
@@ -326,14 +348,18 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
     MemberRegistry.log_time.function(machine.kind(MemberRegistry), now_ms - machine.elapsed_ms)
     transactions.advance(transaction_ms)
 
-    # Skip fencing tokens, ids and transactions.
+    # Skip fencing tokens.
     locks = machine.kind(Locks)
     ids = machine.kind(IdWindows)
     limits = machine.limits
     epoch, within_ms = divmod(age_ms, EPOCH_MS)
     locks.epoch, locks.grants = max((locks.epoch, locks.grants), (epoch, within_ms * GRANTS_PER_MS))
+
+    # Skip ids. The original's ids may have run ahead of the date by `lead_ms`, and it may have granted one more window.
     floor_ms = max(now_ms + ids.lead_ms(), not_before_ms) + limits.ids_window_ms_max + SLACK_MS
     IdWindows.skip.function(ids, floor_ms)
+
+    # The original may have decided transactions that this state lacks, so report their outcome as unknown.
     Transactions.skip.function(transactions, transaction_ms + limits.tx_lifetime_ms)
 
 
@@ -347,7 +373,7 @@ def _save_as_only_member(storage: LogStorage, machine: Machine, identity: DiskId
         while (data := state.next(READ_SIZE_BYTES)) is not None:
             writer.write(data)
     writer.finish()
-    storage.write([Persist(group, None, (), meta)])
+    storage.write([Persist(group, None, (), meta)])  # restart the log after the snapshot, which is durable now
 
 
 def _identity_of_only_member(identity: DiskIdentity, cluster_uuid: bytes) -> DiskIdentity:

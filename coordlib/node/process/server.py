@@ -1,9 +1,15 @@
 """
-Runs a member in its directory.
+Runs a host's member, and stops it when it is no longer needed.
 
 The same `Server` class is used in a separate process (`main`), on a thread of an application, and in the foreground
-(`coordlib serve`). The member stops when it fails, when cluster objects with a newer version attach, or when no cluster
-object has been attached for a while.
+(`coordlib serve`). It learns who needs the member from the member's *directory* (see `MemberDirectory`). Each cluster
+object *attaches* there with a *version*, which is a fingerprint of the code and settings that it expects the member to
+have. The member stops in these cases:
+
+* It has failed, or its directory has been removed.
+* Cluster objects with a preferred version, usually a newer one, have attached. They then start their own member.
+* The last cluster object with its version has closed. If that object's process was killed instead, the member first
+  *lingers* for `LINGER_MS`.
 """
 
 from __future__ import annotations
@@ -36,10 +42,12 @@ LINGER_MS: Final = 5000
 """
 How long a member keeps running after its last application process is killed.
 
-Web servers soon replace their workers.
+A web server soon replaces a killed worker, and the new worker can then use the member without a restart.
 """
 
 POLL_SECONDS: Final = 0.1
+"""How often `main` checks whether the member should stop."""
+
 READ_DIRECTORY_MS: Final = 1000
 """How often a member that is in use rereads its directory, as long as no file is added or removed."""
 
@@ -47,6 +55,7 @@ LOG_TEXT_MAX: Final = 16_000  # characters
 LOG_FIELD_MAX: Final = 1000  # characters, so that all fields of a record fit into its message
 
 DriverMaker = Callable[[MemberSettings, PosixLock], ServerDriver]
+"""A function that creates a member's driver, which does its I/O, from the settings and the held directory lock."""
 
 
 def driver_maker(settings: MemberSettings) -> DriverMaker:
@@ -56,13 +65,14 @@ def driver_maker(settings: MemberSettings) -> DriverMaker:
     Raises:
         ConfigError: A required extra is not installed.
     """
-    if not settings.log:
+    if not settings.log:  # `log` is the address of etcd, if the log is kept there
         return _driver_with_disk
     with fork.importing_extra("etcd"):
         from coordlib.node.etcd_log.driver import EtcdDriver
 
     def make(settings: MemberSettings, lock: PosixLock) -> ServerDriver:
-        with contextlib.suppress(OSError):  # only informational, and this member needs no disk
+        # Signing writes our pid into the lock file, only for error messages. This member can run without a disk.
+        with contextlib.suppress(OSError):
             lock.sign()
         return EtcdDriver(settings, settings.local_socket)
 
@@ -86,7 +96,10 @@ class Server:
     """
     Runs a member once, from start to stop, and decides when it should stop. Not thread-safe.
 
+    The caller starts `driver`, polls `should_stop`, and then calls `finish` and `release`.
+
     Args:
+        version: The version that the member runs with.
         lock: The directory lock, which is held until `release` is called.
 
     Attributes:
@@ -96,7 +109,8 @@ class Server:
     def __init__(self, settings: MemberSettings, version: MemberVersion, lock: PosixLock, make: DriverMaker) -> None:
         self.driver = make(settings, lock)
         self._lock = lock
-        lock.is_kept = True  # otherwise the storage would release it before the exit is recorded
+        # The storage releases the lock when it closes. Make that do nothing, because `finish` still needs the lock.
+        lock.is_kept = True
         self.linger_ms = LINGER_MS
         with contextlib.suppress(OSError):  # the storage will hit the same error and report it
             lock.sign()
@@ -105,19 +119,23 @@ class Server:
         self._needed_ms = monotonic_ms()  # when the member was last known to be needed
         # When this member last found cluster objects attached, and the directory's modification time at that point.
         self._found_attached_ms = 0
-        self._found_modified_ns = -1
+        self._found_modified_ns = -1  # matches no real time, so the first check reads the directory
 
     def should_stop(self) -> bool:
         """Return True if the member has stopped or is no longer needed. Call this a few times a second."""
         if not self.driver.is_running:
             return True
+
+        # Reading the directory would take the GIL from the member's thread for a millisecond, so skip that if nothing
+        # seems to have changed. After SIGTERM, `linger_ms` is 0, and the directory is read every time.
         now = monotonic_ms()
         modified_ns = self._directory.modified_ns()
         is_unchanged = modified_ns == self._found_modified_ns
         was_read_recently = now - self._found_attached_ms < READ_DIRECTORY_MS
         if is_unchanged and was_read_recently and self.linger_ms:
             self._needed_ms = now
-            return False  # reading the directory would take the GIL from the node thread for a millisecond
+            return False
+
         if self._is_removed():
             return True
         try:
@@ -125,8 +143,8 @@ class Server:
         except OSError:
             return False  # for example, there is no free descriptor
         own = next((version for version in attached if version == self._version), None)
-        if own is not None:
-            self._version = own
+        if own is not None:  # cluster objects with this member's version are attached
+            self._version = own  # equal versions can differ in `made_ms` and `claim`, so take the current values
             self._needed_ms = now
             self._found_attached_ms = now
             self._found_modified_ns = modified_ns
@@ -140,6 +158,9 @@ class Server:
         successor = wanted(attached)
         if successor is None or successor == self._version:
             return False
+        # `wanted` may choose an older version, for example while our killed workers are being replaced. Make way only
+        # for `coordlib serve` (pinned), for a network that other members are more likely to reach (`claim`), or, if the
+        # claims are equal, for a version that is at least as new.
         is_preferred = (successor.claim, successor.made_ms) >= (self._version.claim, self._version.made_ms)
         return successor.is_pinned or is_preferred
 
@@ -162,13 +183,15 @@ class Server:
             return error, False
         run = replace(self._directory.read_run(), is_running=False, problem=str(error or ""))
         if error is not None:
-            # A port or disk space may soon be available again, but corruption, removal and bugs are permanent.
+            # `is_final` keeps the supervisors from restarting the member. A failed write, or a failure to start such as
+            # a port in use, may soon go away. Corruption, removal from the cluster and bugs are permanent.
             if isinstance(error, StorageFailed):
                 run.is_final = False
             else:
                 run.is_final = driver.has_opened or isinstance(error, FatalError)
             if isinstance(error, StartError | ConfigError) and not driver.has_opened:
-                with contextlib.suppress(OSError):  # its cluster objects have detached
+                # The version may be to blame, so let the supervisors prefer another one.
+                with contextlib.suppress(OSError):  # the version's file is gone if its cluster objects have detached
                     self._directory.mark_failed(self._version)
         return error, self._directory.write_run(run)
 
@@ -178,7 +201,7 @@ class Server:
 
         The lock is kept if the member's thread is still running, for example because it is stuck in a write.
         """
-        self._lock.is_kept = self.driver.is_running
+        self._lock.is_kept = self.driver.is_running  # while this is true, `release` does nothing
         self._lock.release()
 
 
@@ -192,7 +215,7 @@ class _LogForwarder(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         text = _sendable(self.format(record), LOG_TEXT_MAX)
-        fields = {}  # those that were given as `extra`
+        fields = {}  # the record's attributes that were given as `extra`
         for name, value in vars(record).items():
             if name not in self._standard_fields:
                 fields[name] = value if isinstance(value, int) else _sendable(str(value), LOG_FIELD_MAX)
@@ -218,7 +241,7 @@ def main() -> None:
     signals: list[int] = []
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())  # it is inherited from the thread that started this process
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())  # the starting thread may have blocked signals, which we inherit
     given = json.loads(sys.stdin.buffer.readline())
     settings = _decode_settings(given["settings"])
     version = MemberVersion(**given["version"])
@@ -228,7 +251,7 @@ def main() -> None:
     server.driver.begin()
     while not server.should_stop():
         server.driver.wait_for_end(POLL_SECONDS)
-        if signals:
+        if signals:  # after SIGTERM, stop as soon as no cluster object is attached
             server.linger_ms = 0
     error, is_recorded = server.finish()
     with contextlib.suppress(OSError):  # the process that started this one may have exited
