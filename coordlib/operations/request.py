@@ -90,7 +90,11 @@ GRACE_SECONDS: Final = 0.25
 
 
 class SessionState(IntEnum):
-    """The stages in the life cycle of a session. It can be valid only while it is CONNECTED or SUSPENDED."""
+    """
+    The stages in the life cycle of a session. It can be valid only while it is CONNECTED or SUSPENDED.
+
+    The order matters: `state >= LOST` means that the session has ended for this process.
+    """
 
     OPENING = 0
     CONNECTED = 1

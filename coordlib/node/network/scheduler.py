@@ -144,7 +144,7 @@ class WorkScheduler:
     confirm them (`take_receipt`).
 
     Attributes:
-        clock: Returns the monotonic time in ms. Unlike the `now` arguments, it advances during an iteration of the loop.
+        clock: Returns the monotonic time in ms. Unlike a `now` argument, it advances within an iteration of the loop.
         log_has_room: Returns True if a command of the given size may be appended now.
         notices: The notices to send. The kernel removes them, and must send them after the replies that it has passed
             to `charge`. Otherwise a client could send a receipt before it has read the replies that this confirms.

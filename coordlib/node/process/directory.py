@@ -489,6 +489,8 @@ def owner_problem(data_dir: str) -> str:
             f"{ownership.chown_command(data_dir, os.geteuid())}"
         )
     try:
+        # Check that no other user could have planted the directory. One that has no member yet is checked more
+        # strictly.
         if owners:
             ownership.check_not_planted(data_dir)
         else:

@@ -45,6 +45,7 @@ from coordlib.machine import commands
 from coordlib.node.client.supervisor import END_SECONDS, Supervisor
 from coordlib.node.loop import log
 from coordlib.node.process.directory import MemberDirectory, MemberVersion, Run, wanted
+from coordlib.node.timers import NEVER
 from coordlib.operations.backoff import backoff
 from coordlib.storage.files import PosixLock
 from coordlib.storage.segments import directory_error
@@ -60,7 +61,6 @@ BACKOFF_MS_MAX: Final = 5000
 STABLE_MS: Final = 30_000
 """The backoff is reset once a member has been running for this length of time."""
 
-_NEVER_MS: Final = 1 << 62
 _KILLED: Final = "the member's process was killed, or has crashed"
 _EMPTIED: Final = (
     "{} has lost its data, and an automatic restart forms no new cluster. Stop the applications of this host. Then put "
@@ -101,7 +101,7 @@ class HostSupervisor(Supervisor):
         # This cluster object's place in the directory.
         self._version: MemberVersion  # set by the first `_attach`
         self._attachment: PosixLock | None = None  # the lock that marks this cluster object as a user of the member
-        self._is_first = False  # this supervisor is a newcomer, and has neither started nor found a member yet
+        self._is_newcomer = False  # see the module docstring; reset once a member has been started or found
         self._has_compared = False  # `_compare_versions` has reached a conclusion, or is not needed
 
         # The member, if this supervisor has started it. At most one of the first two is set.
@@ -111,7 +111,7 @@ class HostSupervisor(Supervisor):
 
         # Private substitutes for the shared `Run` record, which cannot be written on a failing disk, for example.
         self._not_before_ms = 0  # this supervisor starts no member before this time
-        self._reported = ""  # a problem that this supervisor has logged, and must not log again
+        self._logged_problem = ""  # a problem that this supervisor has logged, and must not log again
 
         self._listening: object = None  # the result of `_identify_listener` when the client last reconnected
 
@@ -139,7 +139,7 @@ class HostSupervisor(Supervisor):
             if isinstance(error, OSError):
                 error = directory_error(self._directory.path, error)
             self._not_before_ms = now + BACKOFF_MS_MAX
-            self._report_here(str(error), is_final=self._is_emptied())
+            self._report_once(str(error), is_final=self._is_emptied())
             self._fail_start(error)
             return False
 
@@ -175,14 +175,14 @@ class HostSupervisor(Supervisor):
             os.makedirs(self._directory.path, 0o700, exist_ok=True)
         else:
             self._directory.make()
-        is_new = self._attachment is None
-        if is_new:
+        is_first_attachment = self._attachment is None
+        if is_first_attachment:
             self._version = self._directory.version_for(self._made_ms)
-        self._attachment, is_first = self._directory.attach(self._version)
+        self._attachment, is_alone = self._directory.attach(self._version)
         # Attaching after a fork, or for a second time, does not mean that the application has been restarted.
-        is_continuing = self.has_run and (self._is_inherited or not is_new)
-        self._is_first = is_first and not is_continuing
-        if not self._is_first:
+        is_continuing = self.has_run and (self._is_inherited or not is_first_attachment)
+        self._is_newcomer = is_alone and not is_continuing
+        if not self._is_newcomer:
             self._has_compared = self.has_run  # a cluster object that has seen its member has compared already
             # Only a newcomer's `start()` waits for this host's member. Any other can use whichever member answers.
             self.settled.set()
@@ -198,11 +198,11 @@ class HostSupervisor(Supervisor):
             self._error, is_recorded = self._finish_server(self._server)
             if isinstance(self._error, StorageFailed):
                 # A write has failed in this process, so this process must never open the storage again.
-                self._not_before_ms = _NEVER_MS
-                self._report_here(f'{self._error}. With isolation="thread", restart this process', is_final=True)
+                self._not_before_ms = NEVER
+                self._report_once(f'{self._error}. With isolation="thread", restart this process', is_final=True)
                 self._fail_start(self._error)
         if self._error is not None and not is_recorded:
-            self._report_here(str(self._error))
+            self._report_once(str(self._error))
 
     def _finish_server(self, server: Server) -> tuple[CoordError | None, bool]:
         """Stop the member on our thread. Return its error, if any, and whether the `Run` record was written."""
@@ -221,13 +221,13 @@ class HostSupervisor(Supervisor):
                 run = self._update_record(run, error)
 
             # Adopt the last run's problem as our own, except in a newcomer, which is about to try again.
-            if run.problem and not self._is_first:
+            if run.problem and not self._is_newcomer:
                 self.problem = run.problem
                 self.final_problem = run.problem if run.is_final else ""
-            if run.is_final and not (self._is_first or self.has_run):
+            if run.is_final and not (self._is_newcomer or self.has_run):
                 # This cluster object has never seen the member work. Log the reason again, because the processes that
                 # logged it at the time may have exited.
-                self._report_here(run.problem, is_final=True)
+                self._report_once(run.problem, is_final=True)
 
             if self._is_emptied():
                 self._fail_start(StartError(_EMPTIED.format(self._directory.path)))
@@ -257,14 +257,14 @@ class HostSupervisor(Supervisor):
             run.problem = _EMPTIED.format(self._directory.path)
             run.is_final = True
         # Log a problem that no process has logged yet. A newcomer skips this, because it is about to try again.
-        if run.problem not in ("", run.reported) and not self._is_first:
+        if run.problem not in ("", run.reported) and not self._is_newcomer:
             run.reported = run.problem
-            if run.problem != self._reported:
+            if run.problem != self._logged_problem:
                 self._report(run.problem, is_final=run.is_final)
-                # A final problem is remembered, so that `_report_here` does not repeat it. Any other may occur again.
-                self._reported = run.problem if run.is_final else ""
+                # A final problem is remembered, so that `_report_once` does not repeat it. Any other may occur again.
+                self._logged_problem = run.problem if run.is_final else ""
         if run != last and not self._directory.write_run(run):
-            self._reported = run.problem  # the record cannot say that it has been logged, so remember that here
+            self._logged_problem = run.problem  # the record cannot say that it has been logged, so remember that here
         return run
 
     def _is_emptied(self) -> bool:
@@ -276,7 +276,7 @@ class HostSupervisor(Supervisor):
         # Ignore a `next_ms` that is further ahead than the longest backoff. It was measured on another monotonic clock,
         # such as the one before a reboot.
         is_backing_off = run.problem and run.next_ms - BACKOFF_MS_MAX <= now < run.next_ms
-        if (run.is_final or is_backing_off) and not self._is_first:
+        if (run.is_final or is_backing_off) and not self._is_newcomer:
             return False
         return wanted(self._directory.attached()) == self._version
 
@@ -291,8 +291,8 @@ class HostSupervisor(Supervisor):
         self._directory.remove_unused_versions()
         if not self._directory.write_run(run):
             self._not_before_ms = now + BACKOFF_MS_MAX  # the record cannot hold the backoff, so keep one here
-        self._is_first = False
-        settings = replace(self._settings, is_restart=self.has_run)  # a restarted member forms no new cluster
+        self._is_newcomer = False
+        settings = replace(self._settings, is_restart=self.has_run)  # if true, it must not form a new cluster
         if self._make_server is None:
             self._process = _Process(settings, self._version, lock)
         else:
@@ -302,7 +302,7 @@ class HostSupervisor(Supervisor):
     def _next_run(self, last: Run, now: int) -> Run:
         """Return the record of a run that starts now, with the backoff that applies if this run fails too."""
         # The series of failures continues, unless the application was restarted or the last run began long ago.
-        is_failing = bool(last.problem) and not self._is_first and now < last.next_ms + STABLE_MS
+        is_failing = bool(last.problem) and not self._is_newcomer and now < last.next_ms + STABLE_MS
         failures = last.failures + 1 if is_failing else 0
         backoff_ms = backoff(failures, BACKOFF_MS_MIN, BACKOFF_MS_MAX)
         # Every kill is logged. Any other problem is logged only once, however long it persists.
@@ -341,7 +341,7 @@ class HostSupervisor(Supervisor):
         running = self._directory.read_run()
         chosen = wanted(self._directory.attached()) or self._version
         if chosen != self._version:
-            self._is_first = False
+            self._is_newcomer = False
             self._warn_of_differences(chosen)
             self.settled.set()
         elif not running.is_running or running.version != self._version:
@@ -372,10 +372,10 @@ class HostSupervisor(Supervisor):
     def _note_member(self, now: int) -> None:
         """Record that the client is connected to the correct member. The base class calls this."""
         # A newcomer may find a member that is running already, left behind by a process that was killed.
-        self._is_first = False
+        self._is_newcomer = False
         super()._note_member(now)
 
-    def _report_here(self, problem: str, *, is_final: bool = False) -> None:
+    def _report_once(self, problem: str, *, is_final: bool = False) -> None:
         """
         Log why the member is not running, unless this supervisor has just logged the same problem.
 
@@ -384,8 +384,8 @@ class HostSupervisor(Supervisor):
         self.problem = problem
         if is_final:
             self.final_problem = problem
-        if problem != self._reported:
-            self._reported = problem
+        if problem != self._logged_problem:
+            self._logged_problem = problem
             self._report(problem, is_final=is_final)
 
     def _release_member(self) -> None:

@@ -59,6 +59,7 @@ from coordlib.node.etcd_log.layout import (
     Archive,
     EtcdGen,
     Position,
+    SnapshotNotes,
     members_in,
     record_key,
 )
@@ -78,7 +79,7 @@ __all__ = ["StoredCluster"]
 
 REQUEST_SECONDS: Final = 30.0
 RECORDS_READ_MAX: Final = 128  # the number of log records that one request reads
-_LOST: Final = b"etcd has lost"  # how the reason begins if the members have closed the cluster
+_DATA_LOST: Final = b"etcd has lost"  # how the reason begins if the members have found data missing from etcd
 _RESTORING: Final = b"a restore has not ended. Run `coordlib restore` again"
 _CHANGED: Final = "another process has used this cluster in etcd in the meantime. Stop that process and try again"
 
@@ -181,7 +182,7 @@ class StoredCluster:
         check_clock(machine.date_ms, now_ms, not_before_ms)
         _check_events(machine, events, events_limit)
         uuid_hex = identity.cluster_uuid.hex().encode()
-        note = b"the move of cluster %s has not ended. Run `coordlib move` at its other members, or again" % uuid_hex
+        reason = b"the move of cluster %s has not ended. Run `coordlib move` at its other members, or again" % uuid_hex
         votes_folder = VOTES + uuid_hex + b"/"
 
         # 1. Reserve the target, and disable this directory. If there are votes although the target is open, the move
@@ -189,7 +190,7 @@ class StoredCluster:
         stored = self._read(GetOp(CLOSED), _get_folder(votes_folder))
         is_complete = bool(stored) and CLOSED not in stored
         if not is_complete:
-            self._reserve(note)
+            self._reserve(reason)
         write_identity(PosixFileSystem(), directory, identity._replace(cluster_name=self.moved_name))
         if is_complete:
             return []
@@ -198,7 +199,7 @@ class StoredCluster:
         last = group.entries[-1] if group.entries else group.snapshot
         assert last is not None
         vote = cbor.encode((identity.disk_id, last.term, last.index))
-        self._write_if([Compare(CLOSED, note)], PutOp(votes_folder + identity.node_id.encode(), vote))
+        self._write_if([Compare(CLOSED, reason)], PutOp(votes_folder + identity.node_id.encode(), vote))
         disk_ids = {name: disk_id for name, _, disk_id in machine.members()}
         voters = self._voters_up_to(votes_folder, disk_ids, last.term, last.index)
         lacks_quorum = needs_repair(found, voters)  # this tests whether the given members form a quorum
@@ -210,7 +211,7 @@ class StoredCluster:
         with closing(EventualFile(directory)) as file:
             states, _ = file.load()  # the contents of the eventual maps
         skip_ahead(machine, now_ms, not_before_ms)
-        self._write_cluster(note, identity.cluster_uuid, machine, events, states)
+        self._write_cluster(reason, identity.cluster_uuid, machine, events, states)
         return []
 
     def _voters_up_to(self, folder: bytes, disk_ids: dict[str, bytes], last_term: int, last_index: int) -> set[str]:
@@ -229,23 +230,23 @@ class StoredCluster:
                 voters.add(name)
         return voters
 
-    def _reserve(self, note: bytes) -> None:
+    def _reserve(self, reason: bytes) -> None:
         """
-        Reserve an unused key prefix in etcd by marking it as closed, with `note` as the reason.
+        Reserve an unused key prefix in etcd by marking it as closed, for the given `reason`.
 
         This keeps members from forming an empty cluster there while the data is being copied.
         """
         if_unused = (Compare(CLUSTER, b""), Compare(CLOSED, b""))  # b"" means that the key does not exist
-        self.client.ask(Txn(if_unused, (PutOp(CLOSED, note),)))
+        self.client.ask(Txn(if_unused, (PutOp(CLOSED, reason),)))
         # The write does nothing if an earlier attempt has reserved the prefix, which is just as good.
-        if self._read(GetOp(CLOSED)).get(CLOSED) != note:
+        if self._read(GetOp(CLOSED)).get(CLOSED) != reason:
             raise UsageError(
                 f"etcd has a cluster under {self.address.prefix.decode()} already. Nothing was changed. Put another "
                 "path after the servers in the address"
             )
 
     def _write_cluster(
-        self, note: bytes, original_uuid: bytes, machine: Machine, events: EventSource, states: list[SavedState]
+        self, reason: bytes, original_uuid: bytes, machine: Machine, events: EventSource, states: list[SavedState]
     ) -> None:
         """
         Write the state of a new cluster to the reserved key prefix, and open the prefix to members as the last step.
@@ -257,7 +258,7 @@ class StoredCluster:
         keyring.read(keyring.first(cluster_uuid))  # create a keyring with a new random key, and load it
         log_start = Position()
         self._write_if(
-            [Compare(CLOSED, note)],
+            [Compare(CLOSED, reason)],
             DeleteOp(RECORDS, TAIL),  # this range holds the log and both archives
             PutOp(CLUSTER, keyring.value),
             PutOp(TAIL, log_start.encode()),
@@ -268,9 +269,10 @@ class StoredCluster:
 
         # Write the eventual maps, and then the snapshot. The last transaction of the snapshot also deletes `closed`.
         horizon_ms = 0  # the time before which deletions from eventual maps may have been forgotten
-        term = 0
         maps_notes = [horizon_ms]
-        state_notes = [machine.applied_index, term, *log_start]
+        state_notes = SnapshotNotes(
+            last_index=machine.applied_index, term=0, record_number=log_start.number, record_tag=log_start.tag
+        )
         with closing(machine.begin_snapshot()) as state:
             blocks = snapshot_blocks(machine, state, events, PIECE_SIZE_BYTES)
             write_maps = Archive(REPLICA, keyring).write_gen(guard, _eventual_blocks(states), maps_notes)
@@ -288,10 +290,10 @@ class StoredCluster:
         """
         stored = self._read(*HEAD, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL))
         target = os.fsencode(f"{directory} of member {node}")
-        note = b"a move to %s has begun. If it was interrupted, run `coordlib move` there again" % target
+        reason = b"a move to %s has begun. If it was interrupted, run `coordlib move` there again" % target
 
         # 1. Check and read everything before the cluster is changed.
-        self._check_movable(stored, note)
+        self._check_movable(stored, reason)
         _make_empty_directory(directory)
         machine, events = self._load_machine(stored)
         eventual_blocks: list[bytes] = []
@@ -301,7 +303,7 @@ class StoredCluster:
         # 2. Close the cluster, provided that it has not changed and has no leader. Only a leader writes, and no member
         # can become leader while the `closed` key exists.
         unchanged = [Compare(key, stored.get(key, b"")) for key in (CLOSED, REPLICA, TAIL)]
-        self._write_if([*unchanged, Compare(LEADER, b"")], PutOp(CLOSED, note))
+        self._write_if([*unchanged, Compare(LEADER, b"")], PutOp(CLOSED, reason))
 
         # 3. Restore the state into the directory as if it were a backup, and record where the cluster has gone.
         pieces = _backup_pieces(self._keyring.cluster_uuid, machine, events, eventual_blocks)
@@ -309,13 +311,13 @@ class StoredCluster:
         self._write_if([], PutOp(CLOSED, b"it has moved to %s. Give the members data_dir instead of log" % target))
         return restored
 
-    def _check_movable(self, stored: dict[bytes, bytes], note: bytes) -> None:
+    def _check_movable(self, stored: dict[bytes, bytes], reason: bytes) -> None:
         """Load the cluster's keyring, and raise UsageError unless the cluster exists, has stopped, and may be moved."""
-        reason = stored.get(CLOSED, b"")
+        stored_reason = stored.get(CLOSED, b"")
         # A closed cluster may be moved if an earlier attempt at this same move has closed it, or if its members have
         # closed it because etcd lost some of its data.
-        if reason not in (b"", note) and not reason.startswith(_LOST):
-            raise self._closed_error(reason)
+        if stored_reason not in (b"", reason) and not stored_reason.startswith(_DATA_LOST):
+            raise self._closed_error(stored_reason)
         if CLUSTER not in stored:
             raise UsageError(
                 f"etcd has no cluster under {self.address.prefix.decode()}: check the address and the cluster's name"
@@ -341,10 +343,10 @@ class StoredCluster:
         if STATE in stored:
             sink = machine.begin_restore()
             loader = SnapshotLoader(sink)
-            index, term, *position = self._read_archive(STATE, stored, loader.feed)
+            notes = SnapshotNotes(*self._read_archive(STATE, stored, loader.feed))
             loader.install_events(events)
             sink.finish()
-            records.restart(index, term, Position(*position))
+            records.restart(notes.last_index, notes.term, Position(notes.record_number, notes.record_tag))
 
         # Apply the records after the snapshot, up to the tail of the log.
         page: dict[bytes, bytes] = {}  # the records that the last request to etcd returned

@@ -143,7 +143,7 @@ def restore(
             skip_ahead(machine, now_ms, not_before_ms)
             _save_as_only_member(storage, machine, identity, term=1, group=group)
             with closing(EventualFile(paths[index])) as file:
-                file.load()
+                file.load()  # this opens the file
                 file.write(states, (), SavedMaps.first_notes())
             # The directory gets the cluster's real name last, because that allows a member to start in it.
             cluster_uuid = successor_of(header.cluster_uuid, machine.date_ms, identity.disk_id)
@@ -350,12 +350,12 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
 
     # Skip fencing tokens.
     locks = machine.kind(Locks)
-    ids = machine.kind(IdWindows)
-    limits = machine.limits
     epoch, within_ms = divmod(age_ms, EPOCH_MS)
     locks.epoch, locks.grants = max((locks.epoch, locks.grants), (epoch, within_ms * GRANTS_PER_MS))
 
     # Skip ids. The original's ids may have run ahead of the date by `lead_ms`, and it may have granted one more window.
+    ids = machine.kind(IdWindows)
+    limits = machine.limits
     floor_ms = max(now_ms + ids.lead_ms(), not_before_ms) + limits.ids_window_ms_max + SLACK_MS
     IdWindows.skip.function(ids, floor_ms)
 
@@ -367,13 +367,14 @@ def _save_as_only_member(storage: LogStorage, machine: Machine, identity: DiskId
     """Replace the log with a snapshot of `machine`, in which this member is the cluster's only member."""
     machine.kind(MemberRegistry).found([(identity.node_id, "", identity.disk_id)])
     meta = SnapshotMeta(machine.applied_index, term, Configuration((identity.node_id,)))
-    storage.write([Persist(group, HardState(term, ""), ())])
+    storage.write([Persist(group, HardState(term, ""), entries=())])
     writer = storage.create_snapshot(group, meta)
     with closing(machine.begin_snapshot()) as state:
         while (data := state.next(READ_SIZE_BYTES)) is not None:
             writer.write(data)
     writer.finish()
-    storage.write([Persist(group, None, (), meta)])  # restart the log after the snapshot, which is durable now
+    # Now that the snapshot is durable, restart the log after it.
+    storage.write([Persist(group, hard_state=None, entries=(), restored=meta)])
 
 
 def _identity_of_only_member(identity: DiskIdentity, cluster_uuid: bytes) -> DiskIdentity:
