@@ -1,5 +1,9 @@
 """
-A gRPC client that sends `requests` to real etcd servers from its own thread. It is independent of the log.
+A gRPC client that executes the requests of the module `requests` on real etcd servers, from its own thread.
+
+It knows nothing about the log. A member's driver calls `EtcdClient.send`, which does not block, while commands such as
+`coordlib move` call the blocking `ask` and `run`. `EtcdClient` chooses a server, and a `_Server` holds the connection
+to each one. In error messages, `log` is the setting that holds the address of etcd.
 
 Requests go to a single server, preferably etcd's leader. If that server fails or times out, the next request goes to
 another one. The client also polls every server for its status. This detects dead connections, on which a watch would
@@ -11,7 +15,7 @@ Invariant: a request is retried only if etcd has definitely not executed it.
 from __future__ import annotations
 
 import asyncio
-import encodings.idna  # noqa: F401  # the first lookup of a host would import it on our thread, while another may fork
+import encodings.idna  # noqa: F401  # else a host lookup imports it on our thread, and a fork could copy it half-loaded
 import logging
 import os
 import socket
@@ -51,6 +55,7 @@ __all__ = ["EtcdClient"]
 
 T = TypeVar("T")
 
+# The timeouts of the different kinds of call, and the interval between two polls of a server's status.
 CONNECT_SECONDS: Final = 1.0
 RENEW_SECONDS: Final = 1.0  # half the shortest lease, which leaves time to try another server
 REQUEST_SECONDS: Final = 2.0
@@ -76,7 +81,8 @@ _ADVICE_BY_ERROR: Final = {
     ),
 }
 
-for _name in ("hpack.hpack", "hpack.table"):  # at DEBUG level these log all headers, including the token
+# At DEBUG level, the HTTP/2 library logs all headers, including the auth token. Drop what it logs on our thread.
+for _name in ("hpack.hpack", "hpack.table"):
     logging.getLogger(_name).addFilter(lambda record: record.threadName != THREAD_NAME)
 
 
@@ -95,7 +101,7 @@ class _Loop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         super().__init__()
-        self._lookups: dict[tuple[Any, Any], Future[Any]] = {}  # those whose caller gave up, by host and port
+        self._lookups: dict[tuple[Any, Any], Future[Any]] = {}  # by host and port: lookups whose caller timed out
 
     async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
         def look_up() -> None:
@@ -105,8 +111,8 @@ class _Loop(asyncio.SelectorEventLoop):
                 lookup.set_exception(error)
 
         lookup = self._lookups.pop((host, port), None) or Future()
-        if not (lookup.running() or lookup.done()):
-            lookup.set_running_or_notify_cancel()  # from now on it cannot be cancelled
+        if not (lookup.running() or lookup.done()):  # the lookup is new
+            lookup.set_running_or_notify_cancel()  # so that a caller's timeout does not cancel the lookup
             try:
                 CriticalThread(look_up, name="coordlib-etcd-lookup").start()
             except RuntimeError:  # Python 3.12 cannot start threads during shutdown
@@ -128,10 +134,11 @@ class _Identity:
     """
 
     def __init__(self, address: EtcdAddress) -> None:
-        self.cluster_id = 0
+        self.cluster_id = 0  # 0 until a server has answered
         self._ids = dict.fromkeys(address.names, 0)  # the id that each server last reported
 
     def check(self, server: str, cluster_id: int) -> None:
+        """Record the id that `server` reports. Raise `_WrongSetting` if it is unexpected and has no majority."""
         self._ids[server] = cluster_id
         if self.cluster_id not in (0, cluster_id):
             agreeing = list(self._ids.values()).count(cluster_id)
@@ -141,7 +148,17 @@ class _Identity:
 
 
 class _Server:
-    """The connection to one etcd server. Other threads read `status`, so it is always replaced rather than modified."""
+    """
+    The connection to one etcd server.
+
+    Call `prepare` first. `ask` then executes a request, by means of `call`, which makes a single gRPC call. Wrap either
+    of them in `logged_in` to renew an expired auth token, and pass any exception to `explain`.
+
+    Attributes:
+        status: The server's last status, or {"problem": text} after a failure, or empty if it is unknown. Other threads
+            read this dictionary, so it is always replaced rather than modified.
+        transport: The current connection, or None if there is none.
+    """
 
     def __init__(self, address: EtcdAddress, number: int, identity: _Identity) -> None:
         self.name = address.names[number]
@@ -170,10 +187,10 @@ class _Server:
         if not self._is_connected:
             self.disconnect()
             tls = _tls_context(address) if address.has_tls else None
-            # Without a codec, grpclib would import more modules on this thread.
+            # Without a codec, grpclib would import more modules on this thread, and a fork could copy them half-loaded.
             channel = Channel(*self._host_and_port, codec=ProtoCodec(), ssl=tls)
             async with asyncio.timeout(CONNECT_SECONDS):
-                # grpclib has no public way to abort a connection.
+                # `disconnect` needs the private transport, because grpclib has no public way to abort a connection.
                 self.transport = (await channel.__connect__()).connection._transport
             self._channel = channel
         if self._token is None:
@@ -195,6 +212,7 @@ class _Server:
         self.transport = None
 
     def _open(self, method: str, message: Any, reply_class: Any) -> Stream[Any, Any]:
+        """Return a stream for the gRPC `method`. A call with a single request and reply is also sent as a stream."""
         if self._channel is None or not self._is_connected:
             raise ConnectionError("the connection was lost")
         # With "hasleader", a server that is cut off from the others fails its requests and watches.
@@ -224,7 +242,7 @@ class _Server:
             is_token_old = error.status is Status.UNAUTHENTICATED or any(text in str(error) for text in _LOG_IN_AGAIN)
             if not self._address.user or not is_token_old:
                 raise
-        if self._token == token:  # otherwise a concurrent request has already dealt with it
+        if self._token == token:  # otherwise a concurrent request is already replacing the rejected token
             self._token = None
         await self.prepare()
         return await ask()
@@ -247,12 +265,14 @@ class _Server:
                 try:
                     await self.call("Lease/LeaseRevoke", pb.Number(value=lease), pb.Lease, seconds)
                 except GRPCError as error:
-                    if error.status is not Status.NOT_FOUND:
+                    if error.status is not Status.NOT_FOUND:  # NOT_FOUND means that the lease has already expired
                         raise
                 return LeaseReply(lease, 0)
+        # The lease was granted or renewed. If it had already expired, etcd reports a TTL of 0 or less.
         return LeaseReply(reply.lease, max(0, reply.ttl_seconds))
 
     async def _watch(self, watch: WatchRange, tell: Callable[[EtcdReply], None]) -> Failed:
+        """Pass the changes that etcd reports to `tell`, until etcd cancels the watch or the connection fails."""
         prefix = self._address.prefix
         message = pb.Watch(new={"key": prefix + watch.key, "end": prefix + watch.end, "revision": watch.revision})
         async with self._open("Watch/Watch", message, pb.Changes) as stream:
@@ -260,7 +280,8 @@ class _Server:
             is_new = True
             async for changes in stream:
                 if changes.is_cancelled:
-                    # etcd 3.4 also reports an expired token as "permission denied".
+                    # If etcd refuses the watch from the start, raise an error that makes `logged_in` log in again. Do
+                    # so whatever the reason, because etcd 3.4 reports even an expired token as "permission denied".
                     if is_new and changes.reason:
                         raise GRPCError(Status.UNAUTHENTICATED, changes.reason)
                     await stream.cancel()
@@ -284,7 +305,7 @@ class _Server:
                     return Failed(advice.format(prefix=self._address.prefix.decode()), is_final=True)
             if "database space exceeded" in text:
                 return Failed(_NO_SPACE, is_full=True)
-            if error.status is Status.NOT_FOUND:  # a lease has expired
+            if error.status is Status.NOT_FOUND:  # a lease has expired, which is no problem of this server
                 return Failed(text)
         else:
             text = self._describe(error)
@@ -315,7 +336,9 @@ class EtcdClient:
     """
     A thread-safe etcd client that stays connected to all servers until it is closed.
 
-    `timeout_seconds` is the timeout for a single request.
+    Args:
+        timeout_seconds: The timeout for a single request.
+        on_version: Called on the client's thread with a server's version of etcd, whenever it reports its status.
     """
 
     def __init__(
@@ -325,15 +348,15 @@ class EtcdClient:
         timeout_seconds: float = REQUEST_SECONDS,
         on_version: Callable[[str], None] = lambda version: None,
     ) -> None:
-        self._on_version = on_version  # called whenever a server reports its status
+        self._on_version = on_version
         self.address = address
         self._timeout_seconds = timeout_seconds
         identity = _Identity(address)
         self._servers = [_Server(address, number, identity) for number in range(len(address.servers))]
         self._order = self._servers  # in order of preference
         self._counters = {"requests": 0, "failures": 0, "requests_ms": 0.0}
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._watch: asyncio.Task[None] | None = None
+        self._tasks: set[asyncio.Task[None]] = set()  # the event loop keeps only weak references to its tasks
+        self._watch: asyncio.Task[None] | None = None  # the task of the latest watch
         self._closing = asyncio.Event()
         self._loop = _Loop()  # independent of the application's event loop policy
         self._thread = CriticalThread(self._main, name=THREAD_NAME)
@@ -409,13 +432,14 @@ class EtcdClient:
                     with suppress(OSError, AttributeError):  # the parent was in the middle of closing it
                         os.dup2(nothing.fileno(), server.transport.get_extra_info("socket").fileno(), inheritable=False)
 
-    # -- the client's thread
+    # -- the client's thread -------------------------------------------------------------------------------
 
     def _main(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
             runner.run(self._serve())
 
     async def _serve(self) -> None:
+        """Poll the servers and let the requests run until `close` is called. Then stop all tasks and disconnect."""
         for server in self._servers:
             self._start(self._poll_status(server))
         await self._closing.wait()
@@ -434,6 +458,7 @@ class EtcdClient:
         return task
 
     def _begin(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> None:
+        """Start a task for `request`. A new watch cancels the previous one."""
         task = self._start(self._answer(request, tell))
         if isinstance(request, WatchRange):
             if self._watch is not None:
@@ -441,6 +466,7 @@ class EtcdClient:
             self._watch = task
 
     async def _answer(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> None:
+        """Execute `request`, update the counters, and pass the final reply to `tell`."""
         begin = self._loop.time()
         reply = await self._carry_out(request, tell)
         if not isinstance(request, WatchRange):
@@ -451,7 +477,11 @@ class EtcdClient:
         tell(reply)
 
     async def _carry_out(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> EtcdReply:
-        """Send `request` to the first server that can be prepared. Once it may have been sent, try no other."""
+        """
+        Send `request` to the first server that accepts a connection and a login, and return the reply.
+
+        Once the request may have been sent, try no other server, because etcd could then execute it twice.
+        """
         failures = []
         for server in self._order:
             is_sent = False
@@ -468,6 +498,7 @@ class EtcdClient:
         return Failed(reasons, is_final=all(failure.is_final for failure in failures))
 
     def _note_failure(self, server: _Server, error: Exception) -> Failed:
+        """Return the `Failed` reply for `error`. If the server has a problem, prefer the other servers from now on."""
         failure = server.explain(error)
         if "problem" in server.status:
             self._order = sorted(self._order, key=lambda other: other is server)  # move it to the end
@@ -484,7 +515,8 @@ class EtcdClient:
             await server.prepare()
             status = await server.logged_in(ask)
         except Exception as error:
-            server.status = {}  # stays empty if etcd shows its status only to root
+            # If etcd shows its status only to its root user, the refusal is no problem, and the status stays empty.
+            server.status = {}
             self._note_failure(server, error)
             return
         self._on_version(status.version)

@@ -1,7 +1,9 @@
 """
 The node thread of a member whose log is in etcd.
 
-It passes requests and replies between the kernel and the `client`.
+The member's logic is in its *kernel*, which performs no I/O. This *driver* does the I/O for it. It exchanges messages
+with the other nodes, as every member's driver does. It also passes the kernel's requests for etcd to an `EtcdClient`,
+which has its own thread, and brings the replies back to the node thread.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ class EtcdDriver(ServerDriver):
         self._address = EtcdAddress.parse(settings.log, settings.cluster)
         self._client: EtcdClient | None = None
         self._versions: set[str] = set()  # the versions of etcd that were warned about
-        self._replies: deque[tuple[int, EtcdReply]] = deque()
+        self._replies: deque[tuple[int, EtcdReply]] = deque()  # (request number, reply), added by the client's thread
 
     def _open(self) -> None:
         transport = self._open_transport()
@@ -72,8 +74,14 @@ class EtcdDriver(ServerDriver):
         self._log([LogEvent(logging.INFO, "node.started", text, {})])
 
     def _listen(self, transport: FrameTransport) -> str:
-        """Bind the member's listening socket, and return the endpoint that other members should connect to."""
+        """
+        Bind the member's listening socket, and return the endpoint that other members should connect to.
+
+        If the configured port is taken, use any free port instead. A configured name then gets a random suffix, because
+        the process that has the port probably has the name too.
+        """
         advertised = self._settings.members.get(self.name)
+        # Without a configured endpoint, listen on the interface that reaches etcd. Port 0 means any free port.
         where = self._settings.bind or advertised or f"tcp://{own_host(self._address)}:0"
         try:
             bound = transport.bind(where)
@@ -89,6 +97,7 @@ class EtcdDriver(ServerDriver):
                 self.name = _new_name(self._settings.node)
             text = f"another process listens at {where}, so this one is a further member, at {bound}"
             self._log([LogEvent(logging.WARNING, "node.port-taken", text, {})])
+        # If the socket listens on all interfaces, replace the wildcard, such as "0.0.0.0", with a real address.
         return advertised or _ANY_HOST.sub(lambda _: own_host(self._address), bound)
 
     def _check_version(self, version: str) -> None:
@@ -106,15 +115,16 @@ class EtcdDriver(ServerDriver):
         self._wake()
 
     def _carry_out(self, kernel: MemberKernel, now: int) -> None:
+        """Pass etcd's replies to the kernel, and then perform all the I/O that the kernel asks for."""
         links = self._links
         client = self._client
         assert links is not None and client is not None and isinstance(kernel, EtcdKernel)
         while self._replies:
             kernel.log.replied(*self._replies.popleft())
         while (out := kernel.collect(now)) is not None:
-            self._redirect(kernel, links)
-            self._send(out, links)
-            self._reply(kernel, links)
+            self._redirect(kernel, links)  # connect to new members, and disconnect from former ones
+            self._send(out, links)  # to members
+            self._reply(kernel, links)  # to clients
             events, out.events = out.events, []
             self._log(events)
         for number, request in kernel.log.take_requests():
@@ -133,6 +143,7 @@ class EtcdDriver(ServerDriver):
 
 
 def _new_name(stem: str) -> str:
+    """Return a unique member name, which consists of `stem`, shortened if necessary, and a random suffix."""
     return f"{stem[:50]}-{os.urandom(4).hex()}"
 
 
@@ -148,9 +159,10 @@ def own_host(address: EtcdAddress) -> str:
             candidates = sorted(socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM))  # IPv4 first
             for family, kind, _protocol, _name, target in candidates:
                 with suppress(OSError), socket.socket(family, kind) as probe:
+                    # Connecting a UDP socket only makes the system choose a route and a local address.
                     probe.connect(target)
                     own: str = probe.getsockname()[0]
-                    return f"[{own}]" if ":" in own else own
+                    return f"[{own}]" if ":" in own else own  # an IPv6 address needs brackets in an endpoint
     raise StartError(
         f"the servers of {address} are unknown, or there is no route to them: check `log` and the name server"
     )

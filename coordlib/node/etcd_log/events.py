@@ -1,8 +1,12 @@
 """
 Keeps the events of streams when the log is in etcd. This module performs no I/O.
 
-Every member keeps the retained events in memory, and every snapshot contains them, so that the state and its events are
-replaced in etcd in one atomic step. Their size therefore has a limit, which `EventQuota` enforces.
+A member with a disk keeps events in files, apart from the replicated state. Here there is no disk, so every member
+keeps the retained events in memory, and every snapshot contains them. The state and its events are thus replaced in
+etcd in one atomic step. `snapshot_blocks` turns a snapshot into the *blocks* (byte strings) that are stored, and
+`SnapshotLoader` reads them back. Because all events must fit into memory, `EventQuota` limits their size.
+
+An event's *position* is its number among the events of all streams, counting from 1.
 
 A member of version 0.1 would leave the events out of its snapshots, so it must stop once streams are used. Two things
 ensure that it does: the first append is preceded by `Streams.introduce`, a command that it does not know, and all later
@@ -28,16 +32,24 @@ from coordlib.wire.messages import Piece
 
 __all__ = ["LIMIT_NAME", "EventQuota", "SnapshotLoader", "snapshot_blocks"]
 
-LIMIT_NAME: Final = "etcd_events_limit"
-_WITH_EVENTS: Final = MAGIC + (0x0101).to_bytes(2)  # the first block of a snapshot that includes events
+LIMIT_NAME: Final = "etcd_events_limit"  # the setting that limits the size of the events
+_WITH_EVENTS: Final = MAGIC + (0x0101).to_bytes(2)
+"""The first block of a snapshot that includes events. It looks like a snapshot's header with the format 0x0101."""
 
 
 def snapshot_blocks(machine: Machine, state: SnapshotSource, events: EventSource, size_bytes: int) -> Iterator[bytes]:
-    """Return the blocks to store for the snapshot `state`, which `machine` has only just begun."""
+    """
+    Return the blocks to store for the snapshot `state`, each of at most about `size_bytes`.
+
+    Call this before `machine` applies another entry, so that the range of events matches `state`.
+
+    If streams were never used, the blocks are simply the chunks of `state`. Otherwise they are `_WITH_EVENTS`, then the
+    chunks, and then the events. Chunks and events are then encoded as in a backup, each with its `Piece` kind.
+    """
     streams = machine.kind(Streams)
-    first = streams.first
-    end = streams.next
-    size_bytes -= size_bytes // 16  # so that a block usually fits into one piece together with its encoding
+    first = streams.first  # the position of the oldest retained event
+    end = streams.next  # the position of the next event, which is 1 until the first append
+    size_bytes -= size_bytes // 16  # leave room for the encoding, so that a block usually fits into one etcd key
     chunks = iter(lambda: state.next(size_bytes), None)
     were_streams_used = end != 1 or Streams.introduce.number in machine.applied_commands
     if not were_streams_used:
@@ -46,7 +58,7 @@ def snapshot_blocks(machine: Machine, state: SnapshotSource, events: EventSource
     def blocks() -> Iterator[bytes]:
         yield _WITH_EVENTS
         yield from (cbor.encode((Piece.STATE.value, chunk)) for chunk in chunks)
-        state.close()
+        state.close()  # stop keeping old values in memory while the events are written
         yield from event_pieces(events, first, end, size_bytes)
 
     return blocks()
@@ -61,14 +73,14 @@ class SnapshotLoader:
 
     def __init__(self, sink: SnapshotSink) -> None:
         self._sink = sink
-        self._has_events: bool | None = None  # known after the first block
-        self._pages: list[tuple[int, list[bytes]]] = []  # the position of the first event, and the events
+        self._has_events: bool | None = None  # None until the first block has shown which format this is
+        self._pages: list[tuple[int, list[bytes]]] = []  # for each block of events: its first position, and its events
 
     def feed(self, block: bytes) -> None:
         if self._has_events is None:
             self._has_events = block == _WITH_EVENTS
             if self._has_events:
-                return
+                return  # the marker has no content
         if not self._has_events:
             self._sink.feed(block)
             return
@@ -86,7 +98,11 @@ class SnapshotLoader:
 
 
 class EventQuota:
-    """Refuses the appends that would take the retained events beyond `limit_bytes`, before they enter the log."""
+    """
+    Refuses the appends that would take the retained events beyond `limit_bytes`, before they enter the log.
+
+    An append's events count in `used_bytes` only once it has been applied. Until then, room is reserved for them.
+    """
 
     def __init__(self, group: ConsensusGroup, events: MemoryEvents, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
@@ -94,7 +110,7 @@ class EventQuota:
         self._events = events
         self._admitted: deque[tuple[int, int]] = deque()  # the log index and size of each unapplied append
         self._admitted_bytes = 0
-        self._refused_bytes = 0  # the size of the last append that was refused, until it would fit
+        self._refused_bytes = 0  # the size of the last refused append; reset to 0 once there is room for it
 
     @property
     def used_bytes(self) -> int:
@@ -117,7 +133,7 @@ class EventQuota:
         self._admitted_bytes += size_bytes
 
     def _forget_unappended(self) -> None:
-        """Release the room of the appends that were admitted, but are not in the log."""
+        """Release the room of the appends that were admitted, but then failed to enter the log."""
         while self._admitted:
             index, reserved_bytes = self._admitted[-1]
             if index <= self._group.log.last_index:
@@ -126,9 +142,13 @@ class EventQuota:
             self._admitted_bytes -= reserved_bytes
 
     def tick(self, now: int) -> None:
-        """Drop expired events while there is no room for appends. At other times, the appends themselves drop them."""
+        """
+        Propose a command that drops expired events, for as long as the last refused append would still not fit.
+
+        Normally each append drops the expired events. While appends are refused, nothing else would make room.
+        """
         self._forget_unappended()
         if self.used_bytes <= max(0, self.limit_bytes - self._refused_bytes):
             self._refused_bytes = 0
-        elif self._group.machine.kind(Streams).keep_ms:
+        elif self._group.machine.kind(Streams).keep_ms:  # 0 means that events never expire by age
             self._group.service.propose_internal(Streams.tidy.encode(), now)

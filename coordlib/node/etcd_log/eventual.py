@@ -1,15 +1,18 @@
 """
 Stores the eventual maps in etcd, so that they survive the loss of all members. This module performs no I/O.
 
-Members still exchange their changes by gossip. The leader appends the changes in its replica to an `Archive`. Every new
-member, and every new leader, first merges that archive into its own replica.
+Each member has its own copy of the maps, called its *replica*, and the members exchange their changes directly, by
+gossip. In addition, the leader's `EtcdLog` saves its replica to an `Archive`, which is a list of blocks in etcd. The
+archive's *label* is a single value that changes with every write. Every new member, and every new leader, first merges
+the archive into its own replica.
 
-A member may live for only minutes, whereas deletions must be remembered for days. The archive therefore also carries
-the checkpoints of `Horizon` from one member to the next. The *horizon* is the time before which deletions may have been
-forgotten, and a *checkpoint* records which changes existed at a certain time.
+A deletion must be remembered for days, so that a stale copy of the key cannot bring the key back. The *horizon* is the
+time before which deletions may have been forgotten. A *checkpoint* records which changes existed at a certain time, and
+so tells which deletions have become old enough. A member may live for only minutes, so the archive carries the horizon
+and the checkpoints from one member to the next.
 
-Invariant: no replica has a higher horizon than the archive. Otherwise, a client that outlives all the members would
-reject changes from their replacements.
+Invariant: no replica has a higher horizon than the archive. A replica refuses changes from a peer with a lower horizon,
+so a client that outlives all the members would otherwise refuse those of their replacements.
 """
 
 from __future__ import annotations
@@ -30,7 +33,8 @@ __all__ = ["StoredMaps", "rows_of"]
 ADDED_PIECES_MIN: Final = 100
 """The archive is rewritten from scratch once it has grown to twice its size plus this number of pieces."""
 
-_ETCD: Final = Place(1, 1)  # the source of changes from the archive
+# A replica records the place in a peer's changes from which each change came. This made-up place stands for etcd.
+_ETCD: Final = Place(1, 1)
 
 
 def rows_of(block: bytes) -> list[list[bytes]]:
@@ -42,8 +46,8 @@ def rows_of(block: bytes) -> list[list[bytes]]:
 class _Write(NamedTuple):
     """The circumstances of a write to the archive. While they stay the same, further changes can be appended."""
 
-    guard: Compare
-    label: bytes  # after the write
+    guard: Compare  # the condition that this member is the leader, which differs for each term
+    label: bytes  # the archive's label after the write
     horizon_ms: int
     checkpoints: tuple[tuple[int, int], ...]
 
@@ -66,7 +70,7 @@ class StoredMaps:
         self._label = b""  # the archive's label when the replica last contained all of it
         self._last_write: _Write | None = None
         self._count_max = 0  # the number of pieces at which the archive is rewritten
-        gossip.saved_in_etcd(0)
+        gossip.saved_in_etcd(0)  # nothing is saved yet, but `gossip` must know that it saves to etcd
 
     @property
     def is_current(self) -> bool:
@@ -75,7 +79,7 @@ class StoredMaps:
         if self._label != self.archive.label or self.saved != replica.log.last:
             return False
         if self._gossip.wanted_horizon_ms > replica.horizon_ms:
-            return False
+            return False  # the new horizon must be saved before the replica may adopt it
         if not self.saved or self._last_write is None:
             return True  # no changes were saved, so no checkpoints are needed
         return self._last_write.checkpoints == self._gossip.horizon.checkpoints
@@ -85,16 +89,17 @@ class StoredMaps:
         label = self.archive.label
         replica = self.replica
         last = self.replica.log.last
-        (horizon_ms,) = self.archive.notes or [0]
+        (horizon_ms,) = self.archive.notes or [0]  # the label's only note; 0 if there is no archive yet
         if not last:  # an empty replica has missed no deletions
             replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
-        # A replica that is behind the archive's horizon may have keys whose deletion the archive has forgotten.
+        # A replica that is behind the archive's horizon may have keys whose deletion the archive has forgotten. To find
+        # them, a full reload gives every key in the archive a new change number, even if the key is unchanged.
         is_full_reload = horizon_ms > replica.horizon_ms
         checkpoints: list[tuple[int, int]] = []
 
         def merge_block(block: bytes) -> None:
             content = cbor.decode(block)
-            if isinstance(content, int):
+            if isinstance(content, int):  # the time of a checkpoint, which covers everything merged so far
                 checkpoints.append((content, replica.log.last))
             else:
                 replica.merge(content, _ETCD, is_everything=is_full_reload)
@@ -106,6 +111,7 @@ class StoredMaps:
             if not is_complete:
                 return False
             if is_full_reload:
+                # Delete the keys that the archive did not contain and that were written before its horizon.
                 replica.sweep(last, horizon_ms)
                 replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
             if not self.is_loaded:
@@ -124,12 +130,15 @@ class StoredMaps:
         archive = self.archive
         replica = self.replica
         gossip = self._gossip
+        # Merge first what an earlier leader has saved, because this write may replace the whole archive.
         is_loaded = yield from self.load_gen()
         if not is_loaded or self._label != archive.label:
             return False
         last = replica.log.last
         checkpoints = gossip.horizon.checkpoints
         horizon_ms = max(replica.horizon_ms, gossip.wanted_horizon_ms)
+        # Append only if this leader made the last write, and the horizon and the checkpoints are still the same.
+        # Otherwise, or if the archive has grown too long, rewrite it, which also drops the outdated states.
         is_unchanged = self._last_write == _Write(guard, archive.label, horizon_ms, checkpoints)
         is_added = is_unchanged and archive.count < self._count_max
         if is_added:
@@ -155,7 +164,8 @@ class StoredMaps:
         A block is either a list of [map, key, state] rows, or the time of a checkpoint that covers all earlier blocks.
         This format is stored in etcd, so it must not change.
         """
-        # The changes up to each checkpoint come before it. The extra pair covers the changes after the last one.
+        # A checkpoint is a time and the last change that it covers. For each checkpoint, yield those changes and then
+        # the time. A final pair without a time yields the changes after the last checkpoint.
         for time_ms, end in (*checkpoints, (None, INT_MAX)):
             is_complete = False
             while since < end and not is_complete:

@@ -1,7 +1,9 @@
 """
-Runs a member's etcd operations concurrently, each with at most one request in flight.
+Runs a member's etcd operations concurrently, each with at most one request in flight. This module performs no I/O.
 
-This module performs no I/O.
+An *operation*, such as renewing a lease or saving a snapshot, is a generator that yields requests for etcd and is
+resumed with their replies. `EtcdLog` has one `Job` for each kind of operation. It calls `Job.run` when the job's
+`deadline` arrives, and `Job.replied` with each reply.
 """
 
 from __future__ import annotations
@@ -25,18 +27,20 @@ class Job:
     """
     A multi-step etcd operation that is started whenever it becomes due.
 
-    After a failed request or a damaged value, the job backs off and then starts again from the beginning.
+    If a request fails, or if the operation finds a value in etcd that no member wrote (`DamagedValue`), the job backs
+    off and then starts again from the beginning.
 
     Args:
         send: A function that sends a request and returns its number.
         on_damage: Called with the error when a value is damaged. It may raise that error.
         due_ms: A function that returns when the job should start, or `NEVER` if there is nothing to do.
         begin: A function that returns a new generator for the operation.
-        is_long: If True, resend a failed request instead of restarting the whole operation.
+        is_long: If True, resend a failed request instead of restarting the whole operation. The operation's requests
+            must then be safe to repeat.
 
     Attributes:
         number: The number of the request in flight, or 0 if there is none.
-        problem: The reason why the last request failed.
+        problem: The reason for the last failure, or "" if the operation has finished or was cancelled since.
     """
 
     def __init__(
@@ -57,7 +61,7 @@ class Job:
         self._is_long = is_long
         self._operation: EtcdGen[None] | None = None  # None while the job is idle
         self._request: EtcdRequest | None = None  # the request whose reply `_operation` is waiting for
-        self._failures = 0  # since an operation last finished
+        self._failures = 0  # the number of failures since an operation last finished
         self._paused_until_ms = 0
 
     @property
@@ -102,7 +106,8 @@ class Job:
         self.problem = ""
 
     def _step(self, operation: EtcdGen[None], reply: EtcdReply | None, now: int) -> None:
-        """Resume `operation` with `reply`, and send its next request if it has one."""
+        """Resume `operation` with `reply`, or start it if `reply` is None, and send its next request if it has one."""
+        # The job is idle unless the operation yields another request.
         self._operation = None
         self._request = None
         try:

@@ -1,4 +1,13 @@
-"""The kernel of a diskless member, whose log is stored in etcd. This module performs no I/O."""
+"""
+The kernel of a diskless member, whose log is stored in etcd.
+
+A *kernel* is all of a member's logic without its I/O, which is left to a driver (here `EtcdDriver`). `MemberKernel`
+assumes Raft and a disk. This subclass replaces its log with an `EtcdLog`, and overrides what differs as a result:
+
+* The members are simply the processes that are registered in etcd, so no command can add or remove one.
+* The events of streams are kept in memory, so their size is limited.
+* A member that closes has no disk for its eventual maps, so it waits until etcd or the leader has them.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +47,7 @@ class EtcdKernel(MemberKernel):
         settings: The member's settings, with its name and endpoint filled in.
 
     Attributes:
-        run_id: A random id for this run, which is used instead of the disk id in handshakes.
+        run_id: A random id that differs after each restart. In handshakes, it takes the place of the id of a disk.
     """
 
     log: EtcdLog
@@ -75,7 +84,7 @@ class EtcdKernel(MemberKernel):
             events=self._memory_events,
             replica=replica,
             random_bytes=random_bytes,
-            random_ticks=min,
+            random_ticks=min,  # any function will do, because only Raft's elections use it
             watch_process=watch_process,
             wall_offset_ms=wall_offset_ms,
             clock=clock,
@@ -85,6 +94,7 @@ class EtcdKernel(MemberKernel):
         )
 
     def _enter_cluster(self, recovered: RecoveredGroup | None, snapshot: Iterable[bytes]) -> None:
+        """Create the log, an empty state machine, and the group that applies the log's entries to that machine."""
         machine = self._make_machine(())
         machine.admit_events = self._admit_events
         peers = EtcdPeers(self.peers, self._keyring, self.out, self._met)
@@ -103,10 +113,11 @@ class EtcdKernel(MemberKernel):
 
     def _check_command(self, command: bytes) -> None:
         """Refuse a command that changes the membership, or that some member does not know."""
+        # A command is a list that normally begins with its number, which saves decoding the whole command here.
         number = cbor.read(command)[0]
         if type(number) is int:
             declared = COMMANDS[number]
-        else:  # the command begins with a guard instead of its number
+        else:  # a guard, which is a condition for applying the command, comes before the number
             declared = decode_command(command, self.group.machine.limits)[0]
         if declared.kind is MemberRegistry:
             raise UsageError(
@@ -116,9 +127,14 @@ class EtcdKernel(MemberKernel):
         self.profiles.check_known(self.group.machine, command)
 
     def _admit_events(self, size_bytes: int) -> None:
-        """Reserve room for an append. Before the first one, propose `Streams.introduce`, as `events` explains."""
+        """
+        Reserve room for the events of an append, or raise if there is none.
+
+        Before the first append ever, also propose `Streams.introduce`. Members of version 0.1 would lose the events,
+        and this command stops them, because they do not know it.
+        """
         machine = self.group.machine
-        if machine.kind(Streams).next == 1:
+        if machine.kind(Streams).next == 1:  # the next event would be the first one
             self.profiles.check_known(machine, Streams.introduce.encode())
             if self.group.service.propose_internal(Streams.introduce.encode(), self._now) is None:
                 raise Overloaded("the log accepts no entries at the moment; back off and retry")
@@ -141,10 +157,11 @@ class EtcdKernel(MemberKernel):
         """Ignore messages from an unknown node, because membership is determined only by etcd."""
 
     def _answers(self, name: str) -> bool:
+        """Return True if the member `name` is this member, or is connected to it."""
         return name == self.node_id or self.can_reach(name)
 
     def _is_staying(self, name: str) -> bool:
-        return True  # no member is ever removed
+        return True  # there is no procedure for removing a member, which simply stops
 
     def _reconfigure(self, now: int) -> None:
         """Do nothing, because members that use etcd do not vote and so have no Raft configuration."""
@@ -156,7 +173,7 @@ class EtcdKernel(MemberKernel):
         Before it stops, the member waits until etcd or the leader has its changes to eventual maps. A copy on another
         follower is not enough, because that follower may be closing too.
         """
-        self.gossip.seal()
+        self.gossip.seal()  # accept no more changes, so that a copy that is complete stays complete
         self._are_maps_kept |= self.gossip.is_kept_by(self.log.leader)
         if is_overdue:
             if not self._are_maps_kept:
@@ -170,4 +187,4 @@ class EtcdKernel(MemberKernel):
         is_handing_over = self._hand_over()
         if is_handing_over:
             return False
-        return self.log.leave()
+        return self.log.leave()  # True once this member has given up its lease

@@ -1,9 +1,15 @@
 """
 The keys that encrypt and authenticate everything a cluster stores in etcd. This module performs no I/O.
 
-Values are sealed with random *data keys*. etcd holds one copy of the data keys for each of the members' secrets, sealed
-with that secret. Rotating the secret therefore rewrites just one value, and members with the old and the new secret can
-read the same log.
+To *seal* a value is to encrypt and authenticate it, and to *open* it is the reverse. Two kinds of key are involved:
+
+* A *secret* is what the operator gives to each member. A member has several while the secret is being changed.
+* A *data key* is a random key that seals the values in etcd. New values use the newest data key, and the older ones are
+  kept for the values that they sealed.
+
+The *keyring* is the value of the etcd key `cluster`. For each secret in use, it holds one copy of the data keys, sealed
+with that secret. Changing the secret therefore rewrites just this one value, and members with the old and the new
+secret can read the same log.
 
 The storage format is described in docs/internals/formats-disk.md.
 """
@@ -25,7 +31,7 @@ __all__ = ["DamagedValue", "Keyring", "damaged"]
 
 FORMAT_VERSION: Final = 1
 _SALT_SIZE: Final = 16
-_NONCE: Final = bytes(12)  # a fixed nonce is safe because each value has its own key
+_NONCE: Final = bytes(12)  # a fixed nonce is safe, because each value has its own AES key, derived from a salt
 
 
 class DamagedValue(StorageCorrupt):
@@ -37,6 +43,7 @@ class DamagedValue(StorageCorrupt):
 
 
 def damaged(key: bytes) -> DamagedValue:
+    """Return the error to raise if the value of the etcd key `key` is missing or is not authentic."""
     return DamagedValue(
         f"the key {key.decode(errors='replace')!r} of this cluster in etcd is missing, or no member has written its "
         "value. Let no other program write under the cluster's prefix. Put the value back, or restore a backup"
@@ -58,6 +65,8 @@ class Keyring:
         self.cluster_uuid = b""
         self.secret_ids = keys.epoch_ids
         self.random_bytes = random_bytes
+        # By the id of each secret: the key that seals its copy of the data keys. `ClusterKeys` calls each secret an
+        # epoch.
         self._secrets = {
             epoch.epoch_id: hkdf(epoch.handshake_psk, salt=b"", info=b"coordlib 1 etcd", size=32)
             for epoch in keys.epochs
@@ -76,7 +85,7 @@ class Keyring:
         if value == self.value:
             return
         if value[:1] != bytes([FORMAT_VERSION]):
-            if self.value:
+            if self.value:  # this member could read the keyring before, so it has been overwritten
                 raise damaged(b"cluster")
             raise StartError(
                 "the data under this prefix in etcd is of a newer version of coordlib, or of another program. Upgrade "
@@ -112,7 +121,8 @@ class Keyring:
         own = set(self.secret_ids)
         in_use = own.union(*secrets_of_members)
         has_retired = not in_use.issuperset(self._copies)
-        # Only this member's secrets will open the new keyring, so every member must have one of them.
+        # A keyring with a new data key has copies only for this member's secrets, because this member cannot seal
+        # one for any other. So it may only be written if every member shares a secret with this one.
         if has_retired and all(own.intersection(ids) for ids in secrets_of_members):
             return self._encode(self.cluster_uuid, [*self._data_keys, self.random_bytes(32)], others={})
         if own.issubset(self._copies):
@@ -129,9 +139,9 @@ class Keyring:
         """
         Encrypt and authenticate `data` for storage under the etcd key `key`.
 
-        Every call returns a different value.
+        The result is the number of the data key, a random salt and the ciphertext, so it differs on every call.
         """
-        key_number = len(self._data_keys)  # of the newest data key, counting from 1
+        key_number = len(self._data_keys)  # the number of the newest data key, counting from 1
         return key_number.to_bytes(2) + self._seal(self._data_keys[-1], key, data)
 
     def open(self, key: bytes, value: bytes) -> bytes:
@@ -156,7 +166,11 @@ class Keyring:
         return True
 
     def _seal(self, secret: bytes, place: bytes, data: bytes) -> bytes:
-        """Encrypt `data` with a key derived from `secret` and a random salt. It opens only with the same `place`."""
+        """
+        Encrypt `data` with an AES key that is derived from `secret` and a random salt.
+
+        The result opens only with the same `place`, so that a value cannot be copied to another place in etcd.
+        """
         salt = self.random_bytes(_SALT_SIZE)
         return salt + AESGCM(MACKey(secret).mac(salt)).encrypt(_NONCE, data, place)
 

@@ -1,19 +1,23 @@
 """
-The keys that a cluster stores under its prefix in etcd. This module performs no I/O.
+The keys that a cluster stores under its prefix in etcd, and the formats of their values. This module performs no I/O.
+
+A cluster can keep its log in etcd instead of on its members' disks. `EtcdLog` and the command `coordlib move` then read
+and write these keys:
 
 =====================  =========================================================================================
 closed                 a message for the operator. No member runs while this key exists
-cluster                the `Keyring`
+cluster                the `Keyring`, which holds the cluster's id and its encryption keys
 leader                 the `LeaderEntry`. It is deleted when that member's lease expires
 members/<name>         a `MemberEntry`. It is deleted when that member's lease expires
 records/<number>       the log. A record is a batch of entries, or a piece of one large entry
 replica, replica/...   the eventual maps, as an `Archive`
 state, state/...       the newest snapshot with its events, as an `Archive`
 tail                   the `Position` after the last record
-votes/<id>/<name>      only for `move`: where the log on the disk of a former member ends
+votes/<id>/<name>      only while a cluster moves to etcd: where the log on a former member's disk ends
 =====================  =========================================================================================
 
-Other keys are ignored. To *seal* a value is to encrypt and authenticate it with the `Keyring`.
+Other keys are ignored. To *seal* a value is to encrypt and authenticate it with the `Keyring`, and to *open* it is the
+reverse. A *piece* is a part of a large value, cut small enough to fit into one request.
 
 The storage format is described in docs/internals/formats-disk.md. Members read and watch ranges of keys, so the order
 of the names matters.
@@ -62,8 +66,8 @@ PIECE_SIZE_BYTES: Final = 256 * 1024
 """The maximum size of a piece. A request carries at most one, because etcd rejects requests over 1.5 MiB by default."""
 
 PIECES_READ_MAX: Final = 8  # the number of an archive's pieces that one request reads
-TAG_SIZE: Final = 16
-_POSITION: Final = struct.Struct(">Q16s")
+TAG_SIZE: Final = 16  # the size of the authentication tag with which every sealed value ends
+_POSITION: Final = struct.Struct(">Q16s")  # a record's number and its tag
 
 
 class MemberEntry(NamedTuple):
@@ -71,8 +75,8 @@ class MemberEntry(NamedTuple):
 
     run_id: bytes  # chosen at random on each start
     endpoint: str
-    lease: int
-    secret_ids: Sequence[bytes]
+    lease: int  # the id of the member's lease in etcd
+    secret_ids: Sequence[bytes]  # the ids of the cluster secrets that the member was given
 
 
 def members_in(found: Mapping[bytes, bytes], keyring: Keyring) -> dict[str, MemberEntry]:
@@ -106,7 +110,7 @@ class Position(NamedTuple):
     point.
     """
 
-    number: int = 0
+    number: int = 0  # records are numbered from 1, so 0 is the start of the log
     tag: bytes = bytes(TAG_SIZE)  # the last bytes of the record's sealed value
 
     def after(self, value: bytes) -> Position:
@@ -126,7 +130,7 @@ class Position(NamedTuple):
 class SnapshotNotes(NamedTuple):
     """The notes in the label of the snapshot's `Archive`, which say where to continue reading after loading it."""
 
-    last_index: int  # of the last entry that the snapshot covers
+    last_index: int  # the index of the last entry that the snapshot covers
     # The term and the `Position` of the record after which reading continues.
     term: int
     record_number: int
@@ -147,9 +151,16 @@ class Archive:
     """
     A list of blocks in etcd that is too large for a single transaction, but is still updated atomically.
 
-    The blocks are split into pieces, which are written to a folder with a random name. A *label* is then written, which
-    names the folder and gives the number of pieces. The previous folder is kept until another one is started, because
-    members may still be reading it.
+    A *block* is any byte string. The blocks are split into pieces, which are written under a random key prefix, called
+    a *folder*. The *label* is written last, and names the folder and the number of pieces. For example::
+
+        state                              the label: version 7, folder state/9f3c..., 2 pieces
+        state/9f3c.../00000000             the first piece
+        state/9f3c.../00000001             the second piece
+
+    The previous folder is kept until another one is started, because members may still be reading it.
+
+    To read an archive, pass the label from etcd to `take`, and then run `read_gen`.
 
     Invariant: every write is conditional on the previous label, so a request that arrives late or twice has no effect.
 
@@ -166,7 +177,7 @@ class Archive:
         self.count = 0
         self.size_bytes = 0
         self.notes: Sequence[Any] = ()
-        self._key = key  # of the label
+        self._key = key  # the etcd key of the label
         self._folder = b""  # the key prefix of the current pieces
         self._keyring = keyring
         self._piece_size_bytes = piece_size_bytes
@@ -175,7 +186,8 @@ class Archive:
         """
         Update the archive's metadata from `label`, its encoded form in etcd, and return the version of that label.
 
-        The metadata is left unchanged if a newer version is already known.
+        The metadata is left unchanged if a newer version is already known. A `label` of b"" means that etcd has none,
+        and counts as version 0.
         """
         if label == self.label:
             return self.version
@@ -201,6 +213,7 @@ class Archive:
         for first in range(0, count, PIECES_READ_MAX):
             end = min(first + PIECES_READ_MAX, count)
             get_pieces = GetOp(_piece_key(folder, first), _piece_key(folder, end))
+            # Read the label too, which shows whether a missing piece was deleted by the writer of a newer archive.
             reply = yield Txn((), (GetOp(self._key), get_pieces))
             found = dict(reply.items)
             for number in range(first, end):
@@ -230,6 +243,7 @@ class Archive:
         Return False if the condition `guard` no longer holds, or if another writer has changed the archive.
 
         Args:
+            guard: A condition for every write, such as that the writer is still the leader.
             notes: The values to store in the new label.
             also: Extra operations to perform in the same transaction that updates the label.
         """
@@ -239,9 +253,10 @@ class Archive:
         folder = self._folder
         count = self.count
         size_bytes = self.size_bytes
-        # The operations are sent one step late, so that the last piece shares a transaction with the label.
+        # Each piece waits in `operations` until the next piece is ready. The last piece can therefore share a
+        # transaction with the label, so that a small append takes only one request.
         operations: list[PutOp | DeleteOp] = []
-        if not is_added:
+        if not is_added:  # start a new folder
             folder = b"%s/%s" % (self._key, self._keyring.random_bytes(8).hex().encode())
             count = 0
             size_bytes = 0
@@ -264,7 +279,12 @@ class Archive:
         return bool(reply.is_done)
 
     def _delete_other_folders(self, kept: list[bytes]) -> list[DeleteOp]:
-        """Return the operations that delete the ranges of this archive's keys around the folders in `kept`."""
+        """
+        Return the operations that delete all folders of this archive except those in `kept`.
+
+        The names of the other folders are unknown, so the operations delete the ranges of keys before, between and
+        after the folders that are kept.
+        """
         deletions = []
         start = self._key + b"/"
         for folder in sorted(kept):

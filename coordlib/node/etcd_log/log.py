@@ -1,19 +1,27 @@
 """
-An `OrderedLog` that is stored in etcd. It performs no I/O itself, but emits `requests` and consumes their replies.
+A replicated log that is stored in etcd, for members that have no disk.
 
-The log is a series of numbered *records* in etcd, and the key `tail` says where it ends. The leader is the member that
-is named in the key `leader`. Its *guard* is the condition that this key still has the value that it wrote. `layout`
-lists all the keys.
+This module performs no I/O. It emits the requests of the module `requests`, which the member's driver sends to etcd,
+and consumes their replies. The member's *group* (`ConsensusGroup`) proposes entries and applies the committed ones.
+
+The log is a series of numbered *records* in etcd, each of which holds a batch of entries, and the key `tail` says where
+it ends. The leader is the member that is named in the key `leader`. Its *guard* is the condition that this key still
+has the value that it wrote, and its *backlog* holds the entries that it has yet to write. Each member holds a *lease*,
+and etcd deletes the member's registration and its claim to `leader` when that lease expires. The newest snapshot and
+the eventual maps are each stored as an *archive*, which is a large value that spans many keys. `layout` lists the keys.
 
 The work is divided into `Job`s that run side by side. One reads and appends records, one renews this member's lease,
-and one loads snapshots. On the leader, three more confirm reads, save snapshots and save the eventual maps. Each job
-runs a `_gen` method, which yields a request to etcd and is resumed with the reply.
+and one loads the archives. On the leader, three more confirm reads, save snapshots and save the eventual maps. Each job
+has a `_due_ms` method that says when it should run, and a `_gen` method that yields requests and receives the replies.
 
 A member *polls* etcd with a single linearizable read that returns the members, the leader and the next records. It
 polls at regular intervals, when its watch reports a change, and after any write that was refused or went unanswered. It
-then takes whichever of these steps is next::
+then takes the first of these steps that is still needed:
 
-    no cluster ──found──▶ behind ──load, read──▶ current ──register──▶ follower ──campaign──▶ leader
+1. If etcd has no cluster, create one.
+2. If this member is behind, load the archives and read the records.
+3. Register under `members/`, which makes this member a follower.
+4. If there is no leader, *campaign*: try to write this member's name to `leader`.
 
 Invariant: a record is written only if `tail` equals the position that the writer has read up to. The log therefore has
 no gaps or forks, and a request that arrives late or twice has no effect.
@@ -94,6 +102,8 @@ LEASE_SECONDS_MIN: Final = 2
 """The shortest lease that etcd grants with its default settings."""
 
 POLL_MS: Final = 500
+"""The normal interval between two polls."""
+
 BUSY_POLL_MS: Final = 250
 """
 The interval at which a follower polls etcd while the log is growing.
@@ -104,15 +114,16 @@ A watch on the log costs more than polling, so it is only used while a client is
 RECORDS_READ_MIN: Final = 8
 RECORDS_READ_MAX: Final = 128
 """
-The maximum number of log records to read in one poll.
+The bounds of the number of log records that one poll asks for.
 
-The actual limit doubles with each reply until it reaches this value, and is reset after a failure.
+The number starts at the minimum, doubles with each reply up to the maximum, and starts over after a failure.
 """
 
 RECORDS_DROPPED_MAX: Final = 1000
 """The most records to delete in one request, because a deletion blocks all other writes to etcd."""
 
 WARN_EVERY_MS: Final = 60_000
+"""The shortest interval between two warnings about failed requests."""
 
 _EMPTY: Final = b"(empty)"
 """
@@ -136,6 +147,9 @@ class EtcdLog:
 
     It implements `OrderedLog` for the group and `MemberLog` for the kernel. The driver sends the requests that
     `take_requests` returns, and passes their replies to `replied`.
+
+    The methods that other objects call come first. They are followed by the jobs: polling and appending, leadership,
+    the lease, and the archives.
     """
 
     def __init__(
@@ -163,7 +177,7 @@ class EtcdLog:
         self._state = Archive(STATE, keyring, self._piece_size_bytes)
         self._maps = StoredMaps(Archive(REPLICA, keyring, self._piece_size_bytes), gossip)
 
-        # `OrderedLog` describes these.
+        # The attributes and methods that `OrderedLog` and `MemberLog` require and describe.
         self.term = 0
         self.snapshot_index = 0
         self.snapshot_size_bytes = 0
@@ -182,36 +196,41 @@ class EtcdLog:
         self.receive = peers.receive
 
         # Reading.
-        self._poll_ms = 0  # when the next poll is due; 0 means at once
+        self._poll_ms = 0  # when the next poll is due
         self._polled_ms = now  # when a poll was last answered
         self._leader_seen_ms = now  # when a poll last found a leader
         self._revision = 0  # etcd's revision at the last poll
-        self._records_read_max = RECORDS_READ_MIN
+        self._records_read_max = RECORDS_READ_MIN  # the number of records that the next poll asks for
         self._must_load = False  # the snapshot or the eventual maps must be loaded before polling continues
         self._watch_number = 0  # the number of the watch's request, or 0 if no watch is running
         self._watch_has_records = False  # whether the latest watch covers the records too
         self._watched: list[Item] = []  # changes that the watch has delivered, and that are not processed yet
+
         # Membership.
         self._lease = 0  # the id of this member's lease, or 0 if it has none
         self._renew_ms = 0  # when the lease is next renewed
+        # A failover takes as long as the leader's lease, so the lease plays the part of Raft's election timeout.
         election_seconds = -(-settings.timing.election_ms_max // 1000)  # rounded up
         self._lease_ms = 1000 * max(LEASE_SECONDS_MIN, election_seconds)
         self._has_joined = False  # stays True once this member has been registered
-        self._is_leaving = False
+        self._is_leaving = False  # `leave` has been called
+
         # Leading.
-        self._guard = Compare(LEADER, b"")
+        self._guard = Compare(LEADER, b"")  # a placeholder until this member first leads
         self._backlog = Backlog(0, self._piece_size_bytes)
-        self._refusal = ""  # why etcd has no room for the batch in flight
+        self._refusal = ""  # the error text while etcd is too full for the backlog, or ""
         self._reads: list[object] = []  # the reads that wait for confirmation
         self._snapshot: _PendingSnapshot | None = None
-        self._successor = ""  # the member to which the leadership is being handed over
+        self._successor = ""  # the member to which the leadership is being handed over, or ""
         self._reached_ms = now  # when this member was last a follower, or could reach half of the members
         self._maps_ms = 0  # when the eventual maps may be saved next
         self._maps_owed = 0  # the last change to the maps that must be saved before resigning
 
+        # The queues to and from the driver. Each item begins with the number of the request.
         self._requests: list[tuple[int, EtcdRequest]] = []
         self._replies: list[tuple[int, EtcdReply]] = []
-        # Each job has a function that says when it is due (0 means at once), and the operation that it then runs.
+
+        # Each job has a function that says when it is due, and the operation that it then runs.
         job = partial(Job, self._send, self._note_damage)
         self._log_job = job(self._log_due_ms, self._log_gen)
         self._lease_job = job(self._lease_due_ms, self._lease_gen)
@@ -258,7 +277,7 @@ class EtcdLog:
 
     def hand_over(self) -> bool:
         if self.is_leader and not self._successor:
-            first_candidate = next(iter(self.successors(0)), "")
+            first_candidate = next(iter(self.successors(index=0)), "")  # the index is irrelevant here
             self.transfer_leadership(first_candidate)
         return self._successor != ""
 
@@ -268,7 +287,7 @@ class EtcdLog:
         notes = SnapshotNotes(index, term, position.number, position.tag)
         self._snapshot = _PendingSnapshot(notes, state, blocks)
 
-    # -- for `Leadership` ----------------------------------------------------------------------------------
+    # -- for `Leadership`, which chooses the next leader ---------------------------------------------------
 
     @property
     def is_transferring(self) -> bool:
@@ -290,6 +309,7 @@ class EtcdLog:
         return dict.fromkeys(self._peers.connected(), index) if self.is_leader else {}
 
     def transfer_leadership(self, name: str) -> None:
+        """Start handing over to the member `name`, unless it is "". This leader resigns once `_may_resign` is true."""
         if name:
             self._successor = name
             self._maps_owed = self._maps.replica.log.last
@@ -347,7 +367,8 @@ class EtcdLog:
         if not self.is_leader or 2 * len(unreachable) <= len(peers.members):
             self._reached_ms = self._now
         elif self._now - self._reached_ms >= 2 * self._lease_ms:
-            # The leases of crashed members have expired by now, so these members are alive.
+            # A crashed member would have lost its lease and its registration by now, so the unreachable members are
+            # alive, and it is this member that is isolated. The term varies the choice among them.
             text = f"this member cannot reach {', '.join(unreachable)}, so it hands over the leadership"
             self._out.log(logging.WARNING, "leader.transfer", text)
             self.transfer_leadership(unreachable[self.term % len(unreachable)])
@@ -381,6 +402,7 @@ class EtcdLog:
         if isinstance(reply, Failed):
             self._note_failure(number, reply)
         if number != self._watch_number:
+            # The reply is for a job. If that job was cancelled, no job has the number, and the reply is dropped.
             for job in self._jobs:
                 if job.number == number:
                     job.replied(reply, self._now)
@@ -388,18 +410,21 @@ class EtcdLog:
             # The watch has ended. The next poll reads what was missed, and starts a new watch.
             self._watch_number = 0
         elif len(self._watched) < RECORDS_READ_MAX:
-            # Skip the deletions of old records. The other keys that are watched sort before the records.
+            # An item without a value is a deletion. That of an old record is of no interest, but that of `leader` or
+            # of a member is, and those keys sort before the records.
             self._watched += [item for item in reply.items if item.value or item.key < RECORDS]
         else:
-            self._poll_ms = 0
+            self._poll_ms = 0  # too many changes are queued, so drop these and let a poll read them
 
     def _note_failure(self, number: int, failure: Failed) -> None:
+        """Count and report the failure of request `number`. Wrong settings stop a member that is still starting."""
         self.counters["etcd_failures"] += 1
         if failure.is_final and not self._has_joined:
             raise StartError(failure.reason)
         if number != self._watch_number:
             self._warn(failure.reason)
         if number == self._log_job.number:
+            # A failed write may have taken effect, which a poll will show. A failed read may have been too large.
             self._poll_ms = 0
             self._records_read_max = RECORDS_READ_MIN
             if failure.is_full and self._backlog:
@@ -416,7 +441,7 @@ class EtcdLog:
             self._warning_ms = self._now + WARN_EVERY_MS
             self._out.log(logging.WARNING, "etcd.failed", f"a request is tried again: {reason}")
 
-    # -- the log: one request at a time --------------------------------------------------------------------
+    # -- polling and appending, which are one job so that they never overlap -------------------------------
 
     def _log_due_ms(self) -> int:
         if self._backlog:
@@ -426,6 +451,7 @@ class EtcdLog:
         elif self._must_load or len(self.committed) > self._settings.tuning.committed_entries_max:
             return NEVER  # read no more until the load has finished, or the group has applied some entries
         else:
+            # If callers have begun to wait for new entries, the watch must be extended to the records.
             has_work = self._has_joined and self.wants_commits and not self._watch_has_records
         return 0 if has_work or self._watched else self._poll_ms
 
@@ -454,6 +480,7 @@ class EtcdLog:
             if RECORDS < key < self._records.next_key:
                 continue  # this record has been read already
             is_taken = False
+            # Once an immediate poll is due, leave the records to that poll. A damaged record is left to it as well.
             if self._poll_ms != 0 and key == self._records.next_key:
                 with suppress(DamagedValue):
                     is_taken = self._take_record(value)
@@ -461,7 +488,12 @@ class EtcdLog:
                 self._poll_ms = 0
 
     def _keep_watching(self, *, is_renewed: bool) -> None:
-        """Start a new watch if `is_renewed` is true, or if the latest one covers the wrong keys."""
+        """
+        Start a new watch if `is_renewed` is true, or if the latest one covers the wrong keys.
+
+        The watch always covers the keys from `closed` to the members. It also covers the records while this member is a
+        follower whose callers are waiting for new entries.
+        """
         has_records = self.wants_commits and not self.is_leader
         if is_renewed or has_records != self._watch_has_records:
             end = REPLICA if has_records else RECORDS  # REPLICA is the first key after the records
@@ -474,17 +506,20 @@ class EtcdLog:
         count = len(self.committed)
         if not self._records.take(value):
             return False
+        # Only commands count as received, and not the empty entry that starts a term.
         if any(committed[place].data for place in range(count, len(committed))):
             self.received_ms = self._now
         if self.is_leader and self._records.term == self.term:
             self._backlog.written()  # only this member writes records in its term
             self._refusal = ""
         elif self.is_leader:
-            self._become_follower()
+            self._become_follower()  # another member has started a newer term
         return True
 
     def _poll_gen(self) -> EtcdGen[None]:
         """Poll etcd, and take the next of the steps that the module's docstring shows."""
+        # Note the versions before the read. Another job may save a newer archive while the read is in flight, and the
+        # poll would then seem to have found an older one.
         state_version = self._state.version
         maps_version = self._maps.archive.version
         polled = yield from self._fetch_gen()
@@ -500,7 +535,7 @@ class EtcdLog:
             self._poll_ms = 0
             self._keep_watching(is_renewed=False)
             return
-        self._keep_watching(is_renewed=not self._watch_number)
+        self._keep_watching(is_renewed=not self._watch_number)  # restart the watch if it has ended
         if not self._lease or self._is_leaving:
             return
         is_registered = yield from self._register_gen(polled)
@@ -510,7 +545,8 @@ class EtcdLog:
     def _fetch_gen(self) -> EtcdGen[dict[bytes, bytes]]:
         """Send the read of a poll, schedule the next poll, and return the values that etcd holds by key."""
         first = self._records.position.number + 1
-        self._poll_ms = NEVER  # until the reply arrives, unless something triggers another poll
+        # If another poll is requested while this one is in flight, `min` below preserves that request.
+        self._poll_ms = NEVER
         next_records = GetOp(record_key(first), record_key(first + self._records_read_max))
         reply = yield Txn((), (*HEAD, next_records, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL)))
         self._polled_ms = self._now
@@ -527,10 +563,11 @@ class EtcdLog:
         leader = LeaderEntry()
         if leader_value:
             fields = cbor.decode(self._keyring.open(LEADER, leader_value))
-            leader = LeaderEntry(*fields[: len(LeaderEntry._fields)])
+            leader = LeaderEntry(*fields[: len(LeaderEntry._fields)])  # a newer version may add fields
             self._leader_seen_ms = self._now
         if not self.is_leader or leader_value != self._guard.value:
-            # A leader is of use only once its term has begun, and once it can know of this member.
+            # Follow the named member only once its term has begun, and once this member is registered, because the
+            # leader ignores unknown members. An entry with this member's own name is outdated, or a call to campaign.
             is_usable = leader.term != 0 and leader.name != self.node_id and self._is_registered
             self._become_follower(leader.name if is_usable else "", leader.term)
         return leader
@@ -539,9 +576,10 @@ class EtcdLog:
         """Return True if this member does not lead, and the leader key is free or names this member."""
         if self.is_leader:
             return False
-        # A member without priority gives the others time to campaign first.
+        # A member whose priority is 0 gives the others time to campaign first.
         patience_ms = 0 if self._settings.tuning.priority else 2 * POLL_MS
         is_free = not leader_value and self._now >= self._leader_seen_ms + patience_ms
+        # The key names this member after a handover, or if this member won a campaign but is not leading.
         return is_free or leader.run_id == self._peers.run_id
 
     def _check_cluster_gen(self, polled: dict[bytes, bytes]) -> EtcdGen[bool]:
@@ -555,6 +593,7 @@ class EtcdLog:
         if CLOSED in polled:
             raise StartError(f"this cluster in etcd is closed: {polled[CLOSED].decode(errors='replace')}")
         if CLUSTER not in polled:
+            # A cluster existed here if this member has seen it before, or if some of its other keys remain.
             if known_uuid or polled.keys() & {TAIL, STATE, REPLICA, record_key(1)}:
                 yield from self._close_gen("its keys were deleted", b"")
             yield from self._form_cluster_gen()
@@ -599,7 +638,8 @@ class EtcdLog:
         """
         Mark the cluster as closed because etcd has lost data, and raise StorageCorrupt.
 
-        The mark is needed because members that start later would be unable to detect the loss.
+        The mark is needed because members that start later would be unable to detect the loss. It is written only if
+        the key `cluster` still has the value `cluster`, so that it cannot close a cluster that was formed since.
         """
         text = (
             f"etcd has lost acknowledged writes of this cluster: {cause}. Fencing tokens and ids could repeat, so no "
@@ -620,20 +660,25 @@ class EtcdLog:
         records = self._records
         tail = Position.decode(polled.get(TAIL, b""))
         is_next_record_gone = tail.number > records.position.number and records.next_key not in polled
+
+        # Take in the archives' labels and the new records, and check that they continue what this member has seen.
         is_same_history = (
             self._state.take(polled.get(STATE, b"")) >= state_version
             and self._maps.archive.take(polled.get(REPLICA, b"")) >= maps_version
         )
-        needs_snapshot_first = not records.index and STATE in polled
+        needs_snapshot_first = not records.index and STATE in polled  # a new member starts from the snapshot
         if is_same_history and not needs_snapshot_first:
             is_same_history = self._take_polled_records(polled, tail)
+        # If etcd's log is no longer than what this member has read, it must end exactly at this member's position.
         has_lost_records = tail.number <= records.position.number and tail != records.position
         if not is_same_history or has_lost_records:
             yield from self._close_gen("an older backup of etcd was restored", polled[CLUSTER])
 
+        # Decide whether the records are enough to catch up, or an archive must be loaded.
         is_behind_snapshot = self._saved_index > records.index
         if is_next_record_gone and not is_behind_snapshot:
             raise damaged(records.next_key)  # members delete only the records that a snapshot covers
+        # While a loaded snapshot waits in `restored`, `snapshot_index` must continue to describe that snapshot.
         if not is_behind_snapshot and self.restored is None:
             self._note_snapshot()
         needs_snapshot = is_behind_snapshot and (is_next_record_gone or not records.index)
@@ -646,7 +691,7 @@ class EtcdLog:
         while records.next_key in polled:
             key = records.next_key
             if records.position == tail and not self._keyring.is_authentic(key, polled[key]):
-                break  # not part of the log; the next record will overwrite it
+                break  # another program wrote this key beyond the end of the log, and the next record will overwrite it
             if not self._take_record(polled[key]):
                 return False
         return True
@@ -666,8 +711,9 @@ class EtcdLog:
         peers = self._peers
         key = MEMBERS + self.node_id.encode()
         if peers.namesake is not None:
-            return False
+            return False  # another process has this member's name, so wait until its registration disappears
         if self._is_registered:
+            # Update the keyring if this member brings a new secret, or if no member uses an old secret any more.
             secrets_of_members = [member.secret_ids for member in peers.members.values()]
             change = PutOp(CLUSTER, keyring.revised(secrets_of_members))
             if change.value == keyring.value:
@@ -744,6 +790,7 @@ class EtcdLog:
 
     @property
     def _may_resign(self) -> bool:
+        """True during a handover, once the group has applied every committed entry and the eventual maps are saved."""
         return self.is_handing_over and not self.committed and self._maps.saved >= self._maps_owed
 
     def _resign_gen(self) -> EtcdGen[None]:
@@ -752,6 +799,9 @@ class EtcdLog:
 
         This keeps other members from campaigning. The key is attached to the successor's lease, so it is deleted if the
         successor fails.
+
+        Without a registered successor, the key is left as it is. A member that is leaving then revokes its lease, which
+        deletes the key, whereas a member that is staying campaigns again.
         """
         name = self._successor
         member = self._peers.members.get(self._successor)
@@ -770,7 +820,8 @@ class EtcdLog:
         # Include an operation, because etcd answers an empty transaction from its local state.
         reply = yield Txn((self._guard,), (GetOp(TAIL),))
         if reply.is_done:
-            # If etcd already has the batch in flight, a follower may have read it before this leader gets the reply.
+            # If `tail` is not where this leader has read up to, the batch in flight has reached etcd. A follower may
+            # have served its entries already, so these reads must wait for that batch too.
             is_in_etcd = reply.items != (Item(TAIL, self._records.position.encode()),)
             index = self._backlog.sent_index if is_in_etcd else self._records.index
             self.confirmed += [(read, index) for read in self._reads[:count]]
@@ -784,6 +835,7 @@ class EtcdLog:
 
     @property
     def _may_revoke(self) -> bool:
+        """True if this member is leaving, no longer leads, and has no poll or write of the log in flight."""
         return self._is_leaving and not self.is_leader and not self._log_job.number
 
     def _lease_due_ms(self) -> int:
@@ -796,14 +848,14 @@ class EtcdLog:
         sent_ms = self._now
         if not self._lease:
             reply = yield GrantLease(self._lease_ms // 1000)
-            self._lease_ms = 1000 * reply.ttl_seconds
-            self._poll_ms = 0
+            self._lease_ms = 1000 * reply.ttl_seconds  # etcd may grant more than was requested
+            self._poll_ms = 0  # the poll registers this member under the new lease
         elif self._may_revoke:
             reply = yield RevokeLease(self._lease)
         else:
             reply = yield RenewLease(self._lease)
-        self._lease = reply.lease if reply.ttl_seconds else 0
-        self._renew_ms = sent_ms + self._lease_ms // 4
+        self._lease = reply.lease if reply.ttl_seconds else 0  # a TTL of 0 means that the lease is gone
+        self._renew_ms = sent_ms + self._lease_ms // 4  # early enough that a failed renewal can be retried
 
     # -- snapshots and eventual maps -----------------------------------------------------------------------
 
@@ -812,6 +864,7 @@ class EtcdLog:
         """The notes of the newest snapshot in etcd, or None if there is no snapshot."""
         if not self._state.notes:
             return None
+        # A newer version may add fields.
         return SnapshotNotes(*self._state.notes[: len(SnapshotNotes._fields)])
 
     @property
@@ -838,18 +891,21 @@ class EtcdLog:
         self._poll_ms = 0
 
     def _note_snapshot(self) -> None:
+        """Report the newest snapshot in etcd to the group as this member's own."""
         if self.snapshot_index < self._saved_index:
             self.snapshot_index = self._saved_index
             self.snapshot_size_bytes = self._state.size_bytes
 
     def _drop_gen(self, end: int) -> EtcdGen[None]:
         """Delete the log records whose numbers are below `end`."""
-        reply = yield Txn((), (GetOp(RECORDS, record_key(end), limit=1),))
+        reply = yield Txn((), (GetOp(RECORDS, record_key(end), limit=1),))  # find the oldest record
         if not reply.items:
             return
         digits = re.fullmatch(rb"[0-9a-f]{16}", reply.items[0].key.removeprefix(RECORDS))
-        first = int(digits[0], 16) if digits else end - 1  # the key may belong to another program
-        # Delete in steps, oldest first, such that the last step reaches `end`.
+        # A key without a record number was written by another program. Delete everything in one step then.
+        first = int(digits[0], 16) if digits else end - 1
+        # Delete in steps, oldest first. For example, if `first` is 1 and `end` is 2500, the steps delete the records
+        # below 500, below 1500 and below 2500.
         for number in reversed(range(end, first, -RECORDS_DROPPED_MAX)):
             yield Txn((self._guard,), (DeleteOp(RECORDS, record_key(number)),))
 
@@ -887,7 +943,7 @@ class EtcdLog:
         self._maps_ms = self._now + SAVE_MS
         is_saved = yield from self._maps.save_gen(self._guard)
         if not is_saved:
-            self._poll_ms = 0
+            self._poll_ms = 0  # find out whether the leader or the archive has changed
 
     # -- diagnostics ---------------------------------------------------------------------------------------
 

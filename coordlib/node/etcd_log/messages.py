@@ -1,6 +1,9 @@
 """
 The Protocol Buffers messages of etcd's API, and their conversion to and from the types in `requests`.
 
+`EtcdClient` uses the message classes as attributes of `pb`, such as `pb.Txn`. They declare only the fields that it
+needs. Their names differ from etcd's, which is harmless because only the numbers of the fields are sent.
+
 The classes are created at run time in a private descriptor pool. Generated code would dictate the application's version
 of protobuf, and would conflict with the generated code of other etcd clients.
 
@@ -19,7 +22,8 @@ from coordlib.node.etcd_log.requests import DeleteOp, GetOp, Item, PutOp, Txn
 
 __all__ = ["decode_items", "encode_txn", "pb"]
 
-# Each field has its number, type and name. A type with * is repeated.
+# The fields of each message, separated by commas. A field is written as "number type name". Its type is either a scalar
+# type of protobuf or another message of this table, and a * marks a repeated field.
 _SCHEMA: Final = {
     "Header": "1 uint64 cluster_id, 2 uint64 member_id, 3 int64 revision",
     "Item": "1 bytes key, 5 bytes value",
@@ -73,7 +77,7 @@ def encode_txn(txn: Txn, prefix: bytes) -> Any:
     for key, value in txn.conditions:
         if value:
             message.conditions.add(target=_VALUE, key=prefix + key, value=value)
-        else:
+        else:  # b"" means that the key must not exist
             message.conditions.add(target=_VERSION, key=prefix + key, version=0)
     for operation in txn.operations:
         match operation:
@@ -89,4 +93,5 @@ def encode_txn(txn: Txn, prefix: bytes) -> Any:
 
 
 def decode_items(items: Iterable[Any], prefix: bytes) -> tuple[Item, ...]:
+    """Convert `pb.Item` messages to `Item`s, removing `prefix` from every key."""
     return tuple(Item(item.key.removeprefix(prefix), item.value) for item in items)

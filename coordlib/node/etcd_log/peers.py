@@ -1,11 +1,15 @@
 """
 Tracks the members of a cluster in etcd, which are the processes that have a key under `members/`.
 
-This module performs no I/O.
+`EtcdLog` reads those keys regularly, and passes them to `EtcdPeers.take`. That updates the member list in `Peers`, the
+class that members with a disk use too, and the kernel then connects to the new members. This module performs no I/O.
 
-Members discover each other at different times, and drop messages from members that they have not discovered yet. A peer
-is therefore trusted only after its announcement arrives, which shows that the discovery is mutual. The run id is used
-in place of the disk id.
+Members discover each other at different times, and drop messages from members that they have not discovered yet. Each
+member therefore sends an *announcement* (`Announce`) to its peers until they answer. A peer is *trusted* once its own
+announcement has arrived, which shows that the discovery is mutual.
+
+`Peers` identifies a member by the id of its disk. A member here has no disk, and uses its *run id* instead, which is
+chosen at random on each start.
 """
 
 from __future__ import annotations
@@ -49,7 +53,7 @@ class EtcdPeers:
 
     def take(self, found: Mapping[bytes, bytes]) -> None:
         """Update the list of members from `found`, the keys and values returned by a poll of etcd."""
-        self._peers.is_formed = True
+        self._peers.is_formed = True  # this is only called once the cluster has been found in etcd
         values = {key: value for key, value in found.items() if key.startswith(MEMBERS)}
         if values == self._values:
             return
@@ -59,12 +63,13 @@ class EtcdPeers:
         if strays:
             text = f"the key {min(strays)!r:.100} of this cluster in etcd is ignored: no member has written it"
             self._out.log(logging.WARNING, "etcd.stray-key", text)
-        # No log entry creates these records, so `since` comes from the run id, which differs after each restart.
+        # `since` is normally the index of the log entry that added the member, and `Peers` treats a record with another
+        # `since` as a new member. No entry adds these members, so derive a number that differs after each restart.
         records = {
             name: MemberRecord(name, member.endpoint, member.run_id, since=int.from_bytes(member.run_id[:7]))
             for name, member in self.members.items()
         }
-        records[self._record.name] = self._record
+        records[self._record.name] = self._record  # even if this member is not registered, or has a namesake
         self._peers.membership.replace(records.values())
 
     @property
@@ -74,9 +79,11 @@ class EtcdPeers:
         return member if member is not None and member.run_id != self.run_id else None
 
     def connected(self) -> list[str]:
+        """Return the names of the members that are connected to this member and accept its messages."""
         return [name for name, peer in self._peers.known.items() if peer.is_up and peer.is_trusted]
 
     def peer_up(self, name: str, *, is_same_run: bool) -> None:
+        """Announce this member on a new connection. A peer that may have restarted must answer to be trusted again."""
         peer = self._peers.known[name]
         if not is_same_run:
             peer.is_trusted = False
@@ -105,5 +112,6 @@ class EtcdPeers:
         return True
 
     def _announce(self, name: str, *, wants_answer: bool) -> None:
+        """Send the member `name` this member's profile and an announcement, which lists no disks."""
         self._out.send(name, self._peers.profile)
         self._out.send(name, self._peers.announcement(name)._replace(known_disks=(), wants_answer=wants_answer))

@@ -5,6 +5,10 @@ The leader collects entries into a *batch*, encodes it as [index of the first en
 result into *pieces* that each fit into one request. Most batches are a single piece. Each piece is stored as one
 *record*, which is [previous position, term, piece, is_last]. An entry without data starts a term.
 
+An entry has an *index*, and a *term* is the number of one leadership, both as in Raft. A `Position` is the number of a
+record together with a fingerprint of its value. Because each record names the previous position, a reader notices if
+etcd's log is no longer the one that it has been reading.
+
 `Backlog` makes the pieces on the leader, and `Records` turns them back into entries on every member.
 """
 
@@ -20,7 +24,8 @@ from coordlib.raft.messages import Entry, EntryKind
 
 __all__ = ["Backlog", "Records"]
 
-GATHER_MS: Final = 2  # roughly the duration of one transaction
+GATHER_MS: Final = 2
+"""How long the leader may wait for more entries to fill a batch. This is roughly the duration of one transaction."""
 
 
 class Records:
@@ -30,7 +35,7 @@ class Records:
     Attributes:
         position, term: The position and term of the last record.
         index: The index of the last complete entry.
-        committed: The entries that are waiting to be applied. See `OrderedLog`.
+        committed: The entries that have been read, and that the member has yet to remove and apply.
     """
 
     def __init__(self, keyring: Keyring) -> None:
@@ -48,7 +53,7 @@ class Records:
         self.term = term
         self.position = position
         self.committed.clear()
-        self._pieces: list[bytes] = []  # of the batch that is being read
+        self._pieces: list[bytes] = []  # the pieces of the batch that is being read
         # The (last index, term, position) at the end of each batch, starting with the last one that was fully applied.
         self._ends = deque([(index, term, position)])
 
@@ -86,7 +91,7 @@ class Records:
         if before != self.position.encode():
             return False
         if term != self.term:
-            self._pieces.clear()  # the previous leader did not finish its entry
+            self._pieces.clear()  # discard a batch that the previous leader did not finish
         self.position = self.position.after(value)
         self.term = term
         self._pieces.append(piece)
@@ -94,7 +99,7 @@ class Records:
             first, batch = cbor.read(b"".join(self._pieces))
             self._pieces.clear()
             for index, data in enumerate(batch, first):
-                if index > self.index:
+                if index > self.index:  # a snapshot may cover the first entries of this batch
                     self.index = index
                     kind = EntryKind.COMMAND if data else EntryKind.NOOP
                     self.committed.append(Entry(term, index, kind, data))
@@ -107,6 +112,9 @@ class Records:
 class Backlog:
     """
     The entries that the leader has accepted, but that etcd has not yet confirmed.
+
+    The leader queues entries with `add`. When `due_ms` arrives, it sends `next_piece` to etcd, and it calls `written`
+    once etcd has that piece. A backlog is true while anything remains to be written.
 
     Attributes:
         last_index: The index of the newest entry.
@@ -129,9 +137,10 @@ class Backlog:
 
     def due_ms(self, now: int) -> int:
         """
-        Return the time at which the next log record should be written to etcd.
+        Return the time at which the next log record should be written to etcd, where 0 means at once.
 
-        After a large batch, the write is delayed briefly so that more entries can accumulate.
+        After a large batch, its many callers are likely to write again in a moment. So if the waiting entries are fewer
+        than a quarter of that batch, wait up to `GATHER_MS` for more, rather than spend a transaction on so few.
         """
         if self._pieces or len(self._entries) >= self._batch_count // 4:
             return 0

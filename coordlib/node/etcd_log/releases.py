@@ -1,4 +1,4 @@
-"""The releases of etcd with bugs that affect coordlib."""
+"""The releases of etcd with bugs that affect coordlib. Members and `coordlib doctor` warn about them."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Final
 
 __all__ = ["release_warning"]
 
+# The effect of each bug, worded to follow "etcd 3.5.1" in the warning.
 _CRASH: Final = "can crash when a member closes"  # etcd-io/etcd#14110, whose fix was incomplete (#14891)
 _FULL: Final = "refuses reads while it is full, so that locks are lost"  # etcd-io/etcd#13435
 

@@ -1,14 +1,19 @@
 """
 The part of etcd's API that a member uses, expressed as data.
 
-The requests are executed by the real client or by the simulator.
+`EtcdLog` produces these requests without performing any I/O. A client then executes them: either the real `EtcdClient`
+or the simulator's.
+
+Three terms come from etcd. The *revision* is a counter of the whole store, which rises with each write. A *lease*
+expires unless it is renewed within its time to live (TTL), and the keys that are attached to it are then deleted. A
+*watch* reports the changes to a range of keys.
 
 Keys are relative: the client adds the cluster's prefix to each key that it sends, and strips it from each key that it
 receives.
 
-Each request has a number and receives exactly one reply, which is `Failed` if nothing else arrives within a few
-seconds. A `WatchRange` receives any number of `WatchReply` messages before that. The client never repeats a request,
-and does not guarantee the order of requests.
+Each request receives exactly one reply, which is `Failed` if nothing else arrives within a few seconds. The exception
+is a `WatchRange`, which receives any number of `WatchReply` messages until it fails. The client never repeats a request
+that etcd may have executed, and does not guarantee the order of requests.
 """
 
 from __future__ import annotations
@@ -46,21 +51,27 @@ class GetOp(NamedTuple):
     """An operation that reads one key, or all keys from `key` up to but not including `end`, in ascending order."""
 
     key: bytes
-    end: bytes = b""
+    end: bytes = b""  # b"" to read only `key`
     limit: int = 0  # the maximum number of keys, or 0 for no limit
 
 
 class PutOp(NamedTuple):
+    """
+    An operation that writes one key.
+
+    If a `lease` is given, the key is deleted when that lease expires. If it already has, the reply is `Failed`.
+    """
+
     key: bytes
     value: bytes
-    lease: int = 0  # the key is deleted when this lease expires; if it already has, the reply is `Failed`
+    lease: int = 0  # 0 for no lease
 
 
 class DeleteOp(NamedTuple):
     """An operation that deletes one key, or all keys from `key` up to but not including `end`."""
 
     key: bytes
-    end: bytes = b""
+    end: bytes = b""  # b"" to delete only `key`
 
 
 class Txn(NamedTuple):
@@ -101,7 +112,7 @@ class WatchRange(NamedTuple):
     A request to watch the keys from `key` up to but not including `end`, starting with the changes made at `revision`.
 
     It cancels the member's previous watch, which need not receive a final reply. The watch ends with `Failed`, for
-    example if etcd has compacted the revision.
+    example if etcd has already discarded (compacted) its history at that revision.
     """
 
     key: bytes

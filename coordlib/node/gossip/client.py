@@ -1,19 +1,25 @@
 """
-The client's side of the gossip protocol, which synchronises the open eventual maps with one member.
+The client's side of the gossip protocol, which keeps the eventual maps that it has opened up to date.
 
-The client polls its member, and the member polls it back. The package's docstring defines the terms.
+The client has its own copy of those maps, called its *replica*, and exchanges changes with one member at a time. Each
+of the two *polls* the other: it sends a query for the changes after its *cursor*, which is the position up to which it
+has received them, and the query waits until there are new ones. The client's kernel also passes *flushes* to this
+module, which are requests to wait until the client's writes are *safe* on a member's disk or in etcd.
 
-**New maps.** A client has only the maps that it has opened. It *downloads* a new one with a separate cursor and with
-queries that do not wait, and resumes polling when all maps are loaded. The member skips the rows of other maps in bulk,
-so a download hardly depends on their size. A member that is out of sync may still be receiving the maps itself, so the
-client then repeats the download with another member, if it has one.
+**New maps.** The client *downloads* a newly opened map with a separate cursor and with queries that do not wait, and
+resumes polling when all maps are loaded. A member that is out of sync may still be receiving the maps itself, so the
+client then repeats the download with another member, if it has one. A member was *in sync* at a given time if it has
+every change that a majority of the members had at that time.
 
 **Unresponsive members.** A member follows each reply from a client with a new query. If that query does not arrive, the
 client switches to another member, which reads everything the client has. The client keeps the former member's last
 query, and answers it if it switches back.
 
-**Members that are cut off.** Each reply says when the member was last in sync with a majority. If that time stops
-advancing, the member is cut off from the others, and the client switches too.
+**Members that are cut off.** Each reply says when the member was last in sync. If that time stops advancing, the member
+is cut off from the others, and the client switches too.
+
+**Old deletions.** A replica may forget the deletions from before a time that is called its *horizon*. The client
+refuses the replies of a member that may have missed such a deletion, because they could bring the key back.
 """
 
 from __future__ import annotations
@@ -62,20 +68,28 @@ class ClientGossip(Gossip):
     def __init__(
         self, node: CallNode, out: Actions, replica: Replica, tuning: Tuning, *, is_read_only: bool = False
     ) -> None:
-        # A client cannot know more than its member does, so the two of them count as a majority.
+        # `Horizon` asks what a majority of the replicas has. A client deals with only one member at a time, so for a
+        # client, the majority consists of itself and that member.
         super().__init__(node, out, replica, Horizon(replica, tuning.eventual_memory_ms, quorum=lambda: 2))
         self.preferred = ""
         self._is_read_only = is_read_only
-        self._member = ""  # the member in use
+
+        # The choice of a member.
+        self._member = ""  # the member in use, or "" if there is none
         self._chosen_ms = 0  # when we switched to it
-        # The time until which each member is avoided, in the order in which the members failed.
+        # The time until which each member is avoided, in the order in which the members failed. The time is NEVER
+        # until the member responds again.
         self._avoided: dict[str, int] = {}
+
+        # The maps, by id.
         self._maps: tuple[bytes, ...] = ()  # the maps that were open at our last query
-        self._downloading: tuple[bytes, ...] = ()  # those that it downloads; if none, it polls them all
-        self._loaded_maps: set[bytes] = set()  # those that have been read completely at least once
-        self._flushes: list[Request] = []
+        self._downloading: tuple[bytes, ...] = ()  # the maps that our last query downloads; empty if it is a poll
+        self._loaded_maps: set[bytes] = set()  # the maps that have been read completely at least once
+
+        # Flushes.
+        self._flushes: list[Request] = []  # the flushes that are waiting
         self._flush_deadlines: list[int] = []  # a heap
-        self._has_flush_timed_out = False
+        self._has_flush_timed_out = False  # stays True after the first timeout
 
     # -- choosing a member ---------------------------------------------------------------------------------
 
@@ -114,7 +128,10 @@ class ClientGossip(Gossip):
             if name in usable:
                 return name
         if usable:
-            return usable[self.replica.run % len(usable)]  # the run differs between clients, which spreads the load
+            # `run` is a number that differs between processes, so the clients spread over the members.
+            return usable[self.replica.run % len(usable)]
+        # Take the member whose avoidance ends first. Of those that are still silent, `min` takes the one that failed
+        # first.
         avoided = [name for name in self._avoided if name in reachable]
         return min(avoided, key=lambda name: self._avoided[name])
 
@@ -129,21 +146,24 @@ class ClientGossip(Gossip):
             return
         if self._member:
             self.link_down(self._member)
-            self._peers[self._member].awaited_query = 0  # ignore its reply
-            self._acknowledged.pop(self._member, None)  # if it hangs, it may never pass our changes on
+            self._peers[self._member].awaited_query = 0  # ignore the former member's reply
+            # Do not rely on the former member's copy of our changes. If it hangs, it may never pass them on.
+            self._acknowledged.pop(self._member, None)
         self._member = name
         self._chosen_ms = now
         self._peer(name, now).active_ms = now
-        self._due[name] = None
+        self._due[name] = None  # answer the query that we may still hold from this member
 
     def _avoid_member(self, now: int) -> None:
         """Choose a member again, and avoid the current one until `AVOID_MS` after its next sign of life."""
-        self._avoided.pop(self._member, None)  # so that it moves to the end
+        self._avoided.pop(self._member, None)  # so that the next line adds the member at the end
         self._avoided[self._member] = NEVER
-        self._peers[self._member].active_ms = now  # there may be no other member to switch to
+        # Restart the silence timeout, which would otherwise fire again at once if there is no other member to choose.
+        self._peers[self._member].active_ms = now
         self._ask_members(now)
 
     def _note_alive(self, source: Source, now: int) -> None:
+        """Record a sign of life from a member. If the member is being avoided, it is usable again after `AVOID_MS`."""
         if source in self._peers:
             self._peers[source].active_ms = now
         if isinstance(source, str) and source in self._avoided:
@@ -158,6 +178,12 @@ class ClientGossip(Gossip):
         return peer.active_ms + SILENT_MS
 
     def _leave_if_cut_off(self, peer: GossipPeer, reply: GossipReply, now: int) -> None:
+        """
+        Switch to another member if the time at which this one was last in sync has stood still for `CUT_OFF_MS`.
+
+        A member that was only just chosen first gets `SILENT_MS` to advance that time, because our record of it may
+        date from an earlier use.
+        """
         if reply.synced_ms != peer.synced_ms:
             peer.synced_ms = reply.synced_ms
             peer.synced_changed_ms = now
@@ -191,6 +217,7 @@ class ClientGossip(Gossip):
         new = tuple(id for id in missing if id not in peer.downloads)
         if new:
             return new
+        # The body of a flush request is the id of the map that it waits for.
         awaited = sorted({request.body for request in self._flushes}.intersection(missing))
         if awaited:
             turn = self.replica.download_replies % len(awaited)
@@ -204,9 +231,9 @@ class ClientGossip(Gossip):
         self.horizon.shift_clock(error_ms)
 
     def _may_lack_deletions(self, reply: GossipReply) -> bool:
-        # A member with a lower horizon is still acceptable if it was in sync recently: at least halfway from our
-        # horizon to the present, as in `Horizon.has_deletions_before`. The distance is absolute, because the clock may
-        # have been set back to before the horizon. The member's lag can then be negative, too.
+        # A member with a lower horizon has missed no deletion if it was in sync well after our horizon. For example, if
+        # our horizon is three days old, the member must have been in sync within the last day and a half.
+        # `abs` is needed because the clock may have been set back to before the horizon.
         lag_ms = reply.time_ms - reply.synced_ms
         is_in_sync = 2 * lag_ms < abs(reply.time_ms - self.replica.horizon_ms)
         return super()._may_lack_deletions(reply) and not is_in_sync
@@ -232,15 +259,15 @@ class ClientGossip(Gossip):
 
     def _handle_local_changes(self, now: int) -> None:
         if self._member and len(self._maps) != len(self.replica.maps):
-            self._peers[
-                self._member
-            ].awaited_query = 0  # replace the query, so that the new maps do not wait for its reply
+            # A map was opened since our last query. Abandon that query, so that the download need not wait for it.
+            self._peers[self._member].awaited_query = 0
         super()._handle_local_changes(now)
 
     def _advance_download(self, peer: GossipPeer, reply: GossipReply, now: int) -> None:
         """Handle a reply that is part of the initial download of newly opened maps."""
         self.replica.download_replies += 1
-        # The member counts our other maps as being elsewhere, but this replica has them too.
+        # `reply.elsewhere` is the memory of all maps that the query did not name. Subtract our other open maps, which
+        # this replica counts itself.
         others = self.replica.usage_without(self._downloading)
         self.replica.elsewhere = Usage(
             live_bytes=max(0, reply.elsewhere.live_bytes - others.live_bytes),
@@ -249,13 +276,14 @@ class ClientGossip(Gossip):
         peer.downloads.update(dict.fromkeys(self._downloading, reply.since))
         if not reply.is_complete:
             return
+        # The member has sent all that it has, but it may not have the whole of the maps yet. Prefer another member.
         if self._may_be_catching_up(reply):
             if self._has_alternative(now):
                 self._avoid_member(now)
                 return
             is_only_member = list(self._node.reachable_members()) == [self._member]
             if is_only_member and now < self._chosen_ms + CONNECT_MS:
-                return  # another member may connect in a moment
+                return  # ask again instead of finishing, because another member may connect in a moment
         self._finish_download(peer, reply)
 
     def _may_be_catching_up(self, reply: GossipReply) -> bool:
@@ -264,19 +292,23 @@ class ClientGossip(Gossip):
         return reply.time_ms - reply.synced_ms > CUT_OFF_MS and size_bytes >= REPLY_SIZE_BYTES
 
     def _finish_download(self, peer: GossipPeer, reply: GossipReply) -> None:
-        # This member's cursor is older than the reply, so it also covers the new maps. The other cursors do not.
+        """Mark the downloaded maps as loaded, so that they are polled with the common cursor from now on."""
+        # A cursor means that we have a member's changes up to there for all loaded maps. For the current member, that
+        # is true of the new maps too, because the download went at least as far. The other members never sent us the
+        # new maps, so their cursors must start over.
         self._cursors.clear()
         for other in self._peers.values():
             if other is not peer:
                 other.cursor = BEGINNING
         if not self._loaded_maps:
-            peer.cursor = reply.since
+            peer.cursor = reply.since  # no older map needs the changes before the end of the download
         self._loaded_maps.update(self._downloading)
-        if self._downloading == self._maps:
+        if self._downloading == self._maps:  # the download covered every open map, as a poll does
             self._record_progress(self._member, reply)
 
     def _receive_query(self, source: Source, query: GossipQuery, now: int) -> None:
-        self._peer(source, now).round_ms = query.wait_ms  # the member knows how many clients it has
+        # Poll at the same interval as the member, which lengthens the interval when it has many clients.
+        self._peer(source, now).round_ms = query.wait_ms
         super()._receive_query(source, query, now)
 
     def _answer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
@@ -287,7 +319,8 @@ class ClientGossip(Gossip):
         if query is None:
             return
         if self._is_read_only:
-            peer.received_up_to = self.replica.log.last  # a read-only client must not send any changes
+            # A read-only client must not send any changes, so treat the member as if it had them all.
+            peer.received_up_to = self.replica.log.last
         is_urgent = is_overdue or self._has_unreported_flush(peer)
         self._send_changes(source, query, now, even_if_empty=is_urgent, coming={})
 
@@ -298,11 +331,13 @@ class ClientGossip(Gossip):
         Queue a flush request, which waits until this client's writes to eventual maps are durable.
 
         The request completes once all changes up to number `request.sequence` are on a member's disk or in etcd, and
-        the map whose id is `request.body`, if any, has been loaded.
+        the map whose id is `request.body`, if any, has been loaded. A `sequence` of 0 waits only for the map, as the
+        first use of a map does.
         """
-        is_for_a_read = not request.sequence  # it waits for no change, only for its map
+        is_for_a_read = not request.sequence
         if is_for_a_read and self._has_flush_timed_out and not any(self._node.reachable_members()):
-            request.reply = b""  # an earlier caller has already waited in vain, so reads do not wait again
+            # No member is reachable, and an earlier caller has already waited in vain. Let this one use the local copy.
+            request.reply = b""
             self._out.completed.append(request)
             return
         self.reschedule()
@@ -320,7 +355,8 @@ class ClientGossip(Gossip):
     @property
     def is_delivered(self) -> bool:
         """True if a member has everything that this client has written, even if only in memory."""
-        # An acknowledgement in the middle of a backlog does not count, because an overwritten key moves to its end.
+        # If our changes take several replies, a member counts only once it has acknowledged the last reply. Until then
+        # it may lack even an early write, because overwriting a key moves that key to the end of the changes.
         complete = [number for name, number in self._acknowledged.items() if number > self._peers[name].partial_up_to]
         return self.replica.written <= max([self._safe, *complete])
 
@@ -372,6 +408,7 @@ class ClientGossip(Gossip):
         super().tick(now)
         if self._flush_deadlines and now >= self._flush_deadlines[0]:
             self._expire_flushes(now)
+        # Forget old deletions. A client never raises its horizon itself, but adopts that of its member.
         horizon = self.horizon
         if now >= horizon.next_checkpoint_ms and horizon.add_checkpoint(now, self._acknowledged.values()):
             horizon.release_checkpoints()

@@ -1,11 +1,22 @@
 """
-The gossip logic that clients and members share: polling peers for changes, and answering their polls.
+The gossip logic that clients and members share: polling peers for changes to eventual maps, and answering their polls.
 
-The two directions are independent, so a node normally has a query waiting at each peer, and holds one from that peer.
+Each node has a *replica* of the maps, which numbers its changes 1, 2, 3 and so on. The node sends a peer a query for
+the changes after the last one that it has received, merges the reply, and asks again. The peer does the same in the
+other direction, so a node normally has a query waiting at each peer, and holds one from that peer.
+
 A peer's query is answered shortly after there are changes for it. In addition, each peer has a timer that fires once
 per *round*. It answers the peer's query if that has timed out, and resends ours if it seems to be lost.
 
-The package's docstring defines the other terms.
+The code uses these terms:
+
+* A *run* is a random number that identifies one lifetime of a process. A `Place` is a run and a change number. Our
+  *cursor* for a peer is the place up to which we have received that peer's changes.
+* A change is *safe* once it is on a member's disk or in etcd. A *flush* is a client's wait for its changes to be safe.
+* A replica was *in sync* at a given time if it has every change that a majority of the members had at that time.
+* A replica remembers deletions only for a few days. Its *horizon* is the time before which they may be forgotten.
+* A *resync* repairs a replica that was away for so long that it may have missed a deletion that is now forgotten. The
+  replica reads all keys of one member, and then deletes its own old keys that the member did not send.
 """
 
 from __future__ import annotations
@@ -29,10 +40,10 @@ from coordlib.wire.messages import GossipQuery, GossipReply
 __all__ = ["BEGINNING", "REPLY_SIZE_BYTES", "ROUND_MS", "Gossip", "GossipPeer"]
 
 ROUND_MS: Final = 1000
-"""How long a query waits for changes before it gets an empty reply."""
+"""The default length of a round, which is how long a query waits for changes before it gets an empty reply."""
 
 LOST_MS: Final = 2000
-"""The extra time, on top of two polling intervals, after which an unanswered query is resent."""
+"""The extra time, on top of two rounds, after which an unanswered query is resent."""
 
 BATCH_MS: Final = 10
 """How long new changes are collected after a reply before they are sent."""
@@ -49,38 +60,42 @@ BEGINNING: Final = Place(0, 0)
 
 @dataclass(slots=True)
 class GossipPeer:
-    """The state of the gossip exchange with one connected replica."""
+    """
+    The state of the gossip exchange with one connected replica.
 
-    timer: int  # distinguishes its timer from that of an earlier connection
-    round_ms: int = ROUND_MS
+    An `int` that refers to a change is a number in our own replica, whereas a `Place` is a position in the peer's.
+    """
+
+    timer: int  # identifies the peer's round timer, so that the timer of an earlier connection is ignored
+    round_ms: int = ROUND_MS  # the length of a round
 
     # We poll the peer.
-    cursor: Place = BEGINNING  # up to which we have its changes
-    awaited_query: int = 0  # the number of our unanswered query, or 0
+    cursor: Place = BEGINNING  # how far we have received the peer's changes
+    awaited_query: int = 0  # the number of our unanswered query, or 0 if we expect no reply
     asked_ms: int = 0  # when we sent our last query
 
     # The peer polls us.
     query: GossipQuery | None = None  # its query, while that waits for our reply
     queried_ms: int = 0  # when that query arrived
     received_up_to: int = 0  # the last of our changes that the peer has received
-    is_behind: bool = False  # our last reply did not hold all changes
-    partial_up_to: int = 0  # the end of the last such reply
-    reported_flush: int = 0  # the last change that we have asked the peer to make durable
+    is_behind: bool = False  # our last reply was partial, because more changes remained
+    partial_up_to: int = 0  # the last change that our latest partial reply covered
+    reported_flush: int = 0  # the value of `Gossip._flush_target` at our last complete reply
 
     # Only clients use these.
     active_ms: int = 0  # when we last received from it, replied to it, or chose it
-    synced_ms: int = -1  # when it was last in sync, according to its last reply
+    synced_ms: int = -1  # when it was last in sync, according to its last reply; -1 before the first reply
     synced_changed_ms: int = 0  # when we last saw `synced_ms` change
-    # How far we have downloaded each map. Once a map is loaded, `cursor` applies to it instead.
+    # By map id: how far we have downloaded a newly opened map. Once the map is loaded, `cursor` applies instead.
     downloads: dict[bytes, Place] = field(default_factory=dict)
 
     # Only members use these.
-    run: int = 0  # of the peer's process
+    run: int = 0  # the run of the peer's process
     is_deferred: bool = False  # our reply to this client is waiting in the scheduler
     last_at_query: int = 0  # the number of our last change when its query arrived
-    has_read_all: bool = False  # it has acknowledged a complete reply
-    safe: Place = BEGINNING  # the last of the peer's changes that is known to be durable
-    reported_safe: Place = BEGINNING  # `safe` in our last reply
+    has_read_all: bool = False  # it has acknowledged a reply that was not partial
+    safe: Place = BEGINNING  # how far the peer's changes are known to be safe
+    reported_safe: Place = BEGINNING  # what our last reply told the peer about that
 
 
 class _Resync(NamedTuple):
@@ -95,28 +110,36 @@ class Gossip(ABC):
     """
     Base class of `ClientGossip` and `MemberGossip`, which must only be used from the node thread.
 
-    A `Source` is a `str` for a member and `bytes` for a client. The abstract methods cover the differences between the
-    two roles.
+    The node's kernel passes in messages, changes of connections and timer events, and sends the messages that this
+    class adds to `out`. A peer is identified by a `Source`, which is a `str` for a member and `bytes` for a client. The
+    abstract methods cover the differences between the two roles.
     """
 
     def __init__(self, node: CallNode, out: Actions, replica: Replica, horizon: Horizon) -> None:
-        self.timer = Timer(0)  # for `on_timer`
+        self.timer = Timer(0)  # the kernel calls `on_timer` when this timer fires
         self.replica = replica
         self.horizon = horizon
+        # The counter "new_starts" is the number of resyncs.
         names = ("changes_received", "changes_malformed", "changes_sent", "replies_refused", "new_starts")
         self.counters = dict.fromkeys(names, 0)
         self._node = node
         self._out = out
+
+        # The peers.
         self._peers: dict[Source, GossipPeer] = {}
         self._cursors: dict[str, Place] = {}  # by member: where to resume polling after a reconnection
         self._acknowledged: dict[str, int] = {}  # by member: the number up to which it has our changes
-        self._due: dict[Source, None] = {}  # peers for which there may be something new
-        self._timers: list[tuple[int, int, Source]] = []  # a heap of (time, `GossipPeer.timer`, peer)
-        self._last_number = 0  # numbers both queries and timers
-        self._batch_until_ms = 0
+        self._resync: _Resync | None = None  # the resync that is in progress
+
+        # Scheduling.
+        self._due: dict[Source, None] = {}  # an ordered set of the peers for which there may be something new
+        self._timers: list[tuple[int, int, Source]] = []  # a heap of (end of the round, `GossipPeer.timer`, peer)
+        self._last_number = 0  # the last number that was given to a query or to a round timer
+        self._batch_until_ms = 0  # until this time, new changes are collected rather than sent
+
+        # Flushes.
         self._flush_target = 0  # the highest change number that a flush has waited for
-        self._safe_at_peer = 0  # the last of our changes that a member has reported as durable
-        self._resync: _Resync | None = None
+        self._safe_at_peer = 0  # the last of our changes that a member has reported as safe
 
     @abstractmethod
     def _ask_members(self, now: int) -> None:
@@ -176,7 +199,7 @@ class Gossip(ABC):
         self.link_down(source)
         self._peers.pop(source, None)
         if isinstance(source, str):
-            self._acknowledged.pop(source, None)  # it may have lost the latest changes in a crash
+            self._acknowledged.pop(source, None)  # the member may have lost our latest changes in a crash
 
     def _peer(self, source: Source, now: int) -> GossipPeer:
         """Return the state of the exchange with `source`. For a new peer, create it and begin its first round."""
@@ -238,7 +261,11 @@ class Gossip(ABC):
         self._out.send_to(source, GossipQuery(peer.awaited_query, wait_ms, run, since, maps, skipped))
 
     def _receive_reply(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
-        """Handle the reply to our query. A member's reply may also correct our clock, and raise our horizon."""
+        """
+        Handle the reply to our query, and merge its changes unless they could bring a deleted key back.
+
+        A reply from a member may also correct our clock, and either raise our horizon or start a resync.
+        """
         replica = self.replica
         peer.awaited_query = 0
         if isinstance(source, str):
@@ -248,6 +275,9 @@ class Gossip(ABC):
                 round_trip_ms = now - peer.asked_ms
                 error_ms = min(0, error_ms + round_trip_ms)
             self._correct_clock(source, error_ms)
+            # The member has a later horizon, so it can no longer tell us about the deletions before that time. We may
+            # simply adopt its horizon if we cannot have missed any of them: either we have never had a key, or we were
+            # in sync recently. Otherwise we may have keys that were deleted elsewhere, and must resync.
             if reply.horizon_ms > replica.horizon_ms and self._resync is None:
                 if replica.log.last and not self.horizon.has_deletions_before(reply.horizon_ms, reply.time_ms):
                     self._begin_resync(source, reply.horizon_ms, now)
@@ -259,14 +289,25 @@ class Gossip(ABC):
             self._accept(source, peer, reply, now)
 
     def _refuse_reply(self, now: int) -> None:
-        # The peer will resync, and we poll it again after its next query.
+        """
+        Discard a reply whose changes could bring a deleted key back.
+
+        No new query is sent here. The peer catches up, if necessary by a resync, when it sees a member's later horizon,
+        and we poll it again after its next query.
+        """
         self.counters["replies_refused"] += 1
 
     def _may_lack_deletions(self, reply: GossipReply) -> bool:
-        """Return True if the sender of `reply` may have missed a deletion that this replica has forgotten."""
+        """
+        Return True if `reply` may contain a key whose deletion this replica has already forgotten.
+
+        A sender whose horizon is earlier than ours may have missed such a deletion, and may therefore still have the
+        key.
+        """
         return reply.horizon_ms < self.replica.horizon_ms
 
     def _begin_resync(self, member: str, horizon_ms: int, now: int) -> None:
+        """Start reading all keys of `member` from the beginning, in order to adopt its horizon `horizon_ms`."""
         self.counters["new_starts"] += 1
         self._resync = _Resync(member, self.replica.log.last, horizon_ms)
         peer = self._peers[member]
@@ -278,6 +319,8 @@ class Gossip(ABC):
         return self._resync is not None and self._resync.member == source
 
     def _merge(self, source: Source, reply: GossipReply) -> None:
+        # In a resync, every key that the member sends gets a new change number, even if it is unchanged. The keys that
+        # still have an old number at the end are therefore those that the member does not have.
         merged = self.replica.merge(reply.changes, reply.since, is_everything=self._is_resyncing_from(source))
         self.counters["changes_received"] += merged
         self.counters["changes_malformed"] += len(reply.changes) - merged
@@ -294,12 +337,14 @@ class Gossip(ABC):
         if self._resync is not None and self._resync.member == member:
             if not reply.is_complete:
                 return  # an interrupted resync starts over, so its cursor is not kept
+            # Delete the keys that the member did not send and that were written before its horizon.
             self.replica.sweep(self._resync.last_before, self._resync.horizon_ms)
             self.replica.horizon_ms = self._resync.horizon_ms
             self._resync = None
         self._cursors[member] = reply.since
 
     def _pass_on_and_ask_again(self, source: Source, reply: GossipReply, now: int) -> None:
+        """Schedule replies that forward the changes or the flush in `reply` to our peers, and poll `source` again."""
         if reply.changes or reply.is_flushing:
             self._mark_all_due()
         self._ask(source, now)
@@ -307,6 +352,7 @@ class Gossip(ABC):
     # -- answering a peer ----------------------------------------------------------------------------------
 
     def _receive_query(self, source: Source, query: GossipQuery, now: int) -> None:
+        """Store a peer's query, and answer it when possible. Its cursor acknowledges our changes up to that place."""
         peer = self._peer(source, now)
         peer.query = query
         peer.queried_ms = now
@@ -319,6 +365,7 @@ class Gossip(ABC):
             self._acknowledged[source] = peer.received_up_to
         if not peer.awaited_query:
             self._ask(source, now)
+        # Collecting more changes is pointless for a peer that is behind, because changes are already waiting for it.
         if peer.is_behind or now >= self._batch_until_ms:
             self._answer(source, now)
         else:
@@ -331,7 +378,8 @@ class Gossip(ABC):
         """
         Return the peer's pending query if it may be answered now, or None otherwise.
 
-        While this replica is doing a full resync, a query is only answered once it has timed out.
+        During a resync, this replica may still have keys that were deleted elsewhere, so a query is only answered once
+        it has timed out (`is_overdue`).
         """
         return peer.query if self._resync is None or is_overdue else None
 
@@ -354,7 +402,7 @@ class Gossip(ABC):
             peer.received_up_to, REPLY_SIZE_BYTES, maps=query.maps, seen=dict(query.seen), coming=coming
         )
         if not changes.rows and changes.is_complete and not even_if_empty:
-            peer.received_up_to = changes.up_to  # it already has these changes, or does not want them
+            peer.received_up_to = changes.up_to  # the peer already has these changes, or does not want them
             return 0
         peer.query = None
         peer.active_ms = now
@@ -371,11 +419,13 @@ class Gossip(ABC):
             time_ms=replica.clock.now_ms(),
             horizon_ms=replica.horizon_ms,
             synced_ms=self.horizon.synced_ms(),
-            since=Place(replica.run, changes.up_to),
+            since=Place(replica.run, changes.up_to),  # the peer's new cursor, and so the `since` of its next query
             is_complete=changes.is_complete,
             changes=tuple(changes.rows),
+            # Only members can save changes, so a client is never told that a flush is waiting.
             is_flushing=isinstance(source, str) and self._flush_target > self._safe,
             safe=peer.safe,
+            # A client has only the maps that it has opened, but the others count towards its memory limits too.
             elsewhere=replica.usage_without(query.maps) if query.maps else Usage(),
         )
         self._out.send_to(source, reply)
@@ -399,7 +449,7 @@ class Gossip(ABC):
         horizon = self.horizon
         if not (replica.maps or self._timers):
             return NEVER  # eventual maps are not in use
-        expiry_ms = replica.next_ms
+        expiry_ms = replica.next_ms  # when the next key's time to live ends
         deadline = NEVER
         if self._timers:
             round_end_ms, _, _ = self._timers[0]
@@ -408,7 +458,7 @@ class Gossip(ABC):
             deadline = min(deadline, self._batch_until_ms)
         if expiry_ms is not None:
             deadline = min(deadline, expiry_ms)
-        if replica.log.last:
+        if replica.log.last:  # a replica that has never had a key has no deletions to forget
             deadline = min(deadline, horizon.next_checkpoint_ms)
         return deadline
 
@@ -439,6 +489,7 @@ class Gossip(ABC):
         heapq.heappush(self._timers, (now + peer.round_ms, peer.timer, source))
         if peer.query is not None and now - peer.queried_ms >= peer.query.wait_ms:
             self._answer(source, now, is_overdue=True)
+        # The peer checks our query only at the end of each round, so even a normal reply can take two rounds.
         seems_lost = now - peer.asked_ms >= 2 * peer.round_ms + LOST_MS
         if seems_lost and self._node.can_reach(source):
             self._ask(source, now)

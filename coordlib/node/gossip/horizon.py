@@ -1,20 +1,25 @@
 """
-Decides when a replica may forget deletions.
+Decides when a replica of the eventual maps may forget that a key was deleted. Each node's `Gossip` owns a `Horizon`.
 
-A replica remembers that a key was deleted for `eventual_memory_ms`. A replica that was away for longer may still have
-the key, and must not bring it back. Each replica therefore has a *horizon*: a time before which deletions may have been
-forgotten somewhere. It advances in two ways:
+A replica remembers a deletion for `eventual_memory_ms`, which is a few days. A replica that was away for longer may
+still have the key, and must not bring it back. Three terms describe how this is prevented:
 
-* A member raises its horizon to a time that is old enough, provided that a majority then had all of this member's
-  changes. Only deletions among those changes are forgotten, and only if their stamps are also before the horizon.
-* A replica adopts a peer's higher horizon if it has been in sync with a majority since that time, because it has then
-  received all of those deletions. Otherwise it resyncs: it reads everything the peer has, and then deletes the keys
-  that are older than the horizon and that the peer does not have.
+* A replica was *in sync* at a given time if it has every change that a majority of the members had at that time.
+* A *checkpoint* is a time, together with the number of the replica's last change that a majority had by then.
+* A replica's *horizon* is a time before which deletions may have been forgotten, by this replica or by another one.
+
+The horizon advances in two ways:
+
+* A member raises its horizon to the time of a checkpoint that is older than `eventual_memory_ms`. It then forgets the
+  deletions that the checkpoint covers, except those whose own timestamps are not before the horizon.
+* A replica adopts a member's higher horizon if it has been in sync since that time, because it has then received all of
+  the forgotten deletions. Otherwise it *resyncs*: it reads everything the member has, and then deletes its own keys
+  that are older than the horizon and that the member does not have.
 
 Invariant: a replica only accepts changes from peers that have received every deletion it has forgotten, so that they
 cannot bring a deleted key back. That is true of a peer whose horizon is at least its own. It is also true of a member
-that has been in sync since the horizon, which matters to a client: the member that gave it its horizon may have died
-before passing that on.
+that has been in sync since the horizon. A client relies on this second case when it got its horizon from a member that
+died before the other members had adopted that horizon.
 """
 
 from __future__ import annotations
@@ -40,6 +45,12 @@ class Horizon:
     To do so, it tracks when the replica was last in sync with a majority of the members, and which of the replica's
     changes a majority has received.
 
+    The owner calls `add_checkpoint` whenever it is due. A member then asks `propose` for a new horizon. Once
+    `Replica.horizon_ms` has been raised, `release_checkpoints` works out which deletions have become old enough, and
+    `forget` discards them in batches.
+
+    Times are on the replica's wall clock, except for `now` and `next_checkpoint_ms`.
+
     Args:
         memory_ms: How long deletions are remembered.
         quorum: Returns the number of replicas, including this one, that count as a majority.
@@ -59,7 +70,7 @@ class Horizon:
         self._memory_ms = memory_ms
         self._interval_ms = memory_ms // CHECKPOINTS
         self._quorum = quorum
-        self._caught_up_ms: dict[str, int] = {}  # by member: its time when we last had all of its changes
+        self._caught_up_ms: dict[str, int] = {}  # by member: the latest time up to which we have all of its changes
         self._synced_ms = 0  # a time at which this replica is known to have been in sync
         self._forgettable = 0  # the number of the change up to which deletions may be forgotten
 
@@ -101,8 +112,8 @@ class Horizon:
         `acknowledged` holds the number of the last change that each of the other members has acknowledged.
 
         Returns:
-            False if nothing was recorded because the clock has been set back. Such a checkpoint would let deletions be
-            forgotten too early.
+            False if nothing was recorded because the clock has been set back to before the horizon. Such a checkpoint
+            would be released at once, so that new deletions would be forgotten too early.
         """
         self.next_checkpoint_ms = now + self._interval_ms
         replica = self._replica
@@ -120,6 +131,7 @@ class Horizon:
         The next checkpoint is scheduled early, because this member may not run for a full checkpoint interval.
         """
         clock = self._replica.clock
+        # Each short-lived member adds a checkpoint, so keep only the newest one of each interval.
         one_per_interval = {time // self._interval_ms: (time, number) for time, number in checkpoints}
         self.checkpoints = tuple(one_per_interval.values())
         self.next_checkpoint_ms = clock.monotonic(clock.now_ms()) + min(self._interval_ms, FIRST_CHECKPOINT_MS)
@@ -151,6 +163,8 @@ class Horizon:
         """Discard one batch of old deletion records, and return the map and key of each."""
         forgotten = self._replica.forget(self._forgettable)
         if not forgotten:
+            # The released checkpoints are used up. They must not apply to a key that expires later, which they might,
+            # because an expiry gets no new change number.
             self._forgettable = 0
         forgotten += self._replica.forget_expired()
         self.is_forgetting = bool(forgotten)
@@ -160,9 +174,10 @@ class Horizon:
         """
         Return the highest value that a majority of the replicas has reached, given the values of the `others`.
 
-        This replica always counts towards the majority. If it forms a majority alone, the result is `own`.
+        This replica always counts towards the majority. If it forms a majority alone, the result is `own`. If too few
+        `others` are known to form a majority, the result is 0.
         """
-        needed = self._quorum() - 1
+        needed = self._quorum() - 1  # the number of other replicas in a majority
         if not needed:
             return own
         ranked = sorted(others, reverse=True)

@@ -1,13 +1,21 @@
 """
-The member's side of the gossip protocol.
+The member's side of the gossip protocol, by which the nodes exchange their changes to eventual maps.
 
-A member exchanges changes with the other members and with its own clients, saves its replica, and decides when
-deletions may be forgotten. The package's docstring defines the terms.
+A member has a copy of all eventual maps, called its *replica*. It polls the other members and its own clients for their
+changes, and answers their queries for its own. It also saves its replica, and decides when deletions may be forgotten.
+The member's kernel owns the `MemberGossip`.
 
-A flush passes through the members as follows. While it waits, the client sets `is_flushing` in its replies, and its
-member then does the same in its replies to the other members. Each of them saves immediately, and reports back which of
-the sender's changes are safe, so the fastest disk completes the flush. A backlog that takes several replies only counts
-once the last one has arrived, because a key that is overwritten moves to the end of the backlog.
+A peer is identified by a `Source`: a member by its name, which is a `str`, and a client by the *route* of its
+connection, which is `bytes`. Our *cursor* for a peer is the position up to which we have that peer's changes. A *run*
+identifies one lifetime of a process. The *horizon* is the time before which deletions may have been forgotten.
+
+A change is *safe* once it is on a member's disk or in etcd, and a *flush* is a client's wait for its changes to be
+safe. While it waits, the client sets `is_flushing` in its replies, and its member then does the same in its replies to
+the other members. Each of them saves immediately, and reports back which of the sender's changes are safe, so the
+fastest disk completes the flush.
+
+If the changes take several replies, the flush only begins with the last reply. Until then even an early write may be
+missing, because overwriting a key moves that key to the end of the changes.
 """
 
 from __future__ import annotations
@@ -66,8 +74,8 @@ class MemberGossip(Gossip):
         self.wanted_horizon_ms = 0
         self._scheduler = scheduler
         self._saving = SaveProgress(replica, self.horizon, has_disk=saved is not None)
-        self._is_saved_in_etcd = False
-        self._is_sealed = False
+        self._is_saved_in_etcd = False  # True if this member keeps its maps in etcd rather than on a disk
+        self._is_sealed = False  # this member is shutting down, and accepts no more changes; see `seal`
         self._last_from_client = 0  # the number of our last change after the latest reply from a client
         self._clock_errors: dict[str, int] = {}  # by member: how many ms its clock is ahead of ours
         # Each peer's pending flushes, as (our change number, the peer's position). The peer's changes up to that
@@ -105,7 +113,7 @@ class MemberGossip(Gossip):
         """Prepare a diskless member for shutdown: stop accepting changes, and send the remaining ones to its peers."""
         if self._is_sealed:
             return
-        self._acknowledged.clear()  # the others must acknowledge again, because they may have crashed since
+        self._acknowledged.clear()  # a peer may have crashed since it acknowledged, so it must do so again
         self._is_sealed = True
         self.reschedule()
         self._mark_all_due()
@@ -119,12 +127,14 @@ class MemberGossip(Gossip):
                     self._ask(name, now)
 
     def _ask(self, source: Source, now: int) -> None:
+        # Ask the peer to omit what we already have: the changes that it got from earlier runs of this member, if we
+        # saved them, and, if the peer is a member, those that it got from members that we have read ourselves.
         from_members = self._cursors.values() if isinstance(source, str) else ()
         self._send_query(source, now, seen=(*self._saving.past_runs, *from_members))
 
     def _receive_reply(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
         if self._is_sealed and reply.changes:
-            return
+            return  # a reply without changes is still handled, because it may complete a flush
         super()._receive_reply(source, peer, reply, now)
 
     def _correct_clock(self, member: str, error_ms: int) -> None:
@@ -132,12 +142,13 @@ class MemberGossip(Gossip):
         self._clock_errors[member] = error_ms
         errors = sorted([*self._clock_errors.values(), 0])  # the 0 stands for our own clock
         median_ms = errors[(len(errors) - 1) // 2]
+        # The offsets are relative to our clock, which is about to move.
         self._clock_errors = {name: error - median_ms for name, error in self._clock_errors.items()}
         self.horizon.shift_clock(median_ms)
 
     def _accept(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
         if reply.since != peer.cursor:
-            self._saving.mark_notes_stale()  # so that a restart does not ask for these changes again
+            self._saving.mark_notes_stale()  # save the new cursor, so that we resume there after a restart
         self._merge(source, reply)
         peer.cursor = reply.since
         last = self.replica.log.last
@@ -150,9 +161,13 @@ class MemberGossip(Gossip):
         self._pass_on_and_ask_again(source, reply, now)
 
     def _add_flush(self, source: Source, number: int, place: Place) -> None:
-        """Record that a peer waits for its changes up to `place` to be safe, as they are with ours up to `number`."""
-        # Keep only the oldest flush, so that it completes even if more keep coming, and the newest, which covers the
-        # rest.
+        """
+        Record that the peer `source` is waiting for its changes up to `place` to be safe.
+
+        We have merged those changes, so they are safe as soon as our own changes are safe up to `number`.
+        """
+        # Keep at most two flushes for each peer. The oldest one stays, so that it completes even if new ones keep
+        # arriving. The newest one covers all those in between.
         flushes = self._peer_flushes.setdefault(source, [])
         del flushes[1:]
         flushes.append((number, place))
@@ -192,34 +207,41 @@ class MemberGossip(Gossip):
             self._defer_answer(source, peer, is_overdue)
 
     def _answer_member(self, member: str, peer: GossipPeer, query: GossipQuery, is_overdue: bool, now: int) -> None:
+        """Reply to another member's query, while avoiding changes that it also receives from a third member."""
         has_flush_news = peer.safe != peer.reported_safe or self._has_unreported_flush(peer)
-        # A sealed member needs the peer's next query, which says what the peer has.
+        # A member that is shutting down must learn whether the peer has all of its changes. Only the peer's next query
+        # can say so, and the peer sends that query when it gets this reply.
         needs_acknowledgement = self._is_sealed and not self.is_kept_by(member)
         is_urgent = is_overdue or has_flush_news or needs_acknowledgement
 
-        # The peer gets other members' changes directly from them, but its query may be too old to show that. So unless
-        # it lacks changes from our own clients, do not answer such a query yet.
+        # Suppose that a third member has sent us a change since the query arrived. The peer gets that change directly
+        # too, but its query is too old to say so. Hold the reply back, unless the peer lacks changes from our own
+        # clients, which it can only get from us.
         is_query_outdated = self.replica.log.last > peer.last_at_query
         has_our_clients_changes = peer.received_up_to >= self._last_from_client
         if is_query_outdated and has_our_clients_changes and not is_urgent:
             return
+        # For the same reason, end the reply before any change that a member has sent us since the query arrived.
         coming = {other.run: peer.last_at_query for name, other in self._peers.items() if isinstance(name, str)}
         self._send_changes(member, query, now, even_if_empty=is_urgent, coming=coming)
 
     def _defer_answer(self, route: bytes, peer: GossipPeer, is_overdue: bool) -> None:
+        """Queue the reply to a client in the scheduler, which has no room for more work at the moment."""
+
         def try_later(error: Overloaded) -> None:
             peer.is_deferred = False  # the query is still pending, so the end of its round brings it up again
 
         peer.is_deferred = True
         answer = partial(self._answer_client, route, peer, is_overdue)
-        self._scheduler.defer(WorkKind.ANSWER, route, 0, answer, try_later)
+        self._scheduler.defer(WorkKind.ANSWER, route, 0, answer, try_later)  # 0 bytes: the size is charged afterwards
 
     def _answer_client(self, route: bytes, peer: GossipPeer, is_overdue: bool, now: int) -> None:
         peer.is_deferred = False
         query = self._answerable_query(peer, is_overdue)
         if query is None:
             return
-        # While a client loads its maps, the application is waiting for the last reply.
+        # While a client loads its maps, its application is blocked until the last reply, so even an empty reply must be
+        # sent at once. The client is loading if its query does not wait, is its first, or continues a partial reply.
         is_loading = not query.wait_ms or query.since == BEGINNING or peer.is_behind
         is_urgent = is_loading or is_overdue or peer.safe != peer.reported_safe
         size_bytes = self._send_changes(route, query, now, even_if_empty=is_urgent, coming={})
@@ -228,7 +250,7 @@ class MemberGossip(Gossip):
     # -- saving --------------------------------------------------------------------------------------------
 
     def unsaved(self, size_bytes_max: int = 1 << 62) -> SaveStates:
-        """Return the changes that have not been saved to disk yet, up to `size_bytes_max` bytes."""
+        """Return the changes that have not been saved to disk yet: all of them, or up to `size_bytes_max` bytes."""
         return self._saving.take_batch(self._cursors, size_bytes_max)
 
     def saved(self, batch: SaveStates, is_durable: bool, now: int) -> None:
@@ -276,6 +298,7 @@ class MemberGossip(Gossip):
 
     def tick(self, now: int) -> None:
         super().tick(now)
+        # A checkpoint records which of our changes a majority has by now. It is saved with the cursors, in the notes.
         if now >= self.horizon.next_checkpoint_ms:
             self._saving.mark_notes_stale()
             if self.horizon.add_checkpoint(now, self._acknowledged.values()):
@@ -285,6 +308,12 @@ class MemberGossip(Gossip):
             self._out.save = self._saving.begin(self._cursors, now)
 
     def _raise_horizon(self) -> None:
+        """
+        Raise the horizon if a checkpoint has become old enough, and let the deletions before the horizon be forgotten.
+
+        If the maps are kept in etcd, only `wanted_horizon_ms` is raised here. The leader stores that time in etcd
+        before it takes effect, so that no replica ever has a later horizon than etcd.
+        """
         if (horizon_ms := self.horizon.propose()) is not None:
             self.wanted_horizon_ms = horizon_ms
             if not self._is_saved_in_etcd:

@@ -1,9 +1,16 @@
 """
 Tracks which changes to eventual maps a member has saved, and prepares batches for the driver to write to disk.
 
-Each batch is saved together with *notes*, from which gossip resumes after a restart. They are encoded as
-``[runs, peer notes]``, where `runs` lists the last saved change of this run of the process and of earlier ones. The
-peer notes are an encoded `_PeerNotes`, or empty.
+`MemberGossip` owns the `SaveProgress`. When `deadline` arrives, it calls `begin` for a batch, and it calls `finish`
+once the driver has written that batch.
+
+Each batch is saved together with *notes*, from which the member resumes its exchange with its peers after a restart.
+They are encoded as ``[runs, peer notes]``:
+
+* A *run* is one lifetime of the process. `runs` lists the last saved change of this run and of earlier ones, so that a
+  peer that was reading an earlier run need not start from the beginning.
+* The peer notes are an encoded `_PeerNotes`, or empty. Above all they hold the *cursors*, which are the positions up to
+  which this member has received each other member's changes.
 """
 
 from __future__ import annotations
@@ -21,7 +28,7 @@ from coordlib.node.timers import NEVER
 __all__ = ["SAVE_MS", "SaveProgress", "SavedMaps"]
 
 SAVE_MS: Final = 200
-"""The interval between two saves, unless a flush is waiting."""
+"""The interval between two saves, unless a client is waiting for its writes to be saved."""
 
 SAVE_AGAIN_MS: Final = 5000
 """The delay after a failed save."""
@@ -41,17 +48,17 @@ class SavedMaps(NamedTuple):
 
     @staticmethod
     def first_notes() -> bytes:
-        """Return the initial replication metadata to store with eventual maps that were restored from a backup."""
+        """Return the initial notes to store with eventual maps that were restored from a backup."""
         return cbor.encode([[], b""])
 
 
 class _PeerNotes(NamedTuple):
     """What a member knows about its peers. This is stored on disk, so the order of the fields must not change."""
 
-    horizon_ms: int
-    synced_ms: int
+    horizon_ms: int  # the time before which deletions may have been forgotten
+    synced_ms: int  # the latest time up to which this member has every change that a majority had
     cursors: Sequence[tuple[str, int, int]]  # a member's name, then the run and number of our cursor in its changes
-    checkpoints: Sequence[tuple[int, int]]  # see `Horizon.checkpoints`
+    checkpoints: Sequence[tuple[int, int]]  # a time, and the last of our changes that a majority had by then
 
 
 class SaveProgress:
@@ -69,8 +76,8 @@ class SaveProgress:
         self._replica = replica
         self._horizon = horizon
         self._has_disk = has_disk
-        self._partial_up_to = 0  # the end of the last batch that left changes behind
-        self._peer_notes = b""  # what was known about the other members at the last complete batch
+        self._partial_up_to = 0  # the last change in the latest batch that was too small for all unsaved changes
+        self._peer_notes = b""  # the encoded `_PeerNotes`, as of the last batch that held all unsaved changes
         self._are_notes_stale = False
         self._forgotten: list[tuple[bytes, bytes]] = []  # forgotten deletions that are still on the disk
         self._is_saving = False
@@ -79,7 +86,7 @@ class SaveProgress:
 
     def restore(self, saved: SavedMaps) -> dict[str, Place]:
         """
-        Load the saved maps and their metadata into the replica.
+        Load the saved maps and their notes into the replica.
 
         Return the position from which to resume reading each member's changes.
         """
@@ -92,16 +99,22 @@ class SaveProgress:
         notes = _PeerNotes(*cbor.decode(self._peer_notes))
         self._replica.horizon_ms = notes.horizon_ms
         self._horizon.note_synced(notes.synced_ms)
+        # The numbers after `up_to` will be given to new changes, which an old checkpoint must not cover.
         self._horizon.checkpoints = tuple((time, min(number, self.up_to)) for time, number in notes.checkpoints)
         return {name: Place(run, number) for name, run, number in notes.cursors}
 
     @property
     def safe(self) -> int:
-        """The change number up to which all changes have been saved, or 0 while a multi-batch save is incomplete."""
+        """
+        The change number up to which all changes have been saved, or 0 while a save of several batches is incomplete.
+
+        Until the last batch, even an early write may be missing from the disk, because overwriting a key moves that key
+        to the end of the unsaved changes.
+        """
         return self.up_to if self.up_to > self._partial_up_to else 0
 
     def mark_notes_stale(self) -> None:
-        """Record that the replication metadata has changed, so that it is saved even if no key has changed."""
+        """Record that the notes have changed, so that they are saved even if no key has changed."""
         self._are_notes_stale = True
 
     def add_forgotten(self, deletions: list[tuple[bytes, bytes]]) -> None:
@@ -110,7 +123,12 @@ class SaveProgress:
             self._forgotten += deletions
 
     def deadline(self, *, is_urgent: bool) -> int:
-        """Return the time at which `begin` should next be called, or NEVER if no save is needed or possible."""
+        """
+        Return the time at which `begin` should next be called, or NEVER if no save is needed or possible.
+
+        `is_urgent` means that a peer is waiting for the save. The save is then due at once, unless the last one failed
+        recently.
+        """
         is_behind = self._replica.log.last > self.up_to or self._forgotten or self._are_notes_stale
         if not self._has_disk or self._is_saving or not is_behind:
             return NEVER
@@ -128,12 +146,12 @@ class SaveProgress:
         if is_durable:
             self.up_to = batch.up_to
         else:
-            self._forgotten += batch.gone
+            self._forgotten += batch.gone  # these deletions are still on the disk
             self._retry_ms = now + SAVE_AGAIN_MS
             self._next_save_ms = self._retry_ms
 
     def take_batch(self, cursors: Mapping[str, Place], size_bytes_max: int) -> SaveStates:
-        """Return a batch of up to `size_bytes_max` bytes of unsaved changes, together with the replication metadata."""
+        """Return a batch of up to `size_bytes_max` bytes of unsaved changes, together with the notes."""
         replica = self._replica
         horizon = self._horizon
         states, up_to, is_complete = replica.unsaved(self.up_to, size_bytes_max)

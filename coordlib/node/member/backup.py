@@ -1,6 +1,10 @@
 """
 The leader's side of a backup, which serves the state in pieces, one per request. This module performs no I/O.
 
+A *piece* is a byte string of limited size. The client asks for the pieces 0, 1, 2 and so on until it gets an empty one,
+and the member's kernel passes each request to `Backups.piece`. The pieces hold a header, the replicated state, the
+events of the streams, and the eventual maps, in that order.
+
 A backup starts like a linearizable read, so it contains every write that completed before it. The replicated state and
 its events correspond to a single log index. Eventual maps have no such point in time, but each key is at least as
 recent as it was on this member when the backup started.
@@ -28,7 +32,7 @@ __all__ = ["Backups", "event_pieces"]
 
 OPEN_MAX: Final = 4
 """
-The maximum number of concurrent backups, each of which keeps old values in memory.
+The maximum number of concurrent backups. Each one keeps the old values of whatever is overwritten while it runs.
 
 At the limit, a new backup aborts the one that has been idle the longest.
 """
@@ -47,10 +51,12 @@ def event_pieces(events: EventSource, position: int, end: int, size_bytes: int) 
 
 @dataclass(slots=True)
 class _Backup:
+    """A backup in progress."""
+
     pieces: Generator[bytes, None, None]
     used_ms: int  # when the client last asked for a piece
     # The last piece that was served, which is kept in case its reply is lost.
-    last_number: int = -1
+    last_number: int = -1  # -1 until piece 0 has been served
     last_piece: bytes = b""
 
 
@@ -68,7 +74,8 @@ class Backups:
         """
         Return (name, data) for piece `number` of the backup `name`. Empty data marks the end of the backup.
 
-        Pass an empty `name` to start a new backup.
+        Pass an empty `name` to start a new backup, and the returned name with all later requests. `number` must be that
+        of the next piece, or that of the last piece again if its reply was lost.
 
         Raises:
             ConditionFailed: This leader no longer has the backup. Start a new one.
@@ -80,7 +87,8 @@ class Backups:
         if backup is None or number not in (backup.last_number, backup.last_number + 1):
             raise ConditionFailed("the leader has changed, or has abandoned the backup. No backup was made; try again")
         if number > backup.last_number:
-            # Forget the backup unless this step succeeds, because a generator that has raised looks complete.
+            # Remove the backup now, and put it back only if the piece is produced. A generator that has raised yields
+            # nothing more, so a retry would get the empty piece, and take the truncated backup for a complete one.
             del self._open[name]
             try:
                 backup.last_piece = next(backup.pieces, b"")
@@ -115,7 +123,7 @@ class Backups:
                 yield encode((Piece.STATE.value, data))
             state.close()  # stop keeping old values in memory while the events are sent
             yield from event_pieces(self._events, position, end, self._size_bytes)
-        since = 0
+        since = 0  # the number of the last change to the eventual maps that has been sent
         is_complete = False
         while not is_complete:
             rows, since, is_complete = self._replica.changes(since, self._size_bytes)

@@ -1,9 +1,13 @@
 """
-The member's side of `coordlib doctor --state`, which hashes the state at one log index. This module performs no I/O.
+The member's side of `coordlib doctor --state`, which checks that all members have the same replicated state.
+
+The command asks each member for a *digest*, which is a hash of its state at one log index, and compares the results
+(see `monitoring.comparison`). A client is identified by its *route*, which is the id of its connection. This module
+performs no I/O.
 
 A member keeps no old states, so a client must ask for an index that the member has not passed. At that index, the
 member opens a snapshot, and hashes it in slices while it continues to apply entries. The client repeats its query until
-the digest is ready. Its side is in `monitoring.comparison`.
+the digest is ready.
 
 Invariant: a digest covers the state at exactly the requested index.
 """
@@ -22,7 +26,11 @@ from coordlib.wire.messages import DigestStage
 __all__ = ["StateDigests"]
 
 OPEN_MAX: Final = 4
-"""The maximum number of unfinished digests, each of which keeps old values in memory. Further clients must wait."""
+"""
+The maximum number of unfinished digests. Further clients must wait.
+
+Each open snapshot costs memory, because it keeps the old values of whatever is overwritten in the meantime.
+"""
 
 IDLE_MS_MAX: Final = 10_000
 """How long an unfinished digest is kept after its client has last asked for it."""
@@ -35,16 +43,20 @@ PAUSE_FACTOR: Final = 3
 
 
 class _Digest:
-    """The hash of the state at one index."""
+    """
+    The hash of the state at one index.
 
-    _state: SnapshotSource  # open in the stage HASHING
+    Its stage goes from WAITING through HASHING to DONE, or from WAITING to MISSED if the member has passed the index.
+    """
+
+    _state: SnapshotSource  # the snapshot, which `capture` sets and which is open only in the stage HASHING
 
     def __init__(self, index: int, now: int) -> None:
         self.index = index
-        self.asked_ms = now
+        self.asked_ms = now  # when the client last asked for this digest
         self.stage = DigestStage.WAITING
         self.hashed_bytes = 0
-        self.value = b""
+        self.value = b""  # the hash, once the stage is DONE
         self._hash = hashlib.sha256()
 
     def capture(self, machine: Machine) -> None:
@@ -128,7 +140,7 @@ class StateDigests:
             elif digest.stage is DigestStage.HASHING:
                 digest.hash_slice()
             elif digest.stage is not DigestStage.WAITING:
-                del self.unfinished[route]
+                del self.unfinished[route]  # DONE or MISSED; the result stays in `_all` for the client
         if self.unfinished:
             end_ms = self._clock()
             pause_ms = max(PAUSE_MS_MIN, PAUSE_FACTOR * (end_ms - begin_ms))

@@ -1,4 +1,12 @@
-"""Performs the disk I/O for a member's snapshots (writing, reading and sending them) and for log compaction."""
+"""
+Performs the disk I/O for a member's snapshots (writing, reading and sending them) and for log compaction.
+
+The member's logic performs no I/O, and describes what it needs as `DiskAction`s. The member's driver passes those to
+`DiskAgent.carry_out`, which reports the results back to the `ReplicatedLog`.
+
+A *transfer* brings a follower up to date when the entries that it needs have been compacted away. The leader sends it a
+snapshot, and also the events of the streams, which are stored apart from the snapshot. Both are sent in *chunks*.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +42,9 @@ class DiskAgent:
 
     def __init__(self, storage: LogStorage, group: int) -> None:
         self._storage = storage
-        self._group = group
-        self._writers: dict[str, SnapshotWriter] = {}  # by the snapshot's origin
+        self._group = group  # the number of the Raft group that the files and messages belong to
+        # By origin, because a member may write its own snapshot and one that it is receiving at the same time.
+        self._writers: dict[str, SnapshotWriter] = {}
         self._readers: dict[str, SnapshotReader] = {}  # by the peer that is being sent the snapshot
         # A histogram of log writes that took less than 1, 2, 4, ... 2048 ms, with a final bucket for longer writes.
         self.write_counts = [0] * 13
@@ -43,6 +52,7 @@ class DiskAgent:
 
     def count_write(self, duration_ms: int) -> None:
         """Add the duration of a log write to the statistics."""
+        # `bit_length` is 0 for 0 ms, 1 for 1 ms, 2 for 2 to 3 ms, and so on.
         bucket = min(duration_ms.bit_length(), len(self.write_counts) - 1)
         self.write_counts[bucket] += 1
         self.writes_ms += duration_ms
@@ -95,6 +105,7 @@ class DiskAgent:
             writer.abort()
 
     def _send_chunk(self, action: SendChunk, log: ReplicatedLog, links: Links, now: int) -> None:
+        """Read one chunk of a snapshot and send it to a peer. Tell `log` whether it was sent."""
         if action.offset == 0:
             # The first chunk selects the snapshot. The transfer keeps using it even if a newer snapshot appears.
             self._close_reader(action.peer)
@@ -111,14 +122,15 @@ class DiskAgent:
         log.chunk_failed(action.peer, now)
 
     def _send_events(self, action: SendEvents, log: ReplicatedLog, links: Links, now: int) -> None:
+        """Read one chunk of events and send it to a peer. Tell `log` only if that fails."""
         events = self._storage.events(self._group)
-        if action.position < events.first:
+        if action.position < events.first:  # the events that the peer needs have been dropped since the transfer began
             log.transfer_outdated(action.peer)
             return
         try:
             page = events.read(action.position, EVENTS_MAX, action.size)
         except StorageCorrupt:
-            log.chunk_failed(action.peer, now)  # the `Scrubber` repairs the file in the meantime
+            log.chunk_failed(action.peer, now)  # the `Scrubber` repairs the damaged file for a later attempt
             return
         chunk = EventsChunk(action.term, action.index, action.position, tuple(page))
         if not links.send(action.peer, [(self._group, chunk)], is_bulk=True):
