@@ -124,7 +124,7 @@ class _Loop(asyncio.SelectorEventLoop):
             raise
 
 
-class _Identity:
+class _ClusterIdCheck:
     """
     Checks that all configured servers belong to the same etcd cluster.
 
@@ -151,8 +151,8 @@ class _Server:
     """
     The connection to one etcd server.
 
-    Call `prepare` first. `ask` then executes a request, by means of `call`, which makes a single gRPC call. Wrap either
-    of them in `logged_in` to renew an expired auth token, and pass any exception to `explain`.
+    Call `prepare` first. `execute` then runs a request, by means of `call`, which makes a single gRPC call. Wrap either
+    of them in `with_login` to renew an expired auth token, and pass any exception to `handle_error`.
 
     Attributes:
         status: The server's last status, or {"problem": text} after a failure, or empty if it is unknown. Other threads
@@ -160,13 +160,13 @@ class _Server:
         transport: The current connection, or None if there is none.
     """
 
-    def __init__(self, address: EtcdAddress, number: int, identity: _Identity) -> None:
+    def __init__(self, address: EtcdAddress, number: int, id_check: _ClusterIdCheck) -> None:
         self.name = address.names[number]
         self.status: dict[str, Any] = {}
         self.transport: asyncio.Transport | None = None
         self._address = address
         self._host_and_port = address.servers[number]
-        self._identity = identity
+        self._id_check = id_check
         self._channel: Channel | None = None
         self._token: str | None = None if address.user else ""  # None: must log in; "": no login is needed
         self._preparing: asyncio.Task[None] | None = None
@@ -230,14 +230,14 @@ class _Server:
             reply = await stream.recv_message()
         if reply is None:
             raise ConnectionError("the reply is empty")
-        self._identity.check(self.name, reply.header.cluster_id)
+        self._id_check.check(self.name, reply.header.cluster_id)
         return reply
 
-    async def logged_in(self, ask: Callable[[], Awaitable[T]]) -> T:
-        """Return the result of `ask()`. If etcd rejects the auth token, log in again and retry once."""
+    async def with_login(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Return the result of `attempt()`. If etcd rejects the auth token, log in again and retry once."""
         token = self._token
         try:
-            return await ask()
+            return await attempt()
         except GRPCError as error:
             is_token_old = error.status is Status.UNAUTHENTICATED or any(text in str(error) for text in _LOG_IN_AGAIN)
             if not self._address.user or not is_token_old:
@@ -245,10 +245,10 @@ class _Server:
         if self._token == token:  # otherwise a concurrent request is already replacing the rejected token
             self._token = None
         await self.prepare()
-        return await ask()
+        return await attempt()
 
-    async def ask(self, request: EtcdRequest, tell: Callable[[EtcdReply], None], seconds: float) -> EtcdReply:
-        """Execute `request` on this server, and return its last reply. A watch passes its changes to `tell`."""
+    async def execute(self, request: EtcdRequest, on_reply: Callable[[EtcdReply], None], seconds: float) -> EtcdReply:
+        """Execute `request` on this server, and return its last reply. A watch passes its changes to `on_reply`."""
         prefix = self._address.prefix
         match request:
             case Txn():
@@ -256,7 +256,7 @@ class _Server:
                 items = (item for result in reply.results for item in result.found.items)
                 return TxnReply(reply.header.revision, reply.is_done, decode_items(items, prefix))
             case WatchRange():
-                return await self._watch(request, tell)
+                return await self._watch(request, on_reply)
             case GrantLease(ttl_seconds):
                 reply = await self.call("Lease/LeaseGrant", pb.Number(value=ttl_seconds), pb.Lease, seconds)
             case RenewLease(lease):
@@ -271,27 +271,27 @@ class _Server:
         # The lease was granted or renewed. If it had already expired, etcd reports a TTL of 0 or less.
         return LeaseReply(reply.lease, max(0, reply.ttl_seconds))
 
-    async def _watch(self, watch: WatchRange, tell: Callable[[EtcdReply], None]) -> Failed:
-        """Pass the changes that etcd reports to `tell`, until etcd cancels the watch or the connection fails."""
+    async def _watch(self, watch: WatchRange, on_reply: Callable[[EtcdReply], None]) -> Failed:
+        """Pass the changes that etcd reports to `on_reply`, until etcd cancels the watch or the connection fails."""
         prefix = self._address.prefix
         message = pb.Watch(new={"key": prefix + watch.key, "end": prefix + watch.end, "revision": watch.revision})
         async with self._open("Watch/Watch", message, pb.Changes) as stream:
             await stream.send_message(message)
-            is_new = True
+            is_first_reply = True
             async for changes in stream:
                 if changes.is_cancelled:
-                    # If etcd refuses the watch from the start, raise an error that makes `logged_in` log in again. Do
+                    # If etcd refuses the watch from the start, raise an error that makes `with_login` log in again. Do
                     # so whatever the reason, because etcd 3.4 reports even an expired token as "permission denied".
-                    if is_new and changes.reason:
+                    if is_first_reply and changes.reason:
                         raise GRPCError(Status.UNAUTHENTICATED, changes.reason)
                     await stream.cancel()
                     return Failed(f"{self.name}: {changes.reason or 'etcd has compacted what this member watches'}")
-                is_new = False
+                is_first_reply = False
                 if changes.events:
-                    tell(WatchReply(decode_items((event.item for event in changes.events), prefix)))
+                    on_reply(WatchReply(decode_items((event.item for event in changes.events), prefix)))
             raise ConnectionError("etcd has ended the watch")
 
-    def explain(self, error: Exception) -> Failed:
+    def handle_error(self, error: Exception) -> Failed:
         """
         Convert an exception into a `Failed` reply with a helpful message.
 
@@ -324,7 +324,7 @@ class _Server:
         if isinstance(error, ConnectionRefusedError):
             return "it refuses connections: is it running?"
         text = str(error) or type(error).__name__
-        if self._identity.cluster_id or isinstance(error, socket.gaierror):
+        if self._id_check.cluster_id or isinstance(error, socket.gaierror):
             return text
         # No server has ever answered, so the two sides may disagree about TLS.
         if self._address.has_tls:
@@ -351,9 +351,9 @@ class EtcdClient:
         self._on_version = on_version
         self.address = address
         self._timeout_seconds = timeout_seconds
-        identity = _Identity(address)
-        self._servers = [_Server(address, number, identity) for number in range(len(address.servers))]
-        self._order = self._servers  # in order of preference
+        id_check = _ClusterIdCheck(address)
+        self._servers = [_Server(address, number, id_check) for number in range(len(address.servers))]
+        self._preferred = self._servers  # all servers, in order of preference
         self._counters = {"requests": 0, "failures": 0, "requests_ms": 0.0}
         self._tasks: set[asyncio.Task[None]] = set()  # the event loop keeps only weak references to its tasks
         self._watch: asyncio.Task[None] | None = None  # the task of the latest watch
@@ -363,9 +363,9 @@ class EtcdClient:
         fork.register(self)
         self._thread.start()
 
-    def send(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> None:
-        """Send `request` without blocking. The `tell` callback is called with each reply, on the client's thread."""
-        self._loop.call_soon_threadsafe(self._begin, request, tell)
+    def send(self, request: EtcdRequest, on_reply: Callable[[EtcdReply], None]) -> None:
+        """Send `request` without blocking. `on_reply` is called with each reply, on the client's thread."""
+        self._loop.call_soon_threadsafe(self._start_request, request, on_reply)
 
     def ask(self, request: EtcdRequest) -> Any:
         """
@@ -400,12 +400,12 @@ class EtcdClient:
     def refresh(self) -> None:
         """Fetch the current status of every server, blocking until each has answered or failed."""
         for server in self._servers:
-            asyncio.run_coroutine_threadsafe(self._ask_status(server), self._loop).result()
+            asyncio.run_coroutine_threadsafe(self._fetch_status(server), self._loop).result()
 
     def has_all_history(self) -> bool:
         """Return True if etcd can still serve a read at its first revision, which means that it was never compacted."""
         first = pb.Txn(operations=[{"get": {"key": self.address.prefix, "revision": 1}}])
-        call = self._order[0].call("KV/Txn", first, pb.TxnReply, self._timeout_seconds)
+        call = self._preferred[0].call("KV/Txn", first, pb.TxnReply, self._timeout_seconds)
         return asyncio.run_coroutine_threadsafe(call, self._loop).exception() is None
 
     def close(self) -> None:
@@ -441,7 +441,7 @@ class EtcdClient:
     async def _serve(self) -> None:
         """Poll the servers and let the requests run until `close` is called. Then stop all tasks and disconnect."""
         for server in self._servers:
-            self._start(self._poll_status(server))
+            self._spawn(self._poll_status(server))
         await self._closing.wait()
         # Keep cancelling, because grpclib turns a cancellation into an error if a connection breaks at the same time.
         while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
@@ -451,69 +451,71 @@ class EtcdClient:
         for server in self._servers:
             server.disconnect()
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
-    def _begin(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> None:
+    def _start_request(self, request: EtcdRequest, on_reply: Callable[[EtcdReply], None]) -> None:
         """Start a task for `request`. A new watch cancels the previous one."""
-        task = self._start(self._answer(request, tell))
+        task = self._spawn(self._run_request(request, on_reply))
         if isinstance(request, WatchRange):
             if self._watch is not None:
                 self._watch.cancel()
             self._watch = task
 
-    async def _answer(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> None:
-        """Execute `request`, update the counters, and pass the final reply to `tell`."""
+    async def _run_request(self, request: EtcdRequest, on_reply: Callable[[EtcdReply], None]) -> None:
+        """Execute `request`, update the counters, and pass the final reply to `on_reply`."""
         begin = self._loop.time()
-        reply = await self._carry_out(request, tell)
+        reply = await self._try_servers(request, on_reply)
         if not isinstance(request, WatchRange):
             self._counters["requests"] += 1
             if isinstance(reply, Failed):
                 self._counters["failures"] += 1
             self._counters["requests_ms"] += (self._loop.time() - begin) * 1000
-        tell(reply)
+        on_reply(reply)
 
-    async def _carry_out(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> EtcdReply:
+    async def _try_servers(self, request: EtcdRequest, on_reply: Callable[[EtcdReply], None]) -> EtcdReply:
         """
         Send `request` to the first server that accepts a connection and a login, and return the reply.
 
         Once the request may have been sent, try no other server, because etcd could then execute it twice.
         """
         failures = []
-        for server in self._order:
+        for server in self._preferred:
             is_sent = False
             try:
                 await server.prepare()
                 is_sent = True
-                return await server.logged_in(partial(server.ask, request, tell, self._timeout_seconds))
+                execute = partial(server.execute, request, on_reply, self._timeout_seconds)
+                return await server.with_login(execute)
             except Exception as error:
                 # Errors can come from sockets, TLS, HTTP/2, gRPC or protobuf, and every request must get a reply.
-                failures.append(self._note_failure(server, error))
+                failure = self._note_failure(server, error)
                 if is_sent:
-                    return failures[-1]
+                    return failure
+                failures.append(failure)
         reasons = "; ".join(sorted({failure.reason for failure in failures}))
         return Failed(reasons, is_final=all(failure.is_final for failure in failures))
 
     def _note_failure(self, server: _Server, error: Exception) -> Failed:
         """Return the `Failed` reply for `error`. If the server has a problem, prefer the other servers from now on."""
-        failure = server.explain(error)
+        failure = server.handle_error(error)
         if "problem" in server.status:
-            self._order = sorted(self._order, key=lambda other: other is server)  # move it to the end
+            self._preferred = sorted(self._preferred, key=lambda other: other is server)  # move it to the end
         return failure
 
     async def _poll_status(self, server: _Server) -> None:
         while True:
-            await self._ask_status(server)
+            await self._fetch_status(server)
             await asyncio.sleep(STATUS_EVERY_SECONDS)
 
-    async def _ask_status(self, server: _Server) -> None:
-        ask = partial(server.call, "Maintenance/Status", pb.Number(), pb.Status, REQUEST_SECONDS)
+    async def _fetch_status(self, server: _Server) -> None:
+        get_status = partial(server.call, "Maintenance/Status", pb.Number(), pb.Status, REQUEST_SECONDS)
         try:
             await server.prepare()
-            status = await server.logged_in(ask)
+            status = await server.with_login(get_status)
         except Exception as error:
             # If etcd shows its status only to its root user, the refusal is no problem, and the status stays empty.
             server.status = {}
@@ -529,7 +531,7 @@ class EtcdClient:
             "alarms": alarms,
         }
         if is_leader:
-            self._order = sorted(self._order, key=lambda other: other is not server)  # move it to the front
+            self._preferred = sorted(self._preferred, key=lambda other: other is not server)  # move it to the front
 
 
 def _describe_alarm(text: str) -> str:

@@ -51,7 +51,7 @@ class EtcdDriver(ServerDriver):
         super().__init__(settings.node or _new_name(system.host_name()), settings, also_bind)
         self._address = EtcdAddress.parse(settings.log, settings.cluster)
         self._client: EtcdClient | None = None
-        self._versions: set[str] = set()  # the versions of etcd that were warned about
+        self._warned_versions: set[str] = set()  # the versions of etcd that were warned about
         self._replies: deque[tuple[int, EtcdReply]] = deque()  # (request number, reply), added by the client's thread
 
     def _open(self) -> None:
@@ -82,31 +82,33 @@ class EtcdDriver(ServerDriver):
         """
         advertised = self._settings.members.get(self.name)
         # Without a configured endpoint, listen on the interface that reaches etcd. Port 0 means any free port.
-        where = self._settings.bind or advertised or f"tcp://{own_host(self._address)}:0"
+        bind_endpoint = self._settings.bind or advertised or f"tcp://{own_host(self._address)}:0"
         try:
-            bound = transport.bind(where)
+            bound = transport.bind(bind_endpoint)
         except StartError as error:
-            is_port_taken = where.startswith("tcp://") and getattr(error.__cause__, "errno", 0) == errno.EADDRINUSE
+            is_port_taken = (
+                bind_endpoint.startswith("tcp://") and getattr(error.__cause__, "errno", 0) == errno.EADDRINUSE
+            )
             if not is_port_taken:
                 raise
             # For example, two containers with the same settings share the network of their host.
-            without_port = where.rpartition(":")[0]
+            without_port = bind_endpoint.rpartition(":")[0]
             bound = transport.bind(f"{without_port}:0")
             advertised = None
             if self._settings.node:
                 self.name = _new_name(self._settings.node)
-            text = f"another process listens at {where}, so this one is a further member, at {bound}"
+            text = f"another process listens at {bind_endpoint}, so this one is a further member, at {bound}"
             self._log([LogEvent(logging.WARNING, "node.port-taken", text, {})])
         # If the socket listens on all interfaces, replace the wildcard, such as "0.0.0.0", with a real address.
         return advertised or _ANY_HOST.sub(lambda _: own_host(self._address), bound)
 
     def _check_version(self, version: str) -> None:
         """Warn once about each version of etcd that has known bugs. This is called on the etcd client's thread."""
-        if version in self._versions:
+        if version in self._warned_versions:
             return
         text = release_warning(version)
         if text:
-            self._versions.add(version)
+            self._warned_versions.add(version)
             self._ask_later(lambda kernel, now: kernel.out.log(logging.WARNING, "etcd.known-bugs", text))
 
     def _replied(self, number: int, reply: EtcdReply) -> None:

@@ -86,7 +86,8 @@ class SnapshotLoader:
             return
         kind, *fields = cbor.decode(block)
         if kind == Piece.STATE:
-            self._sink.feed(fields[0])
+            chunk = fields[0]
+            self._sink.feed(chunk)
         else:
             position, page = fields[:2]
             self._pages.append((position, page))

@@ -67,16 +67,16 @@ class StoredMaps:
         self.is_loaded = False
         self.saved = 0
         self._gossip = gossip
-        self._label = b""  # the archive's label when the replica last contained all of it
+        self._merged_label = b""  # the archive's label when the replica last contained all of it
         self._last_write: _Write | None = None
-        self._count_max = 0  # the number of pieces at which the archive is rewritten
+        self._pieces_max = 0  # the number of pieces at which the archive is rewritten
         gossip.saved_in_etcd(0)  # nothing is saved yet, but `gossip` must know that it saves to etcd
 
     @property
     def is_current(self) -> bool:
         """True if there is nothing to load from the archive or to save to it."""
         replica = self.replica
-        if self._label != self.archive.label or self.saved != replica.log.last:
+        if self._merged_label != self.archive.label or self.saved != replica.log.last:
             return False
         if self._gossip.wanted_horizon_ms > replica.horizon_ms:
             return False  # the new horizon must be saved before the replica may adopt it
@@ -88,9 +88,9 @@ class StoredMaps:
         """Merge the archive into the replica. Return False if the archive was replaced while it was being read."""
         label = self.archive.label
         replica = self.replica
-        last = self.replica.log.last
+        last_before_load = self.replica.log.last
         (horizon_ms,) = self.archive.notes or [0]  # the label's only note; 0 if there is no archive yet
-        if not last:  # an empty replica has missed no deletions
+        if not last_before_load:  # an empty replica has missed no deletions
             replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
         # A replica that is behind the archive's horizon may have keys whose deletion the archive has forgotten. To find
         # them, a full reload gives every key in the archive a new change number, even if the key is unchanged.
@@ -106,18 +106,18 @@ class StoredMaps:
                 replica.has_news = True
                 self._gossip.reschedule()
 
-        if label != self._label or is_full_reload:
+        if label != self._merged_label or is_full_reload:
             is_complete = yield from self.archive.read_gen(merge_block)
             if not is_complete:
                 return False
             if is_full_reload:
                 # Delete the keys that the archive did not contain and that were written before its horizon.
-                replica.sweep(last, horizon_ms)
+                replica.sweep(last_before_load, horizon_ms)
                 replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
             if not self.is_loaded:
                 self._gossip.horizon.inherit(checkpoints)
             self._gossip.reschedule()
-        self._label = label
+        self._merged_label = label
         self.is_loaded = True
         return True
 
@@ -132,7 +132,7 @@ class StoredMaps:
         gossip = self._gossip
         # Merge first what an earlier leader has saved, because this write may replace the whole archive.
         is_loaded = yield from self.load_gen()
-        if not is_loaded or self._label != archive.label:
+        if not is_loaded or self._merged_label != archive.label:
             return False
         last = replica.log.last
         checkpoints = gossip.horizon.checkpoints
@@ -140,18 +140,18 @@ class StoredMaps:
         # Append only if this leader made the last write, and the horizon and the checkpoints are still the same.
         # Otherwise, or if the archive has grown too long, rewrite it, which also drops the outdated states.
         is_unchanged = self._last_write == _Write(guard, archive.label, horizon_ms, checkpoints)
-        is_added = is_unchanged and archive.count < self._count_max
-        if is_added:
+        is_append = is_unchanged and archive.count < self._pieces_max
+        if is_append:
             blocks = self._blocks(since=self.saved, checkpoints=())
         else:
             blocks = self._blocks(since=0, checkpoints=checkpoints)
-        is_written = yield from archive.write_gen(guard, blocks, notes=[horizon_ms], is_added=is_added)
+        is_written = yield from archive.write_gen(guard, blocks, notes=[horizon_ms], is_append=is_append)
         if not is_written:
             return False
-        if not is_added:
-            self._count_max = 2 * archive.count + ADDED_PIECES_MIN
+        if not is_append:
+            self._pieces_max = 2 * archive.count + ADDED_PIECES_MIN
         self.saved = last
-        self._label = archive.label
+        self._merged_label = archive.label
         self._last_write = _Write(guard, archive.label, horizon_ms, checkpoints)
         replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
         gossip.saved_in_etcd(last)

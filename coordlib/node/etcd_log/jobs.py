@@ -14,11 +14,12 @@ from typing import Final
 from coordlib.node.etcd_log.keyring import DamagedValue
 from coordlib.node.etcd_log.layout import EtcdGen
 from coordlib.node.etcd_log.requests import EtcdReply, EtcdRequest, Failed
+from coordlib.node.timers import NEVER
 from coordlib.operations.backoff import backoff
 
-__all__ = ["NEVER", "Job"]
+__all__ = ["AT_ONCE", "Job"]
 
-NEVER: Final = 1 << 62  # a time in ms that is never reached
+AT_ONCE: Final = 0  # a time in ms that has always passed
 RETRY_MS_MIN: Final = 20
 RETRY_MS_MAX: Final = 320
 
@@ -33,7 +34,7 @@ class Job:
     Args:
         send: A function that sends a request and returns its number.
         on_damage: Called with the error when a value is damaged. It may raise that error.
-        due_ms: A function that returns when the job should start, or `NEVER` if there is nothing to do.
+        due_ms: A function that returns when the job should start: a time, `AT_ONCE`, or `NEVER` if it has no work.
         begin: A function that returns a new generator for the operation.
         is_long: If True, resend a failed request instead of restarting the whole operation. The operation's requests
             must then be safe to repeat.

@@ -30,6 +30,8 @@ from coordlib.wire.keys import ClusterKeys, hkdf
 __all__ = ["DamagedValue", "Keyring", "damaged"]
 
 FORMAT_VERSION: Final = 1
+_KEY_SIZE: Final = 32
+_KEY_NUMBER_SIZE: Final = 2  # a sealed value begins with the number of its data key
 _SALT_SIZE: Final = 16
 _NONCE: Final = bytes(12)  # a fixed nonce is safe, because each value has its own AES key, derived from a salt
 
@@ -68,7 +70,7 @@ class Keyring:
         # By the id of each secret: the key that seals its copy of the data keys. `ClusterKeys` calls each secret an
         # epoch.
         self._secrets = {
-            epoch.epoch_id: hkdf(epoch.handshake_psk, salt=b"", info=b"coordlib 1 etcd", size=32)
+            epoch.epoch_id: hkdf(epoch.handshake_psk, salt=b"", info=b"coordlib 1 etcd", size=_KEY_SIZE)
             for epoch in keys.epochs
         }
         self._copies: dict[bytes, bytes] = {}  # the sealed copies of the data keys, by the id of the secret
@@ -108,7 +110,7 @@ class Keyring:
 
     def first(self, cluster_uuid: bytes) -> bytes:
         """Return the encoded keyring for a new cluster, containing one random data key."""
-        return self._encode(cluster_uuid, [self.random_bytes(32)], others={})
+        return self._encode(cluster_uuid, [self.random_bytes(_KEY_SIZE)], others={})
 
     def revised(self, secrets_of_members: Collection[Collection[bytes]]) -> bytes:
         """
@@ -120,11 +122,11 @@ class Keyring:
         """
         own = set(self.secret_ids)
         in_use = own.union(*secrets_of_members)
-        has_retired = not in_use.issuperset(self._copies)
+        has_unused_secret = not in_use.issuperset(self._copies)
         # A keyring with a new data key has copies only for this member's secrets, because this member cannot seal
         # one for any other. So it may only be written if every member shares a secret with this one.
-        if has_retired and all(own.intersection(ids) for ids in secrets_of_members):
-            return self._encode(self.cluster_uuid, [*self._data_keys, self.random_bytes(32)], others={})
+        if has_unused_secret and all(own.intersection(ids) for ids in secrets_of_members):
+            return self._encode(self.cluster_uuid, [*self._data_keys, self.random_bytes(_KEY_SIZE)], others={})
         if own.issubset(self._copies):
             return self.value
         return self._encode(self.cluster_uuid, self._data_keys, others=self._copies)
@@ -142,7 +144,7 @@ class Keyring:
         The result is the number of the data key, a random salt and the ciphertext, so it differs on every call.
         """
         key_number = len(self._data_keys)  # the number of the newest data key, counting from 1
-        return key_number.to_bytes(2) + self._seal(self._data_keys[-1], key, data)
+        return key_number.to_bytes(_KEY_NUMBER_SIZE) + self._seal(self._data_keys[-1], key, data)
 
     def open(self, key: bytes, value: bytes) -> bytes:
         """
@@ -152,8 +154,8 @@ class Keyring:
             DamagedValue: The value was not sealed by a member for this key.
         """
         try:
-            key_number = int.from_bytes(value[:2])
-            return _open(self._data_keys[key_number - 1], key, value[2:])
+            key_number = int.from_bytes(value[:_KEY_NUMBER_SIZE])
+            return _open(self._data_keys[key_number - 1], key, value[_KEY_NUMBER_SIZE:])
         except (InvalidTag, IndexError):
             raise damaged(key) from None
 
@@ -165,15 +167,16 @@ class Keyring:
             return False
         return True
 
-    def _seal(self, secret: bytes, place: bytes, data: bytes) -> bytes:
+    def _seal(self, base_key: bytes, context: bytes, data: bytes) -> bytes:
         """
-        Encrypt `data` with an AES key that is derived from `secret` and a random salt.
+        Encrypt `data` with an AES key that is derived from `base_key` and a random salt.
 
-        The result opens only with the same `place`, so that a value cannot be copied to another place in etcd.
+        The result opens only with the same `context`, which is the value's etcd key or a secret's id. A sealed value
+        therefore cannot be moved elsewhere.
         """
         salt = self.random_bytes(_SALT_SIZE)
-        return salt + AESGCM(MACKey(secret).mac(salt)).encrypt(_NONCE, data, place)
+        return salt + AESGCM(MACKey(base_key).mac(salt)).encrypt(_NONCE, data, context)
 
 
-def _open(secret: bytes, place: bytes, sealed: bytes) -> bytes:
-    return AESGCM(MACKey(secret).mac(sealed[:_SALT_SIZE])).decrypt(_NONCE, sealed[_SALT_SIZE:], place)
+def _open(base_key: bytes, context: bytes, sealed: bytes) -> bytes:
+    return AESGCM(MACKey(base_key).mac(sealed[:_SALT_SIZE])).decrypt(_NONCE, sealed[_SALT_SIZE:], context)

@@ -200,9 +200,9 @@ class Archive:
             self._folder, self.count, self.size_bytes, self.notes = fields
         return int(version)
 
-    def read_gen(self, take: Callable[[bytes], None]) -> EtcdGen[bool]:
+    def read_gen(self, on_block: Callable[[bytes], None]) -> EtcdGen[bool]:
         """
-        Read the archive, and call `take` with each block.
+        Read the archive, and call `on_block` with each block.
 
         Return False if the archive was replaced before it was fully read.
         """
@@ -224,7 +224,7 @@ class Archive:
                 piece, is_last = cbor.decode(self._keyring.open(key, found.get(key, b"")))
                 block += piece
                 if is_last:
-                    take(block)
+                    on_block(block)
                     block = b""
         return True
 
@@ -235,10 +235,10 @@ class Archive:
         notes: Sequence[Any],
         also: Sequence[PutOp | DeleteOp] = (),
         *,
-        is_added: bool = False,
+        is_append: bool = False,
     ) -> EtcdGen[bool]:
         """
-        Replace the archive's content with `blocks`, or append them if `is_added` is true.
+        Replace the archive's content with `blocks`, or append them if `is_append` is true.
 
         Return False if the condition `guard` no longer holds, or if another writer has changed the archive.
 
@@ -256,7 +256,7 @@ class Archive:
         # Each piece waits in `operations` until the next piece is ready. The last piece can therefore share a
         # transaction with the label, so that a small append takes only one request.
         operations: list[PutOp | DeleteOp] = []
-        if not is_added:  # start a new folder
+        if not is_append:  # start a new folder
             folder = b"%s/%s" % (self._key, self._keyring.random_bytes(8).hex().encode())
             count = 0
             size_bytes = 0
@@ -264,13 +264,13 @@ class Archive:
             operations += self._delete_other_folders(kept)
         for block in blocks:
             size_bytes += len(block)
-            for piece in cut(block, self._piece_size_bytes):
+            for piece, is_last in cut(block, self._piece_size_bytes):
                 if operations:
                     reply = yield Txn(conditions, tuple(operations))
                     if not reply.is_done:
                         return False
                 key = _piece_key(folder, count)
-                operations = [PutOp(key, seal(key, cbor.encode(piece)))]
+                operations = [PutOp(key, seal(key, cbor.encode((piece, is_last))))]
                 count += 1
         label = seal(self._key, cbor.encode((version, folder, count, size_bytes, notes)))
         reply = yield Txn(conditions, (*operations, PutOp(self._key, label), *also))

@@ -52,7 +52,7 @@ from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
 from coordlib.node.actions import Actions
 from coordlib.node.etcd_log.events import SnapshotLoader, snapshot_blocks
 from coordlib.node.etcd_log.eventual import StoredMaps
-from coordlib.node.etcd_log.jobs import NEVER, Job
+from coordlib.node.etcd_log.jobs import AT_ONCE, Job
 from coordlib.node.etcd_log.keyring import DamagedValue, Keyring, damaged
 from coordlib.node.etcd_log.layout import (
     CLOSED,
@@ -93,6 +93,7 @@ from coordlib.node.etcd_log.requests import (
 )
 from coordlib.node.gossip.member import MemberGossip
 from coordlib.node.gossip.saving import SAVE_MS
+from coordlib.node.timers import NEVER
 from coordlib.raft.messages import Entry, EntryKind
 from coordlib.storage.memory import MemoryEvents
 
@@ -119,7 +120,7 @@ The bounds of the number of log records that one poll asks for.
 The number starts at the minimum, doubles with each reply up to the maximum, and starts over after a failure.
 """
 
-RECORDS_DROPPED_MAX: Final = 1000
+RECORDS_DELETED_MAX: Final = 1000
 """The most records to delete in one request, because a deletion blocks all other writes to etcd."""
 
 WARN_EVERY_MS: Final = 60_000
@@ -171,10 +172,10 @@ class EtcdLog:
         self._machine = machine
         self._events = events
         self._now = now
-        self._warning_ms = now  # when the next warning may be logged
+        self._next_warning_ms = now  # when the next warning may be logged
         self._piece_size_bytes = min(settings.tuning.chunk_size_bytes, PIECE_SIZE_BYTES)
         self._records = Records(keyring)
-        self._state = Archive(STATE, keyring, self._piece_size_bytes)
+        self._snapshot_archive = Archive(STATE, keyring, self._piece_size_bytes)
         self._maps = StoredMaps(Archive(REPLICA, keyring, self._piece_size_bytes), gossip)
 
         # The attributes and methods that `OrderedLog` and `MemberLog` require and describe.
@@ -196,19 +197,19 @@ class EtcdLog:
         self.receive = peers.receive
 
         # Reading.
-        self._poll_ms = 0  # when the next poll is due
-        self._polled_ms = now  # when a poll was last answered
+        self._next_poll_ms = AT_ONCE  # when the next poll is due
+        self._last_poll_ms = now  # when a poll was last answered
         self._leader_seen_ms = now  # when a poll last found a leader
         self._revision = 0  # etcd's revision at the last poll
         self._records_read_max = RECORDS_READ_MIN  # the number of records that the next poll asks for
         self._must_load = False  # the snapshot or the eventual maps must be loaded before polling continues
         self._watch_number = 0  # the number of the watch's request, or 0 if no watch is running
         self._watch_has_records = False  # whether the latest watch covers the records too
-        self._watched: list[Item] = []  # changes that the watch has delivered, and that are not processed yet
+        self._watched_changes: list[Item] = []  # changes that the watch has delivered, and that are not processed yet
 
         # Membership.
         self._lease = 0  # the id of this member's lease, or 0 if it has none
-        self._renew_ms = 0  # when the lease is next renewed
+        self._next_renewal_ms = 0  # when the lease is next renewed
         # A failover takes as long as the leader's lease, so the lease plays the part of Raft's election timeout.
         election_seconds = -(-settings.timing.election_ms_max // 1000)  # rounded up
         self._lease_ms = 1000 * max(LEASE_SECONDS_MIN, election_seconds)
@@ -218,13 +219,13 @@ class EtcdLog:
         # Leading.
         self._guard = Compare(LEADER, b"")  # a placeholder until this member first leads
         self._backlog = Backlog(0, self._piece_size_bytes)
-        self._refusal = ""  # the error text while etcd is too full for the backlog, or ""
+        self._etcd_full_reason = ""  # the error text while etcd is too full for the backlog, or ""
         self._reads: list[object] = []  # the reads that wait for confirmation
-        self._snapshot: _PendingSnapshot | None = None
+        self._pending_snapshot: _PendingSnapshot | None = None
         self._successor = ""  # the member to which the leadership is being handed over, or ""
-        self._reached_ms = now  # when this member was last a follower, or could reach half of the members
-        self._maps_ms = 0  # when the eventual maps may be saved next
-        self._maps_owed = 0  # the last change to the maps that must be saved before resigning
+        self._not_isolated_ms = now  # when this member was last a follower, or could reach half of the members
+        self._next_maps_save_ms = 0  # when the eventual maps may be saved next
+        self._maps_must_save_up_to = 0  # the last change to the maps that must be saved before resigning
 
         # The queues to and from the driver. Each item begins with the number of the request.
         self._requests: list[tuple[int, EtcdRequest]] = []
@@ -236,8 +237,8 @@ class EtcdLog:
         self._lease_job = job(self._lease_due_ms, self._lease_gen)
         self._leader_jobs = (
             job(self._confirm_due_ms, self._confirm_gen),
-            job(self._save_due_ms, self._save_gen, is_long=True),
-            job(self._maps_due_ms, self._save_maps_gen, is_long=True),
+            job(self._save_snapshot_due_ms, self._save_snapshot_gen, is_long=True),
+            job(self._save_maps_due_ms, self._save_maps_gen, is_long=True),
         )
         load_job = job(self._load_due_ms, self._load_gen, is_long=True)
         self._jobs = (self._log_job, self._lease_job, load_job, *self._leader_jobs)
@@ -255,14 +256,14 @@ class EtcdLog:
     @property
     def is_saving_snapshot(self) -> bool:
         # Only the leader saves snapshots. A follower claims to be busy, so that the group never asks it for one.
-        return not self.is_leader or self._snapshot is not None
+        return not self.is_leader or self._pending_snapshot is not None
 
     def propose(self, data: bytes) -> Entry:
         self._check_leader()
         if self.is_handing_over:
             raise Overloaded("the leadership is being handed over; retry")
-        if self._refusal:
-            raise Overloaded(f"nothing was written: {self._refusal}")
+        if self._etcd_full_reason:
+            raise Overloaded(f"nothing was written: {self._etcd_full_reason}")
         if self._backlog.size_bytes >= self._settings.tuning.uncommitted_size_bytes_max:
             raise Overloaded("too many writes wait for etcd; back off and retry")
         return Entry(self.term, self._backlog.add(data), EntryKind.COMMAND, data)
@@ -285,7 +286,7 @@ class EtcdLog:
         term, position = self._records.end_before(index)
         blocks = snapshot_blocks(self._machine, state, self._events, self._piece_size_bytes)
         notes = SnapshotNotes(index, term, position.number, position.tag)
-        self._snapshot = _PendingSnapshot(notes, state, blocks)
+        self._pending_snapshot = _PendingSnapshot(notes, state, blocks)
 
     # -- for `Leadership`, which chooses the next leader ---------------------------------------------------
 
@@ -312,7 +313,7 @@ class EtcdLog:
         """Start handing over to the member `name`, unless it is "". This leader resigns once `_may_resign` is true."""
         if name:
             self._successor = name
-            self._maps_owed = self._maps.replica.log.last
+            self._maps_must_save_up_to = self._maps.replica.log.last
 
     def leave(self) -> bool:
         """
@@ -322,7 +323,7 @@ class EtcdLog:
         """
         if not self._is_leaving:
             self._is_leaving = True
-            self._maps_owed = self._maps.replica.log.last
+            self._maps_must_save_up_to = self._maps.replica.log.last
         return not self._lease or self._lease_job.problem != ""
 
     # -- for the driver and the kernel ---------------------------------------------------------------------
@@ -352,7 +353,7 @@ class EtcdLog:
 
         It then stops reporting a leader, so that its clients try other members.
         """
-        return self._polled_ms + POLL_MS + self._lease_ms if self.leader else NEVER
+        return self._last_poll_ms + POLL_MS + self._lease_ms if self.leader else NEVER
 
     def remind(self) -> None:
         """
@@ -365,8 +366,8 @@ class EtcdLog:
         peers.remind()
         unreachable = sorted(peers.members.keys() - {self.node_id, *peers.connected()})
         if not self.is_leader or 2 * len(unreachable) <= len(peers.members):
-            self._reached_ms = self._now
-        elif self._now - self._reached_ms >= 2 * self._lease_ms:
+            self._not_isolated_ms = self._now
+        elif self._now - self._not_isolated_ms >= 2 * self._lease_ms:
             # A crashed member would have lost its lease and its registration by now, so the unreachable members are
             # alive, and it is this member that is isolated. The term varies the choice among them.
             text = f"this member cannot reach {', '.join(unreachable)}, so it hands over the leadership"
@@ -409,12 +410,12 @@ class EtcdLog:
         elif not isinstance(reply, WatchReply):
             # The watch has ended. The next poll reads what was missed, and starts a new watch.
             self._watch_number = 0
-        elif len(self._watched) < RECORDS_READ_MAX:
+        elif len(self._watched_changes) < RECORDS_READ_MAX:
             # An item without a value is a deletion. That of an old record is of no interest, but that of `leader` or
             # of a member is, and those keys sort before the records.
-            self._watched += [item for item in reply.items if item.value or item.key < RECORDS]
+            self._watched_changes += [item for item in reply.items if item.value or item.key < RECORDS]
         else:
-            self._poll_ms = 0  # too many changes are queued, so drop these and let a poll read them
+            self._next_poll_ms = AT_ONCE  # too many changes are queued, so drop these and let a poll read them
 
     def _note_failure(self, number: int, failure: Failed) -> None:
         """Count and report the failure of request `number`. Wrong settings stop a member that is still starting."""
@@ -425,10 +426,10 @@ class EtcdLog:
             self._warn(failure.reason)
         if number == self._log_job.number:
             # A failed write may have taken effect, which a poll will show. A failed read may have been too large.
-            self._poll_ms = 0
+            self._next_poll_ms = AT_ONCE
             self._records_read_max = RECORDS_READ_MIN
             if failure.is_full and self._backlog:
-                self._refusal = failure.reason
+                self._etcd_full_reason = failure.reason
 
     def _note_damage(self, error: DamagedValue) -> None:
         """Stop a member that is still starting. One that has joined only warns, and waits for a repair."""
@@ -437,8 +438,8 @@ class EtcdLog:
         self._warn(error.message)
 
     def _warn(self, reason: str) -> None:
-        if self._now >= self._warning_ms:
-            self._warning_ms = self._now + WARN_EVERY_MS
+        if self._now >= self._next_warning_ms:
+            self._next_warning_ms = self._now + WARN_EVERY_MS
             self._out.log(logging.WARNING, "etcd.failed", f"a request is tried again: {reason}")
 
     # -- polling and appending, which are one job so that they never overlap -------------------------------
@@ -453,16 +454,16 @@ class EtcdLog:
         else:
             # If callers have begun to wait for new entries, the watch must be extended to the records.
             has_work = self._has_joined and self.wants_commits and not self._watch_has_records
-        return 0 if has_work or self._watched else self._poll_ms
+        return AT_ONCE if has_work or self._watched_changes else self._next_poll_ms
 
     def _log_gen(self) -> EtcdGen[None]:
         """Read what is new in etcd. On the leader, then append one record or resign."""
-        if self._watched:
+        if self._watched_changes:
             self._take_watched()
-        if self._now >= self._poll_ms:
+        if self._now >= self._next_poll_ms:
             yield from self._poll_gen()
         else:
-            self._keep_watching(is_renewed=False)
+            self._keep_watching(must_restart=False)
         if self._backlog:
             yield from self._append_gen(self.term, self._backlog, (self._guard,))
         elif self._may_resign:
@@ -475,27 +476,27 @@ class EtcdLog:
         New log records are decoded directly. Any other change only triggers a poll, so that decisions are always based
         on a linearizable read.
         """
-        items, self._watched = self._watched, []
+        items, self._watched_changes = self._watched_changes, []
         for key, value in items:
             if RECORDS < key < self._records.next_key:
                 continue  # this record has been read already
             is_taken = False
             # Once an immediate poll is due, leave the records to that poll. A damaged record is left to it as well.
-            if self._poll_ms != 0 and key == self._records.next_key:
+            if self._next_poll_ms != AT_ONCE and key == self._records.next_key:
                 with suppress(DamagedValue):
                     is_taken = self._take_record(value)
             if not is_taken:
-                self._poll_ms = 0
+                self._next_poll_ms = AT_ONCE
 
-    def _keep_watching(self, *, is_renewed: bool) -> None:
+    def _keep_watching(self, *, must_restart: bool) -> None:
         """
-        Start a new watch if `is_renewed` is true, or if the latest one covers the wrong keys.
+        Start a new watch if `must_restart` is true, or if the latest one covers the wrong keys.
 
         The watch always covers the keys from `closed` to the members. It also covers the records while this member is a
         follower whose callers are waiting for new entries.
         """
         has_records = self.wants_commits and not self.is_leader
-        if is_renewed or has_records != self._watch_has_records:
+        if must_restart or has_records != self._watch_has_records:
             end = REPLICA if has_records else RECORDS  # REPLICA is the first key after the records
             self._watch_number = self._send(WatchRange(CLOSED, end, self._revision + 1))
             self._watch_has_records = has_records
@@ -503,15 +504,15 @@ class EtcdLog:
     def _take_record(self, value: bytes) -> bool:
         """Process the next record of the log. Return False if it does not follow the previous one."""
         committed = self.committed
-        count = len(self.committed)
+        old_length = len(committed)
         if not self._records.take(value):
             return False
         # Only commands count as received, and not the empty entry that starts a term.
-        if any(committed[place].data for place in range(count, len(committed))):
+        if any(committed[offset].data for offset in range(old_length, len(committed))):
             self.received_ms = self._now
         if self.is_leader and self._records.term == self.term:
             self._backlog.written()  # only this member writes records in its term
-            self._refusal = ""
+            self._etcd_full_reason = ""
         elif self.is_leader:
             self._become_follower()  # another member has started a newer term
         return True
@@ -520,22 +521,22 @@ class EtcdLog:
         """Poll etcd, and take the next of the steps that the module's docstring shows."""
         # Note the versions before the read. Another job may save a newer archive while the read is in flight, and the
         # poll would then seem to have found an older one.
-        state_version = self._state.version
+        snapshot_version = self._snapshot_archive.version
         maps_version = self._maps.archive.version
         polled = yield from self._fetch_gen()
         has_cluster = yield from self._check_cluster_gen(polled)
         if not has_cluster:
             return
         yield from self._delete_stray_keys_gen(polled)
-        is_current = yield from self._read_gen(polled, state_version, maps_version)
+        is_current = yield from self._catch_up_gen(polled, snapshot_version, maps_version)
         self._peers.take(polled)
         leader_value = polled.get(LEADER, b"")
         leader = self._note_leader(leader_value)
         if not is_current:
-            self._poll_ms = 0
-            self._keep_watching(is_renewed=False)
+            self._next_poll_ms = AT_ONCE
+            self._keep_watching(must_restart=False)
             return
-        self._keep_watching(is_renewed=not self._watch_number)  # restart the watch if it has ended
+        self._keep_watching(must_restart=not self._watch_number)  # restart the watch if it has ended
         if not self._lease or self._is_leaving:
             return
         is_registered = yield from self._register_gen(polled)
@@ -546,16 +547,16 @@ class EtcdLog:
         """Send the read of a poll, schedule the next poll, and return the values that etcd holds by key."""
         first = self._records.position.number + 1
         # If another poll is requested while this one is in flight, `min` below preserves that request.
-        self._poll_ms = NEVER
+        self._next_poll_ms = NEVER
         next_records = GetOp(record_key(first), record_key(first + self._records_read_max))
         reply = yield Txn((), (*HEAD, next_records, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL)))
-        self._polled_ms = self._now
+        self._last_poll_ms = self._now
         self._revision = reply.revision
         self._records_read_max = min(2 * self._records_read_max, RECORDS_READ_MAX)
         polled = {key: value or _EMPTY for key, value in reply.items}
         is_busy = self._records.next_key in polled and not self._watch_has_records
         interval_ms = BUSY_POLL_MS if is_busy else POLL_MS
-        self._poll_ms = min(self._poll_ms, self._now + interval_ms)
+        self._next_poll_ms = min(self._next_poll_ms, self._now + interval_ms)
         return polled
 
     def _note_leader(self, leader_value: bytes) -> LeaderEntry:
@@ -615,7 +616,7 @@ class EtcdLog:
             )
         cluster_uuid = self._keyring.random_bytes(16)
         first_keys = (PutOp(CLUSTER, self._keyring.first(cluster_uuid)), PutOp(TAIL, Position().encode()))
-        self._poll_ms = 0
+        self._next_poll_ms = AT_ONCE
         reply = yield Txn((Compare(CLUSTER, b""), Compare(CLOSED, b"")), first_keys)
         if reply.is_done:
             self._out.log(logging.INFO, "cluster.formed", "formed a new cluster in etcd")
@@ -634,27 +635,27 @@ class EtcdLog:
                 conditions = () if value == _EMPTY else (Compare(key, value),)  # `Compare` cannot match an empty value
                 yield Txn(conditions, (DeleteOp(key),))
 
-    def _close_gen(self, cause: str, cluster: bytes) -> EtcdGen[NoReturn]:
+    def _close_gen(self, cause: str, keyring_value: bytes) -> EtcdGen[NoReturn]:
         """
         Mark the cluster as closed because etcd has lost data, and raise StorageCorrupt.
 
         The mark is needed because members that start later would be unable to detect the loss. It is written only if
-        the key `cluster` still has the value `cluster`, so that it cannot close a cluster that was formed since.
+        the key `cluster` still holds `keyring_value`, so that it cannot close a cluster that was formed since.
         """
         text = (
             f"etcd has lost acknowledged writes of this cluster: {cause}. Fencing tokens and ids could repeat, so no "
             "member runs while the key 'closed' is under its prefix. See docs/operate/etcd.md"
         )
         self._become_follower()
-        yield Txn((Compare(CLUSTER, cluster),), (PutOp(CLOSED, text.encode()), DeleteOp(LEADER)))
+        yield Txn((Compare(CLUSTER, keyring_value),), (PutOp(CLOSED, text.encode()), DeleteOp(LEADER)))
         raise StorageCorrupt(text)
 
-    def _read_gen(self, polled: dict[bytes, bytes], state_version: int, maps_version: int) -> EtcdGen[bool]:
+    def _catch_up_gen(self, polled: dict[bytes, bytes], snapshot_version: int, maps_version: int) -> EtcdGen[bool]:
         """
         Process the log records and snapshot metadata from a poll of etcd. Return True if this member is up to date.
 
         Args:
-            state_version, maps_version: The versions of the two archives before the poll. If etcd now has an older
+            snapshot_version, maps_version: The versions of the two archives before the poll. If etcd now has an older
                 one, it has lost writes.
         """
         records = self._records
@@ -663,7 +664,7 @@ class EtcdLog:
 
         # Take in the archives' labels and the new records, and check that they continue what this member has seen.
         is_same_history = (
-            self._state.take(polled.get(STATE, b"")) >= state_version
+            self._snapshot_archive.take(polled.get(STATE, b"")) >= snapshot_version
             and self._maps.archive.take(polled.get(REPLICA, b"")) >= maps_version
         )
         needs_snapshot_first = not records.index and STATE in polled  # a new member starts from the snapshot
@@ -675,7 +676,7 @@ class EtcdLog:
             yield from self._close_gen("an older backup of etcd was restored", polled[CLUSTER])
 
         # Decide whether the records are enough to catch up, or an archive must be loaded.
-        is_behind_snapshot = self._saved_index > records.index
+        is_behind_snapshot = self._saved_snapshot_index > records.index
         if is_next_record_gone and not is_behind_snapshot:
             raise damaged(records.next_key)  # members delete only the records that a snapshot covers
         # While a loaded snapshot waits in `restored`, `snapshot_index` must continue to describe that snapshot.
@@ -722,7 +723,7 @@ class EtcdLog:
         else:
             member = MemberEntry(peers.run_id, self._settings.endpoint, self._lease, keyring.secret_ids)
             change = PutOp(key, keyring.seal(key, cbor.encode(member)), self._lease)
-        self._poll_ms = 0
+        self._next_poll_ms = AT_ONCE
         yield Txn((Compare(CLUSTER, keyring.value), Compare(key, polled.get(key, b""))), (change,))
         return False
 
@@ -739,7 +740,7 @@ class EtcdLog:
             (*also, PutOp(records.next_key, value), PutOp(TAIL, records.position.after(value).encode())),
         )
         if not reply.is_done:
-            self._poll_ms = 0
+            self._next_poll_ms = AT_ONCE
             return False
         self.counters["etcd_batches"] += 1
         return self._take_record(value)
@@ -773,13 +774,13 @@ class EtcdLog:
         if self.is_leader:
             for job in self._leader_jobs:
                 job.cancel()
-            if self._snapshot is not None:
-                self._snapshot.state.close()
+            if self._pending_snapshot is not None:
+                self._pending_snapshot.state.close()
             self.failed += self._reads
             self._reads = []
-            self._snapshot = None
+            self._pending_snapshot = None
             self._successor = ""
-            self._refusal = ""
+            self._etcd_full_reason = ""
             self._backlog = Backlog(0, self._piece_size_bytes)
             self.is_leader = False
         if leader != self.leader or term > self.term:
@@ -791,7 +792,7 @@ class EtcdLog:
     @property
     def _may_resign(self) -> bool:
         """True during a handover, once the group has applied every committed entry and the eventual maps are saved."""
-        return self.is_handing_over and not self.committed and self._maps.saved >= self._maps_owed
+        return self.is_handing_over and not self.committed and self._maps.saved >= self._maps_must_save_up_to
 
     def _resign_gen(self) -> EtcdGen[None]:
         """
@@ -806,13 +807,13 @@ class EtcdLog:
         name = self._successor
         member = self._peers.members.get(self._successor)
         self._become_follower()
-        self._poll_ms = 0
+        self._next_poll_ms = AT_ONCE
         if member is not None:
             value = self._keyring.seal(LEADER, cbor.encode(LeaderEntry(name, member.run_id)))
             yield Txn((self._guard,), (PutOp(LEADER, value, member.lease),))
 
     def _confirm_due_ms(self) -> int:
-        return 0 if self._reads else NEVER
+        return AT_ONCE if self._reads else NEVER
 
     def _confirm_gen(self) -> EtcdGen[None]:
         """Confirm the waiting reads by checking that the guard still holds, and step down if it does not."""
@@ -829,7 +830,7 @@ class EtcdLog:
             self.has_news = True
         else:
             self._become_follower()
-            self._poll_ms = 0
+            self._next_poll_ms = AT_ONCE
 
     # -- the lease -----------------------------------------------------------------------------------------
 
@@ -840,8 +841,8 @@ class EtcdLog:
 
     def _lease_due_ms(self) -> int:
         if not self._lease:
-            return NEVER if self._is_leaving else 0
-        return 0 if self._may_revoke else self._renew_ms
+            return NEVER if self._is_leaving else AT_ONCE
+        return AT_ONCE if self._may_revoke else self._next_renewal_ms
 
     def _lease_gen(self) -> EtcdGen[None]:
         """Obtain a lease if this member has none, revoke it if the member is leaving, and otherwise renew it."""
@@ -849,54 +850,54 @@ class EtcdLog:
         if not self._lease:
             reply = yield GrantLease(self._lease_ms // 1000)
             self._lease_ms = 1000 * reply.ttl_seconds  # etcd may grant more than was requested
-            self._poll_ms = 0  # the poll registers this member under the new lease
+            self._next_poll_ms = AT_ONCE  # the poll registers this member under the new lease
         elif self._may_revoke:
             reply = yield RevokeLease(self._lease)
         else:
             reply = yield RenewLease(self._lease)
         self._lease = reply.lease if reply.ttl_seconds else 0  # a TTL of 0 means that the lease is gone
-        self._renew_ms = sent_ms + self._lease_ms // 4  # early enough that a failed renewal can be retried
+        self._next_renewal_ms = sent_ms + self._lease_ms // 4  # early enough that a failed renewal can be retried
 
     # -- snapshots and eventual maps -----------------------------------------------------------------------
 
     @property
-    def _saved_notes(self) -> SnapshotNotes | None:
+    def _saved_snapshot_notes(self) -> SnapshotNotes | None:
         """The notes of the newest snapshot in etcd, or None if there is no snapshot."""
-        if not self._state.notes:
+        if not self._snapshot_archive.notes:
             return None
         # A newer version may add fields.
-        return SnapshotNotes(*self._state.notes[: len(SnapshotNotes._fields)])
+        return SnapshotNotes(*self._snapshot_archive.notes[: len(SnapshotNotes._fields)])
 
     @property
-    def _saved_index(self) -> int:
-        notes = self._saved_notes
+    def _saved_snapshot_index(self) -> int:
+        notes = self._saved_snapshot_notes
         return 0 if notes is None else notes.last_index
 
-    def _save_due_ms(self) -> int:
-        return NEVER if self._snapshot is None else 0
+    def _save_snapshot_due_ms(self) -> int:
+        return NEVER if self._pending_snapshot is None else AT_ONCE
 
-    def _save_gen(self) -> EtcdGen[None]:
+    def _save_snapshot_gen(self) -> EtcdGen[None]:
         """Write the pending snapshot to etcd, and delete the records that the previous one covers."""
-        assert self._snapshot is not None
-        notes, state, blocks = self._snapshot
-        previous = self._saved_notes
-        if notes.last_index > self._saved_index:
-            yield from self._state.write_gen(self._guard, blocks, notes)
+        assert self._pending_snapshot is not None
+        notes, state, blocks = self._pending_snapshot
+        previous = self._saved_snapshot_notes
+        if notes.last_index > self._saved_snapshot_index:
+            yield from self._snapshot_archive.write_gen(self._guard, blocks, notes)
         state.close()
         self._note_snapshot()
         if previous is not None:
             # Keep the records since the previous snapshot, for members that are slightly behind or still loading it.
-            yield from self._drop_gen(previous.record_number + 1)
-        self._snapshot = None
-        self._poll_ms = 0
+            yield from self._delete_records_gen(previous.record_number + 1)
+        self._pending_snapshot = None
+        self._next_poll_ms = AT_ONCE
 
     def _note_snapshot(self) -> None:
         """Report the newest snapshot in etcd to the group as this member's own."""
-        if self.snapshot_index < self._saved_index:
-            self.snapshot_index = self._saved_index
-            self.snapshot_size_bytes = self._state.size_bytes
+        if self.snapshot_index < self._saved_snapshot_index:
+            self.snapshot_index = self._saved_snapshot_index
+            self.snapshot_size_bytes = self._snapshot_archive.size_bytes
 
-    def _drop_gen(self, end: int) -> EtcdGen[None]:
+    def _delete_records_gen(self, end: int) -> EtcdGen[None]:
         """Delete the log records whose numbers are below `end`."""
         reply = yield Txn((), (GetOp(RECORDS, record_key(end), limit=1),))  # find the oldest record
         if not reply.items:
@@ -906,11 +907,11 @@ class EtcdLog:
         first = int(digits[0], 16) if digits else end - 1
         # Delete in steps, oldest first. For example, if `first` is 1 and `end` is 2500, the steps delete the records
         # below 500, below 1500 and below 2500.
-        for number in reversed(range(end, first, -RECORDS_DROPPED_MAX)):
+        for number in reversed(range(end, first, -RECORDS_DELETED_MAX)):
             yield Txn((self._guard,), (DeleteOp(RECORDS, record_key(number)),))
 
     def _load_due_ms(self) -> int:
-        return 0 if self._must_load else NEVER
+        return AT_ONCE if self._must_load else NEVER
 
     def _load_gen(self) -> EtcdGen[None]:
         """Load either the eventual maps or the snapshot. The next poll decides whether there is more to load."""
@@ -921,10 +922,10 @@ class EtcdLog:
         self._must_load = False
 
     def _load_snapshot_gen(self) -> EtcdGen[None]:
-        notes = SnapshotNotes(*self._state.notes)
+        notes = SnapshotNotes(*self._snapshot_archive.notes)
         sink = self._machine.begin_restore()
         loader = SnapshotLoader(sink)
-        is_complete = yield from self._state.read_gen(loader.feed)
+        is_complete = yield from self._snapshot_archive.read_gen(loader.feed)
         if not is_complete:
             return  # a newer snapshot has replaced this one
         loader.install_events(self._events)
@@ -933,23 +934,23 @@ class EtcdLog:
         self.restored = sink
         self.snapshot_index = notes.last_index
         self.has_news = True
-        self.snapshot_size_bytes = self._state.size_bytes
+        self.snapshot_size_bytes = self._snapshot_archive.size_bytes
         self.counters["etcd_snapshots_loaded"] += 1
 
-    def _maps_due_ms(self) -> int:
-        return self._maps_ms if self.is_leader and not self._maps.is_current else NEVER
+    def _save_maps_due_ms(self) -> int:
+        return self._next_maps_save_ms if self.is_leader and not self._maps.is_current else NEVER
 
     def _save_maps_gen(self) -> EtcdGen[None]:
-        self._maps_ms = self._now + SAVE_MS
+        self._next_maps_save_ms = self._now + SAVE_MS
         is_saved = yield from self._maps.save_gen(self._guard)
         if not is_saved:
-            self._poll_ms = 0  # find out whether the leader or the archive has changed
+            self._next_poll_ms = AT_ONCE  # find out whether the leader or the archive has changed
 
     # -- diagnostics ---------------------------------------------------------------------------------------
 
     def problems(self) -> list[str]:
         """Return the distinct reasons why this member cannot make progress, as messages for the operator."""
-        reasons = [self._refusal, *(job.problem for job in self._jobs)]
+        reasons = [self._etcd_full_reason, *(job.problem for job in self._jobs)]
         problems = [reason for reason in dict.fromkeys(reasons) if reason]
         namesake = self._peers.namesake
         if namesake is not None:

@@ -55,7 +55,7 @@ class Records:
         self.committed.clear()
         self._pieces: list[bytes] = []  # the pieces of the batch that is being read
         # The (last index, term, position) at the end of each batch, starting with the last one that was fully applied.
-        self._ends = deque([(index, term, position)])
+        self._batch_ends = deque([(index, term, position)])
 
     def end_before(self, index: int) -> tuple[int, Position]:
         """
@@ -65,13 +65,17 @@ class Records:
 
         Earlier batches are forgotten, so later calls must not pass a lower index.
         """
-        while len(self._ends) > 1:
-            next_end_index, _, _ = self._ends[1]
+        self._forget_batches_before(index)
+        _last_index, term, position = self._batch_ends[0]
+        return term, position
+
+    def _forget_batches_before(self, index: int) -> None:
+        """Shorten `_batch_ends`, so that it starts with the last batch that ends at or before the entry `index`."""
+        while len(self._batch_ends) > 1:
+            next_end_index, _term, _position = self._batch_ends[1]
             if next_end_index > index:
                 break
-            self._ends.popleft()
-        _, term, position = self._ends[0]
-        return term, position
+            self._batch_ends.popleft()
 
     @property
     def next_key(self) -> bytes:
@@ -87,8 +91,8 @@ class Records:
 
         Return False if the record does not follow the previous one, which means that the log has diverged.
         """
-        before, term, piece, is_last = cbor.read(self._keyring.open(self.next_key, value))
-        if before != self.position.encode():
+        previous_position, term, piece, is_last = cbor.read(self._keyring.open(self.next_key, value))
+        if previous_position != self.position.encode():
             return False
         if term != self.term:
             self._pieces.clear()  # discard a batch that the previous leader did not finish
@@ -96,16 +100,16 @@ class Records:
         self.term = term
         self._pieces.append(piece)
         if is_last:
-            first, batch = cbor.read(b"".join(self._pieces))
+            first_index, batch = cbor.read(b"".join(self._pieces))
             self._pieces.clear()
-            for index, data in enumerate(batch, first):
+            for index, data in enumerate(batch, first_index):
                 if index > self.index:  # a snapshot may cover the first entries of this batch
                     self.index = index
                     kind = EntryKind.COMMAND if data else EntryKind.NOOP
                     self.committed.append(Entry(term, index, kind, data))
-            self._ends.append((self.index, term, self.position))
+            self._batch_ends.append((self.index, term, self.position))
             applied_index = self.index - len(self.committed)
-            self.end_before(applied_index)  # only to forget the batches that no snapshot can need
+            self._forget_batches_before(applied_index)  # a future snapshot covers at least the applied entries
         return True
 
 
@@ -126,7 +130,7 @@ class Backlog:
         self.last_index = index
         self.sent_index = index
         self.size_bytes = 0
-        self._batch_count = 0  # the number of entries in the last batch
+        self._last_batch_length = 0  # the number of entries in the last batch
         self._due_ms = 0  # when the wait for more entries ends, or 0 if none has begun
         self._piece_size_bytes = piece_size_bytes
         self._entries: deque[bytes] = deque()  # not in a batch yet
@@ -142,7 +146,7 @@ class Backlog:
         After a large batch, its many callers are likely to write again in a moment. So if the waiting entries are fewer
         than a quarter of that batch, wait up to `GATHER_MS` for more, rather than spend a transaction on so few.
         """
-        if self._pieces or len(self._entries) >= self._batch_count // 4:
+        if self._pieces or len(self._entries) >= self._last_batch_length // 4:
             return 0
         if not self._due_ms:
             self._due_ms = now + GATHER_MS
@@ -170,7 +174,7 @@ class Backlog:
                 size_bytes += len(batch[-1])
             self._pieces += cut(cbor.encode((self.sent_index + 1, batch)), self._piece_size_bytes)
             self.sent_index += len(batch)
-            self._batch_count = len(batch)
+            self._last_batch_length = len(batch)
             self._due_ms = 0
             self.size_bytes -= size_bytes
         return self._pieces[0]

@@ -82,7 +82,7 @@ class ClientGossip(Gossip):
         self._avoided: dict[str, int] = {}
 
         # The maps, by id.
-        self._maps: tuple[bytes, ...] = ()  # the maps that were open at our last query
+        self._queried_maps: tuple[bytes, ...] = ()  # the maps that were open at our last query
         self._downloading: tuple[bytes, ...] = ()  # the maps that our last query downloads; empty if it is a poll
         self._loaded_maps: set[bytes] = set()  # the maps that have been read completely at least once
 
@@ -196,13 +196,13 @@ class ClientGossip(Gossip):
         if source != self._member:
             return
         peer = self._peer(source, now)
-        self._maps = tuple(self.replica.maps)
+        self._queried_maps = tuple(self.replica.maps)
         self._downloading = self._next_download(peer)
         if self._downloading:
             cursor = peer.downloads.get(self._downloading[0], BEGINNING)
             self._send_query(source, now, maps=self._downloading, download_from=cursor)
         else:
-            self._send_query(source, now, maps=self._maps)
+            self._send_query(source, now, maps=self._queried_maps)
 
     def _next_download(self, peer: GossipPeer) -> tuple[bytes, ...]:
         """
@@ -211,7 +211,7 @@ class ClientGossip(Gossip):
         New maps come first, and are requested together because most are small. After that, the maps that the
         application is waiting for take turns, so that none of them has to wait for the whole of a larger one.
         """
-        missing = [id for id in self._maps if id not in self._loaded_maps]
+        missing = [id for id in self._queried_maps if id not in self._loaded_maps]
         if not missing:
             return ()
         new = tuple(id for id in missing if id not in peer.downloads)
@@ -230,13 +230,13 @@ class ClientGossip(Gossip):
         """Shift this replica's clock by `error_ms`, so that it follows the member's clock."""
         self.horizon.shift_clock(error_ms)
 
-    def _may_lack_deletions(self, reply: GossipReply) -> bool:
+    def _may_revive_deleted_keys(self, reply: GossipReply) -> bool:
         # A member with a lower horizon has missed no deletion if it was in sync well after our horizon. For example, if
         # our horizon is three days old, the member must have been in sync within the last day and a half.
         # `abs` is needed because the clock may have been set back to before the horizon.
         lag_ms = reply.time_ms - reply.synced_ms
         is_in_sync = 2 * lag_ms < abs(reply.time_ms - self.replica.horizon_ms)
-        return super()._may_lack_deletions(reply) and not is_in_sync
+        return super()._may_revive_deleted_keys(reply) and not is_in_sync
 
     def _refuse_reply(self, now: int) -> None:
         super()._refuse_reply(now)
@@ -245,7 +245,7 @@ class ClientGossip(Gossip):
 
     def _accept(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
         self._merge(source, reply)
-        self._safe_at_peer = max(self._safe_at_peer, self.replica.number_of(reply.safe))
+        self._saved_by_member_up_to = max(self._saved_by_member_up_to, self.replica.number_of(reply.safe))
         if self._downloading:
             self._advance_download(peer, reply, now)
         else:
@@ -258,7 +258,7 @@ class ClientGossip(Gossip):
             self._leave_if_cut_off(peer, reply, now)
 
     def _handle_local_changes(self, now: int) -> None:
-        if self._member and len(self._maps) != len(self.replica.maps):
+        if self._member and len(self._queried_maps) != len(self.replica.maps):
             # A map was opened since our last query. Abandon that query, so that the download need not wait for it.
             self._peers[self._member].awaited_query = 0
         super()._handle_local_changes(now)
@@ -288,8 +288,8 @@ class ClientGossip(Gossip):
 
     def _may_be_catching_up(self, reply: GossipReply) -> bool:
         """Return True if the member is out of sync, and the maps are too large for it to receive in one reply."""
-        size_bytes, _ = self.replica.quotas()["eventual_total_bytes_max"]
-        return reply.time_ms - reply.synced_ms > CUT_OFF_MS and size_bytes >= REPLY_SIZE_BYTES
+        used_bytes, _limit_bytes = self.replica.quotas()["eventual_total_bytes_max"]
+        return reply.time_ms - reply.synced_ms > CUT_OFF_MS and used_bytes >= REPLY_SIZE_BYTES
 
     def _finish_download(self, peer: GossipPeer, reply: GossipReply) -> None:
         """Mark the downloaded maps as loaded, so that they are polled with the common cursor from now on."""
@@ -303,7 +303,7 @@ class ClientGossip(Gossip):
         if not self._loaded_maps:
             peer.cursor = reply.since  # no older map needs the changes before the end of the download
         self._loaded_maps.update(self._downloading)
-        if self._downloading == self._maps:  # the download covered every open map, as a poll does
+        if self._downloading == self._queried_maps:  # the download covered every open map, as a poll does
             self._record_progress(self._member, reply)
 
     def _receive_query(self, source: Source, query: GossipQuery, now: int) -> None:
@@ -349,8 +349,8 @@ class ClientGossip(Gossip):
             self._answer(self._member, now)
 
     @property
-    def _safe(self) -> int:
-        return self._safe_at_peer
+    def _own_safe_up_to(self) -> int:
+        return self._saved_by_member_up_to
 
     @property
     def is_delivered(self) -> bool:
@@ -358,7 +358,7 @@ class ClientGossip(Gossip):
         # If our changes take several replies, a member counts only once it has acknowledged the last reply. Until then
         # it may lack even an early write, because overwriting a key moves that key to the end of the changes.
         complete = [number for name, number in self._acknowledged.items() if number > self._peers[name].partial_up_to]
-        return self.replica.written <= max([self._safe, *complete])
+        return self.replica.written <= max([self._own_safe_up_to, *complete])
 
     def fail_all(self, error: CoordError) -> None:
         """Fail all waiting flushes, because the node is stopping."""
@@ -373,7 +373,7 @@ class ClientGossip(Gossip):
         waiting, self._flushes = self._flushes, []
         for request in waiting:
             is_loaded = not request.body or request.body in self._loaded_maps
-            if is_loaded and request.sequence <= self._safe:
+            if is_loaded and request.sequence <= self._own_safe_up_to:
                 request.reply = b""
                 self._out.completed.append(request)
             else:

@@ -66,7 +66,7 @@ class GossipPeer:
     An `int` that refers to a change is a number in our own replica, whereas a `Place` is a position in the peer's.
     """
 
-    timer: int  # identifies the peer's round timer, so that the timer of an earlier connection is ignored
+    timer_id: int  # identifies the peer's round timer, so that the timer of an earlier connection is ignored
     round_ms: int = ROUND_MS  # the length of a round
 
     # We poll the peer.
@@ -80,7 +80,7 @@ class GossipPeer:
     received_up_to: int = 0  # the last of our changes that the peer has received
     is_behind: bool = False  # our last reply was partial, because more changes remained
     partial_up_to: int = 0  # the last change that our latest partial reply covered
-    reported_flush: int = 0  # the value of `Gossip._flush_target` at our last complete reply
+    flush_target_sent: int = 0  # the value of `Gossip._flush_target` at our last complete reply
 
     # Only clients use these.
     active_ms: int = 0  # when we last received from it, replied to it, or chose it
@@ -94,15 +94,15 @@ class GossipPeer:
     is_deferred: bool = False  # our reply to this client is waiting in the scheduler
     last_at_query: int = 0  # the number of our last change when its query arrived
     has_read_all: bool = False  # it has acknowledged a reply that was not partial
-    safe: Place = BEGINNING  # how far the peer's changes are known to be safe
-    reported_safe: Place = BEGINNING  # what our last reply told the peer about that
+    its_safe_place: Place = BEGINNING  # how far the peer's changes are known to be safe
+    its_safe_place_sent: Place = BEGINNING  # `its_safe_place` as our last reply reported it to the peer
 
 
 class _Resync(NamedTuple):
     """A full reread of one member's data, which is needed when this replica has been disconnected for too long."""
 
     member: str
-    last_before: int  # the number of our last change before the resync
+    last_before: int  # the number of our last change before the resync began
     horizon_ms: int  # the horizon to adopt afterwards
 
 
@@ -133,13 +133,13 @@ class Gossip(ABC):
 
         # Scheduling.
         self._due: dict[Source, None] = {}  # an ordered set of the peers for which there may be something new
-        self._timers: list[tuple[int, int, Source]] = []  # a heap of (end of the round, `GossipPeer.timer`, peer)
+        self._timers: list[tuple[int, int, Source]] = []  # a heap of (end of the round, `GossipPeer.timer_id`, peer)
         self._last_number = 0  # the last number that was given to a query or to a round timer
         self._batch_until_ms = 0  # until this time, new changes are collected rather than sent
 
         # Flushes.
         self._flush_target = 0  # the highest change number that a flush has waited for
-        self._safe_at_peer = 0  # the last of our changes that a member has reported as safe
+        self._saved_by_member_up_to = 0  # the last of our changes that a member has reported as safe
 
     @abstractmethod
     def _ask_members(self, now: int) -> None:
@@ -163,7 +163,7 @@ class Gossip(ABC):
 
     @property
     @abstractmethod
-    def _safe(self) -> int:
+    def _own_safe_up_to(self) -> int:
         """The change number up to which all of this replica's changes are stored on a disk or in etcd."""
 
     def status(self) -> dict[str, int]:
@@ -207,9 +207,9 @@ class Gossip(ABC):
         if peer is None:
             cursor = self._cursors.get(source, BEGINNING) if isinstance(source, str) else BEGINNING
             self._last_number += 1
-            peer = GossipPeer(timer=self._last_number, cursor=cursor)
+            peer = GossipPeer(timer_id=self._last_number, cursor=cursor)
             self._peers[source] = peer
-            heapq.heappush(self._timers, (now + peer.round_ms, peer.timer, source))
+            heapq.heappush(self._timers, (now + peer.round_ms, peer.timer_id, source))
         return peer
 
     @property
@@ -251,7 +251,8 @@ class Gossip(ABC):
         self._last_number += 1
         peer.awaited_query = self._last_number
         peer.asked_ms = now
-        skipped = () if self._resync else (Place(run, INT_MAX), *seen)  # a resync needs every key
+        all_our_changes = Place(run, INT_MAX)  # beyond any change that this run of the process will ever make
+        skipped = () if self._resync else (all_our_changes, *seen)  # a resync needs every key
         if download_from is None:
             since = peer.cursor
             wait_ms = peer.round_ms
@@ -269,24 +270,30 @@ class Gossip(ABC):
         replica = self.replica
         peer.awaited_query = 0
         if isinstance(source, str):
-            error_ms = reply.time_ms - replica.clock.now_ms()
-            if error_ms <= 0:
-                # The member read its clock after we asked, so it may seem to be behind by up to the round trip.
-                round_trip_ms = now - peer.asked_ms
-                error_ms = min(0, error_ms + round_trip_ms)
-            self._correct_clock(source, error_ms)
-            # The member has a later horizon, so it can no longer tell us about the deletions before that time. We may
+            self._correct_clock(source, self._clock_error_ms(peer, reply, now))
+            # If the member has a later horizon, it can no longer tell us about the deletions before that time. We may
             # simply adopt its horizon if we cannot have missed any of them: either we have never had a key, or we were
             # in sync recently. Otherwise we may have keys that were deleted elsewhere, and must resync.
             if reply.horizon_ms > replica.horizon_ms and self._resync is None:
-                if replica.log.last and not self.horizon.has_deletions_before(reply.horizon_ms, reply.time_ms):
+                has_had_keys = replica.log.last > 0
+                if has_had_keys and not self.horizon.has_deletions_before(reply.horizon_ms, reply.time_ms):
                     self._begin_resync(source, reply.horizon_ms, now)
                     return
                 replica.horizon_ms = reply.horizon_ms
-        if self._may_lack_deletions(reply):
+        if self._may_revive_deleted_keys(reply):
             self._refuse_reply(now)
         else:
             self._accept(source, peer, reply, now)
+
+    def _clock_error_ms(self, peer: GossipPeer, reply: GossipReply, now: int) -> int:
+        """Return how far the clock of the sender of `reply` is certainly ahead of ours, or behind if negative."""
+        error_ms = reply.time_ms - self.replica.clock.now_ms()
+        if error_ms > 0:
+            return error_ms
+        # The sender read its clock some time after we asked, so even a correct clock may seem to be behind by up to
+        # the round trip. Only the rest is an error.
+        round_trip_ms = now - peer.asked_ms
+        return min(0, error_ms + round_trip_ms)
 
     def _refuse_reply(self, now: int) -> None:
         """
@@ -297,7 +304,7 @@ class Gossip(ABC):
         """
         self.counters["replies_refused"] += 1
 
-    def _may_lack_deletions(self, reply: GossipReply) -> bool:
+    def _may_revive_deleted_keys(self, reply: GossipReply) -> bool:
         """
         Return True if `reply` may contain a key whose deletion this replica has already forgotten.
 
@@ -385,7 +392,7 @@ class Gossip(ABC):
 
     def _has_unreported_flush(self, peer: GossipPeer) -> bool:
         """Return True if a flush is waiting for changes that are not safe, and the peer has not been told about it."""
-        return self._flush_target > max(self._safe, peer.reported_flush)
+        return self._flush_target > max(self._own_safe_up_to, peer.flush_target_sent)
 
     def _send_changes(
         self, source: Source, query: GossipQuery, now: int, *, even_if_empty: bool, coming: dict[int, int]
@@ -406,10 +413,10 @@ class Gossip(ABC):
             return 0
         peer.query = None
         peer.active_ms = now
-        peer.reported_safe = peer.safe
+        peer.its_safe_place_sent = peer.its_safe_place
         peer.is_behind = not changes.is_complete
         if changes.is_complete:
-            peer.reported_flush = self._flush_target
+            peer.flush_target_sent = self._flush_target
         else:
             peer.partial_up_to = changes.up_to
         self._batch_until_ms = now + BATCH_MS
@@ -423,8 +430,8 @@ class Gossip(ABC):
             is_complete=changes.is_complete,
             changes=tuple(changes.rows),
             # Only members can save changes, so a client is never told that a flush is waiting.
-            is_flushing=isinstance(source, str) and self._flush_target > self._safe,
-            safe=peer.safe,
+            is_flushing=isinstance(source, str) and self._flush_target > self._own_safe_up_to,
+            safe=peer.its_safe_place,
             # A client has only the maps that it has opened, but the others count towards its memory limits too.
             elsewhere=replica.usage_without(query.maps) if query.maps else Usage(),
         )
@@ -452,7 +459,7 @@ class Gossip(ABC):
         expiry_ms = replica.next_ms  # when the next key's time to live ends
         deadline = NEVER
         if self._timers:
-            round_end_ms, _, _ = self._timers[0]
+            round_end_ms, _timer_id, _source = self._timers[0]
             deadline = round_end_ms
         if replica.has_news or self._due or horizon.is_forgetting:
             deadline = min(deadline, self._batch_until_ms)
@@ -474,8 +481,8 @@ class Gossip(ABC):
                 if source in self._peers:
                     self._answer(source, now)
         while self._timers and self._timers[0][0] <= now:
-            _, timer, source = heapq.heappop(self._timers)
-            if source in self._peers and self._peers[source].timer == timer:
+            _end_ms, timer_id, source = heapq.heappop(self._timers)
+            if source in self._peers and self._peers[source].timer_id == timer_id:
                 self._end_round(source, now)
 
     def _handle_local_changes(self, now: int) -> None:
@@ -486,7 +493,7 @@ class Gossip(ABC):
     def _end_round(self, source: Source, now: int) -> None:
         """Answer the peer's query if it has timed out, and resend our own query if it appears to have been lost."""
         peer = self._peers[source]
-        heapq.heappush(self._timers, (now + peer.round_ms, peer.timer, source))
+        heapq.heappush(self._timers, (now + peer.round_ms, peer.timer_id, source))
         if peer.query is not None and now - peer.queried_ms >= peer.query.wait_ms:
             self._answer(source, now, is_overdue=True)
         # The peer checks our query only at the end of each round, so even a normal reply can take two rounds.

@@ -74,7 +74,7 @@ class MemberGossip(Gossip):
         self.wanted_horizon_ms = 0
         self._scheduler = scheduler
         self._saving = SaveProgress(replica, self.horizon, has_disk=saved is not None)
-        self._is_saved_in_etcd = False  # True if this member keeps its maps in etcd rather than on a disk
+        self._are_maps_in_etcd = False  # True if this member keeps its maps in etcd rather than on a disk
         self._is_sealed = False  # this member is shutting down, and accepts no more changes; see `seal`
         self._last_from_client = 0  # the number of our last change after the latest reply from a client
         self._clock_errors: dict[str, int] = {}  # by member: how many ms its clock is ahead of ours
@@ -178,8 +178,8 @@ class MemberGossip(Gossip):
     def _note_member_progress(self, member: str, reply: GossipReply) -> None:
         """Record which of our changes another member reports as safe, and how far we have read its changes."""
         safe = self.replica.number_of(reply.safe)
-        if safe > self._safe_at_peer:
-            self._safe_at_peer = safe
+        if safe > self._saved_by_member_up_to:
+            self._saved_by_member_up_to = safe
             self._complete_flushes()
         if reply.is_complete:
             self.horizon.note_caught_up(member, reply.time_ms)
@@ -208,7 +208,7 @@ class MemberGossip(Gossip):
 
     def _answer_member(self, member: str, peer: GossipPeer, query: GossipQuery, is_overdue: bool, now: int) -> None:
         """Reply to another member's query, while avoiding changes that it also receives from a third member."""
-        has_flush_news = peer.safe != peer.reported_safe or self._has_unreported_flush(peer)
+        has_flush_news = peer.its_safe_place != peer.its_safe_place_sent or self._has_unreported_flush(peer)
         # A member that is shutting down must learn whether the peer has all of its changes. Only the peer's next query
         # can say so, and the peer sends that query when it gets this reply.
         needs_acknowledgement = self._is_sealed and not self.is_kept_by(member)
@@ -216,7 +216,7 @@ class MemberGossip(Gossip):
 
         # Suppose that a third member has sent us a change since the query arrived. The peer gets that change directly
         # too, but its query is too old to say so. Hold the reply back, unless the peer lacks changes from our own
-        # clients, which it can only get from us.
+        # clients, which it does not receive directly.
         is_query_outdated = self.replica.log.last > peer.last_at_query
         has_our_clients_changes = peer.received_up_to >= self._last_from_client
         if is_query_outdated and has_our_clients_changes and not is_urgent:
@@ -243,7 +243,7 @@ class MemberGossip(Gossip):
         # While a client loads its maps, its application is blocked until the last reply, so even an empty reply must be
         # sent at once. The client is loading if its query does not wait, is its first, or continues a partial reply.
         is_loading = not query.wait_ms or query.since == BEGINNING or peer.is_behind
-        is_urgent = is_loading or is_overdue or peer.safe != peer.reported_safe
+        is_urgent = is_loading or is_overdue or peer.its_safe_place != peer.its_safe_place_sent
         size_bytes = self._send_changes(route, query, now, even_if_empty=is_urgent, coming={})
         self._scheduler.charge(route, size_bytes)
 
@@ -263,25 +263,25 @@ class MemberGossip(Gossip):
     def saved_in_etcd(self, up_to: int) -> None:
         """Record that this diskless member's changes up to number `up_to` have been saved in etcd."""
         self.reschedule()
-        self._is_saved_in_etcd = True
+        self._are_maps_in_etcd = True
         self._saving.up_to = up_to
         self.horizon.release_checkpoints()
         self._complete_flushes()
 
     @property
-    def _safe(self) -> int:
-        return max(self._saving.safe, self._safe_at_peer)
+    def _own_safe_up_to(self) -> int:
+        return max(self._saving.safe, self._saved_by_member_up_to)
 
     def _complete_flushes(self) -> None:
         """Remove the peers' flushes whose changes are now safe, and schedule the replies that report this."""
-        safe = self._safe
+        safe = self._own_safe_up_to
         for source, flushes in list(self._peer_flushes.items()):
             while flushes:
                 number, place = flushes[0]
                 if number > safe:
                     break
                 del flushes[0]
-                self._peers[source].safe = place
+                self._peers[source].its_safe_place = place
                 self._due[source] = None
             if not flushes:
                 del self._peer_flushes[source]
@@ -316,7 +316,7 @@ class MemberGossip(Gossip):
         """
         if (horizon_ms := self.horizon.propose()) is not None:
             self.wanted_horizon_ms = horizon_ms
-            if not self._is_saved_in_etcd:
+            if not self._are_maps_in_etcd:
                 self.replica.horizon_ms = max(self.replica.horizon_ms, horizon_ms)
         self.horizon.release_checkpoints()
 

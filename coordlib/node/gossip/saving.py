@@ -129,8 +129,8 @@ class SaveProgress:
         `is_urgent` means that a peer is waiting for the save. The save is then due at once, unless the last one failed
         recently.
         """
-        is_behind = self._replica.log.last > self.up_to or self._forgotten or self._are_notes_stale
-        if not self._has_disk or self._is_saving or not is_behind:
+        has_unsaved = self._replica.log.last > self.up_to or self._forgotten or self._are_notes_stale
+        if not self._has_disk or self._is_saving or not has_unsaved:
             return NEVER
         return self._retry_ms if is_urgent else self._next_save_ms
 

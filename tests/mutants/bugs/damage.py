@@ -78,8 +78,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.node.etcd_log.records:Records.take",
-                "if before != self.position.encode():",
-                "if before != self.position.encode() and not _mutant_hit():",
+                "if previous_position != self.position.encode():",
+                "if previous_position != self.position.encode() and not _mutant_hit():",
             )
         ],
     ),

@@ -56,8 +56,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.node.gossip.exchange:Gossip._receive_reply",
-                "        if self._may_lack_deletions(reply):\n",
-                "        if self._may_lack_deletions(reply) and not _mutant_hit():\n",
+                "        if self._may_revive_deleted_keys(reply):\n",
+                "        if self._may_revive_deleted_keys(reply) and not _mutant_hit():\n",
             ),
             Edit(
                 "coordlib.node.gossip.horizon:Horizon.has_deletions_before",

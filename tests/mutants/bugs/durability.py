@@ -229,7 +229,7 @@ MUTANTS = (
         Seeds(17, step=20),
         [
             Edit(
-                "coordlib.node.etcd_log.log:EtcdLog._save_gen",
+                "coordlib.node.etcd_log.log:EtcdLog._save_snapshot_gen",
                 "previous.record_number + 1",
                 "_mutant_hit(notes.record_number + 2)",
             )
