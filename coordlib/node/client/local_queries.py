@@ -1,8 +1,12 @@
 """
 The client's side of local queries: choosing a member to ask, and switching to another if it does not respond.
 
-A local query is one that any member answers from its own state, without the leader. The request's `sequence` holds the
-log index that the member must have applied first. Requests that ask the same question share one query.
+A local query is one that any member answers from its own state, without the leader. Watches and the copies of
+sequential maps use them to poll for changes. Such a *long poll* is answered when something changes, or after `WAIT_MS`.
+
+The application, through `ClientKernel`, submits *requests*. A request's `sequence` holds the log index that the member
+must have applied before it answers. Requests with the same index and body ask the same *question*, and share one
+*query*, which is the message that goes to the member.
 
 This module performs no I/O. The member's side is in `node.member.local_queries`.
 """
@@ -66,19 +70,26 @@ class LocalClient:
         self._out = out
         self._pending_max = tuning.requests_pending_max
         self.pending_count = 0
-        self._members: list[str] = []
+
+        # The choice of a member.
         self.member: str | None = None
+        self._members: list[str] = []  # this and the next two are the arguments of the last call of `choose`
         self._leader = ""
         self._preferred = ""
-        self._choice = choice
-        self._last_number = 0
+        self._choice = choice  # incremented at each switch, so that the candidates take turns
         self._busy_until = 0  # until this time, the member is known to have queued this client's work
+
+        self._last_number = 0  # the number of the latest query, by which its reply is matched
         # The open queries, by their number and by their (log index, body).
         self._by_number: dict[int, _OpenQuery] = {}
         self._by_question: dict[tuple[int, bytes], _OpenQuery] = {}
 
     def submit(self, request: Request, now: int) -> None:
-        """Queue a local query for sending to a member. The request completes no later than its deadline."""
+        """
+        Queue a local query for sending to a member. The request completes no later than its deadline.
+
+        An `Interruption` is not sent. It completes the earlier request that it names, with an empty reply.
+        """
         if isinstance(request, Interruption):
             request = request.query
             open_query = self._by_question.get((request.sequence, request.body))
@@ -107,6 +118,7 @@ class LocalClient:
         self.timer.no_later_than(min(request.deadline_ms, open_query.late_ms))
 
     def receive(self, member: str, reply: LocalReply, now: int) -> None:
+        """Complete all the requests that share the query which `member` has answered."""
         open_query = self._by_number.get(reply.number)
         if open_query is None:
             return  # another member has answered, or no request is waiting any more
@@ -135,10 +147,20 @@ class LocalClient:
     # -- choosing the member
 
     def choose(self, members: Collection[str], leader: str, preferred: str, now: int) -> None:
-        """Reconsider which member receives local queries, given the reachable `members` and the current `leader`."""
+        """
+        Reconsider which member receives local queries, after a change of connections or of the leader.
+
+        Args:
+            members: The reachable members.
+            leader: The current leader, or "" if it is unknown.
+            preferred: This host's member, or else a leader that has few clients, or else "".
+        """
+        # Compare the arguments with those of the previous call, before storing them.
         has_new_member = len(members) > len(self._members)
         is_on_leader = self.member == leader and leader != preferred
-        chose_blindly = not self._leader and not preferred  # the leader was not known yet
+        chose_blindly = not self._leader and not preferred  # the current member was chosen before the leader was known
+        # Go to the preferred member only when it has just connected or become preferred. If this client has left it
+        # since then, that was because it did not answer.
         is_preferred_new = preferred in members and (preferred not in self._members or preferred != self._preferred)
         self._members = list(members)
         self._leader = leader
@@ -150,7 +172,8 @@ class LocalClient:
             self.member = None
             self._switch_member(now)
         elif is_on_leader and (has_new_member or chose_blindly):
-            self._switch_member(now)  # spare the leader, if there is a follower
+            # Take the load off the leader, now that a follower has connected or the member has turned out to lead.
+            self._switch_member(now)
 
     def _switch_member(self, now: int) -> bool:
         """Switch all queries to another member. Return False if there is no other member."""

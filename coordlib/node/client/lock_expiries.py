@@ -18,11 +18,15 @@ class LockExpiries:
     """
     The `Expiry` requests of a client that are not due yet.
 
-    A lock with a ttl submits such a request before it is acquired. The request's `hold_until` function returns the time
-    at which to check it again, and a time that has been reached means that the lock must be released.
+    When the application acquires a lock with a ttl, it submits an `Expiry` together with the command that requests the
+    lock. `SessionClient` passes it here. The expiry's `hold_until(now)` function returns one of three things:
+
+    * A time that has been reached: the ttl has run out. A `Withdrawal` then undoes the command, releasing the lock.
+    * A later time: check again then.
+    * NEVER: the acquisition is over, for example because the lock was released, so the expiry is dropped.
 
     Args:
-        submit: Sends a withdrawal. Its second argument is the current time.
+        submit: Sends a `Withdrawal`. Its second argument is the current time.
     """
 
     def __init__(self, submit: Callable[[Withdrawal, int], None]) -> None:

@@ -1,4 +1,9 @@
-"""The list of held locks, most contended first, for `cluster.admin`, `coordlib locks list` and the status page."""
+"""
+The list of held locks, most contended first, for `cluster.admin`, `coordlib locks list` and the status page.
+
+`summaries_gen` builds the list for one shard from several queries. Like every function whose name ends in `_gen`, it is
+a generator that yields its requests, so that both threads and asyncio tasks can run it.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,10 @@ from coordlib.operations.request import OpGen
 __all__ = ["LockSummary", "contention_order", "name_before", "summaries_gen"]
 
 PAGE_LOCKS: Final = 1000
-GRANTS_TRIED_MAX: Final = 10  # see `_now_gen`
+"""The number of locks that one query lists."""
+
+GRANTS_TRIED_MAX: Final = 10
+"""The maximum number of locks that `_now_gen` queries in search of one whose holder has not changed."""
 
 
 class LockSummary(NamedTuple):
@@ -47,8 +55,12 @@ def contention_order(lock: LockSummary) -> tuple[float, ...]:
 
 
 def name_before(prefix: bytes) -> bytes | None:
-    """Return the name after which a listing must start in order to begin with the names that have `prefix`."""
-    prefix = prefix.rstrip(b"\0")
+    """
+    Return the name after which a listing must start in order to begin with the names that have `prefix`.
+
+    For example, the result for b"job" is b"joa" followed by the byte 255. None means the start of all names.
+    """
+    prefix = prefix.rstrip(b"\0")  # a zero byte cannot be lowered, so start at the shorter prefix
     if not prefix:
         return None
     # Lower the last byte by one and append 255. No name sorts between that and the prefix, as UTF-8 has no byte 255.
@@ -64,7 +76,8 @@ def summaries_gen(
     Args:
         ask_gen: Sends a query to the shard, and returns the fields of the reply.
         pages_max: The number of pages of `PAGE_LOCKS` locks to read in order of name. Beyond these, only the locks
-            with the most waiters are included. A member of version 0.4 cannot find those, so all its pages are read.
+            with the most waiters are included. A member of coordlib 0.4 cannot find those, so all its pages are read.
+            None also reads all pages.
     """
     rows = yield from _rows_gen(ask_gen, prefix, pages_max)
     rows = [row for row in rows if row.name.startswith(prefix)]
@@ -90,7 +103,8 @@ def _rows_gen(ask_gen: Callable[[bytes], OpGen[Any]], prefix: bytes, pages_max: 
         if after[: len(prefix)] > prefix:  # all later names are beyond the prefix
             break
         if pages == pages_max:
-            with suppress(RemoteProtocolError):  # a member of version 0.4 does not know this query
+            # A member of coordlib 0.4 does not know this query. Its error skips the `break`, so paging continues.
+            with suppress(RemoteProtocolError):
                 (contended,) = yield from ask_gen(Locks.contended.encode(prefix))
                 rows += [LockRow(*row) for row in contended]
                 break
@@ -99,10 +113,11 @@ def _rows_gen(ask_gen: Callable[[bytes], OpGen[Any]], prefix: bytes, pages_max: 
 
 def _now_gen(ask_gen: Callable[[bytes], OpGen[Any]], locks: Sequence[LockRow]) -> OpGen[int]:
     """
-    Return the current time on the clock that dates the grants of `locks`.
+    Return the current time on the cluster's clock, which is the clock of each `LockRow.since_ms`.
 
-    No query reports that clock, so it is derived from the age of one of the oldest grants. If those have all been
-    released since, return the time of the newest grant.
+    No query reports that time, but `Locks.contenders` reports how long a holder has had its lock, and the time of the
+    grant plus that duration is the current time. The oldest grants are tried, as the likeliest to be still held. If
+    those have all been released since the listing, return the time of the newest grant as an approximation.
     """
     oldest = nsmallest(GRANTS_TRIED_MAX, locks, key=lambda lock: (lock.since_ms, lock.name, lock.token))
     for lock in oldest:

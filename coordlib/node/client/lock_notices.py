@@ -2,7 +2,9 @@
 The leader's notices that a lock was granted or broken, and the requests that wait for them.
 
 The leader sends a *notice* without being asked, so a waiter normally gets its lock without a further request. A notice
-names an acquisition by its session and by the sequence of the command that requested the lock.
+identifies an acquisition by its session and its *sequence*, which is the number that the session gave to the command
+that requested the lock. A lock is *broken* when it is taken from its holder by force. `SessionClient` passes both the
+notices and the waiting requests here.
 """
 
 from __future__ import annotations
@@ -32,7 +34,8 @@ class LockNotices:
     """
     The part of a client that passes each notice on to the lock's waiter or holder.
 
-    The notices themselves are stored in the `SessionView`, because application threads read them too.
+    The notices themselves are stored in the `SessionView`, the state that a session shares with the application's
+    threads, because those threads read them too.
 
     Args:
         answer: Completes a waiting request with the given reply.
@@ -67,23 +70,27 @@ class LockNotices:
             return None
         if session != view.session_id:
             return None
-        # Keep the greater notice, so that a late notice of the grant cannot overwrite that of the break.
+        # (token, True) is greater than (token, False), so a late notice of the grant cannot overwrite that of a break.
         earlier = view.notices.get(sequence, (0, False))
         view.notices[sequence] = max((token, bool(is_broken)), earlier)
         if sequence in self._waits:
             self._end_wait(self._waits[sequence], view)
-        # Do this after storing the notice, because a caller first registers its new grant and then reads the notices.
+        # Look up the grant only after storing the notice. The thread that acquires the lock does the reverse: it adds
+        # its grant and then reads the notices. At least one of the two threads therefore sees both, and no break is
+        # missed.
         grant = view.grants.get(sequence)
         if len(view.notices) > NOTICES_MAX:
             oldest = next(iter(view.notices))
             del view.notices[oldest]
         if not is_broken or grant is None:
             return None
-        wake_up = Request(RequestKind.WAIT, b"")  # never sent; it only carries the callback
+        # This request is never sent. The caller reports it as completed, which makes the driver call `grant.broken`.
+        wake_up = Request(RequestKind.WAIT, b"")
         wake_up.wake = grant.broken
         return wake_up
 
     def _end_wait(self, wait: Request, view: SessionView) -> None:
         """Answer `wait` with the reply that the query `Locks.acquisition` gives for a held lock."""
         token, _is_broken = view.notices[wait.sequence]
+        # The fields are the status (0 for success), the state, the fencing token and the place in the queue.
         self._answer(wait, cbor.encode((0, AcquisitionState.HELD, token, 0)))

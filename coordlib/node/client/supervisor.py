@@ -4,6 +4,10 @@ Keeps this host's member running for as long as a cluster object needs it.
 Each started cluster object that is configured with a member has a `Supervisor`. The supervisor has its own thread, so
 that a hanging disk cannot delay the session's timers. The two implementations are in `node.process`: `host_supervisor`
 for a member shared by the processes of a host, and `memory_supervisor` for a member without files.
+
+The cluster object's `ClientDriver` (the *client*) begins and stops the supervisor. Starting the cluster object waits
+until the supervisor has *settled*, which means that there is no reason to wait for the member any longer: it has a
+leader, it has failed, or the client has worked without it for `SETTLE_MS`.
 """
 
 from __future__ import annotations
@@ -21,9 +25,10 @@ from coordlib.system.threads import CriticalThread
 
 __all__ = ["Supervisor"]
 
+# The range of the interval between two checks of the member. A running member is checked at the longest interval. One
+# that is starting or has just stopped is checked often at first, and less often the longer it is down.
 CHECK_SECONDS_MIN: Final = 0.002
 CHECK_SECONDS_MAX: Final = 0.25
-"""The longest interval between two checks of the member. Checks become less frequent the longer it is down."""
 
 SETTLE_MS: Final = 10_000
 """
@@ -49,10 +54,12 @@ class SupervisingClient(Protocol):
     def view(self) -> SessionView: ...
 
     @property
-    def leader_of_member(self) -> str | None: ...
+    def leader_of_member(self) -> str | None:
+        """The leader according to this host's member: "" if it has none, or None if the member is not connected."""
 
     @property
-    def mismatch_of_member(self) -> str: ...
+    def mismatch_of_member(self) -> str:
+        """Why the client rejects this host's member, such as a different cluster id, or "" if it does not."""
 
     def connect_to_member(self) -> None: ...
 
@@ -61,7 +68,8 @@ class Supervisor:
     """
     Base class for the thread that starts this host's member and restarts it after a failure.
 
-    A supervisor serves a single start of a single cluster object.
+    A supervisor serves a single start of a single cluster object. A subclass implements `_check_member` and
+    `_release_member`, and uses `_report` and `_fail_start` when the member fails.
 
     Args:
         has_run: True if an earlier supervisor of this cluster object, or of the parent process, has seen the member in
@@ -70,11 +78,11 @@ class Supervisor:
             started the cluster object again.
 
     Attributes:
-        name, endpoint: The member's name and endpoint, for use by the client. With the log in etcd, the actual name may
-            differ.
+        name, endpoint: The member's name and endpoint, for use by the client. A member whose log is in etcd chooses a
+            new name at each start, so its actual name may differ.
         settled: Set when a start no longer needs to wait for the member.
         start_error: The reason why the member could not start, if this cluster object was the first to need it.
-        problem: A human-readable reason why the member does not answer.
+        problem: The explanation to show if the member does not answer. It has a value even while the member is well.
         final_problem: The reason why the member will not be restarted, or "" if it will be.
     """
 
@@ -84,7 +92,7 @@ class Supervisor:
         self.has_run = has_run
         self.settled = Flag()
         if has_run and is_inherited:
-            self.settled.set()
+            self.settled.set()  # the parent process has already waited for the member
         self.start_error: CoordError | None = None
         self.problem = "it is starting: do its disk and the name server answer?"
         self.final_problem = ""
@@ -105,6 +113,7 @@ class Supervisor:
         self._stopping.set()
 
     def wait_for_end(self) -> None:
+        """Wait up to `END_SECONDS` for the supervisor to finish, and log a message if that takes a noticeable time."""
         if self._thread is None or self._thread is threading.current_thread():
             return
         if not self._stopped.wait(QUIET_SECONDS):
@@ -120,7 +129,7 @@ class Supervisor:
             self.problem = f"a bug in coordlib stopped its supervisor: {error!r}"
             self.final_problem = self.problem
             self._fail_start(InvariantViolation(self.problem))
-            self._stopping.wait(threading.TIMEOUT_MAX)
+            self._stopping.wait(threading.TIMEOUT_MAX)  # the member may be running, so do not release it early
         finally:
             self.settled.set()
             try:
@@ -159,11 +168,11 @@ class Supervisor:
 
     def _note_member(self, now: int) -> None:
         """Record that the correct member is running and that the client is connected to it."""
-        if self._client.cluster_uuid:
+        if self._client.cluster_uuid:  # empty until a cluster has formed
             self.has_run = True
         self.problem = "does its disk answer?"  # the explanation in case the member stops answering
         self.final_problem = ""
-        if self._client.leader_of_member:
+        if self._client.leader_of_member:  # the member has a leader, so it has started successfully
             self.start_error = None
             self.settled.set()
 

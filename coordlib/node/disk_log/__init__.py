@@ -2,5 +2,6 @@
 The log that the members keep on their own disks. Like `node.etcd_log`, it implements `node.ordered_log`.
 
 Start reading at `replicated_log`, which connects `coordlib.raft` to the `peers` and to `snapshot_transfer`.
-`formation` takes its place until there is a cluster.
+`formation` stands in for that log until the member belongs to a cluster. `disk_identity` helps to detect a disk that
+has lost data, and `configuration` defines the log entry that changes the voters.
 """

@@ -14,10 +14,15 @@ __all__ = ["ConfigurationEntry"]
 
 class ConfigurationEntry(NamedTuple):
     """
-    The payload of a CONFIGURATION entry, including the committed member list that maps its names to disks.
+    The payload of a CONFIGURATION entry: a Raft configuration, and the member list that maps its names to disks.
 
     The payload is encoded in CBOR as [[voters, learners, outgoing], version, [member record, ...]]. It is stored on
     disk and sent to other members, so the format must not change.
+
+    Attributes:
+        configuration: The names of the members that take part in Raft from this entry on.
+        version: The version of the member list that was committed when the leader appended this entry.
+        records: That member list, with one record for each member.
     """
 
     configuration: Configuration

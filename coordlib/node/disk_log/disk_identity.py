@@ -1,24 +1,27 @@
 """
 The identity of this node's disk, and the highest position that its log has reached. This module performs no I/O.
 
-A *position* is the (term, index) of a log's last entry. Peers remember the position that this disk has acknowledged to
-them. A disk that comes back with a lower position has lost data, for example because an old copy of `data_dir` was
-restored, and it must not vote until it has caught up.
+The *identity* is a small file that says which member and cluster the disk belongs to. A *position* is the (term, index)
+of a log's last entry. Positions are compared by term first.
 
-However, a leader may truncate a follower's log (Raft §5.3), which lowers the position without losing data. Before a
-truncation, the node therefore writes a `LogCut` to its identity file. It has two positions: `reached`, the highest so
-far, and `end`, where the truncated log will end. If the log still extends to `end` at the next start, nothing has been
-lost, and the disk counts as having got to `reached`.
+Raft relies on a disk keeping what it has acknowledged, but a disk can lose data, for example when an old copy of
+`data_dir` is put back. To detect this, the other members (its *peers*) remember the highest position that the disk has
+acknowledged to them. A disk that reports a lower position after a restart must not vote until it has caught up.
 
-Invariant: if the disk loses a committed entry that it had acknowledged, a peer detects the loss.
+However, the position can also fall without any loss, because a leader may truncate a follower's log to remove
+uncommitted entries (Raft §5.3). Before such a truncation, the node writes a `LogCut` to its identity file. The cut has
+two positions: `reached`, the highest so far, and `end`, where the truncated log will end. If the log still extends to
+`end` at the next start, the disk reports `reached`, so that its peers see no loss. Otherwise the cut is ignored.
 
-Proof: every later leader has the entry, so no truncation removes it. There are two cases, and in both the peers
-remember a higher position than the disk reports:
+Invariant: if the disk loses an entry that its acknowledgement helped to commit, a peer detects the loss.
 
-* The disk acknowledged the entry before the truncation. The log now stops short of the cut's `end`, so the cut is
-  ignored, and the disk reports the real end of its log.
-* The disk acknowledged the entry afterwards. The position that peers remember then has a higher term than everything
-  that was truncated.
+Proof: without a cut, the disk reports the real end of its log, which is below what it acknowledged. It remains to show
+that a cut cannot hide the loss. The disk acknowledged the entry either before or after the cut's truncation:
+
+* Before. Every later leader has a committed entry, so the truncation kept this one, and the cut's `end` is at or beyond
+  it. A log that has lost the entry therefore stops short of `end`, and the cut is ignored.
+* After. An acknowledgement helps to commit only if it covers an entry of the leader's own term (Raft §5.4.2). That term
+  is higher than the terms of all the truncated entries, so the leader remembers a position above the cut's `reached`.
 """
 
 from __future__ import annotations
@@ -35,10 +38,12 @@ class OwnDisk:
     """
     The identity of this node's disk, and the highest position that its log has reached.
 
-    The driver writes changes to the identity before any log writes that are pending at the same time.
+    The member's driver writes a changed identity before any log writes that are pending at the same time. A `LogCut` is
+    therefore durable before the truncation that it describes.
 
     Attributes:
-        reached: The highest (term, index) that this disk's log has reached.
+        identity: The contents of the identity file, including changes that have yet to be written.
+        reached: The highest position that this disk's log has reached. `ReplicatedLog` raises it as the log grows.
     """
 
     __slots__ = ("_out", "identity", "reached")
@@ -72,6 +77,9 @@ class OwnDisk:
         Without this record, the shorter log would be mistaken for data loss after a restart.
         """
         cut = self.identity.cut
+        # This method is called for every log write that ends below `reached`, including the appends that follow a
+        # truncation. The existing cut covers those, because it applies to any log that extends to `cut.end`. A new cut
+        # is needed only if `reached` has changed, or if the log becomes shorter still.
         is_recorded = cut is not None and cut.reached == self.reached and end >= cut.end
         if not is_recorded:
             self.change(cut=LogCut(self.reached, end))

@@ -1,8 +1,12 @@
 """
 How members that do not belong to a cluster yet form or join one. This module performs no I/O.
 
-A member with an empty disk contacts all configured members. If one of them belongs to a cluster, it answers with
-`Form`, and this member joins. Otherwise they form a new cluster:
+The member's kernel uses a `Formation` in place of its log until the member belongs to a cluster. Members exchange
+*announcements*, which state the sender's cluster id (b"" if it has none) and the random id of its disk. A member is
+*empty* if its disk belongs to no cluster. Each decision is stored in the disk's *identity file* before it is announced.
+
+An empty member announces itself to all configured members. If one of them belongs to a cluster, it answers with a
+`Form` message, which is an invitation to join. Otherwise they form a new cluster:
 
 1. The member with the lowest name becomes the *candidate* once all members have announced that they are empty. With
    `bootstrap=True`, any member can become a candidate once a quorum has announced this, after waiting a second for
@@ -24,10 +28,12 @@ after the other. It left the first only after the first had durably recorded tha
 first was no longer a candidate and could not form a cluster later. (If a disk is lost, the rule that all members must
 be present and empty still gives protection. `bootstrap=True` gives that up.)
 
-A wiped directory never forms a cluster, because any member of the old cluster reports which disk belongs to its name.
+A member whose directory was wiped never forms a cluster, because any member of the old cluster reports which disk
+belongs to its name. The wiped member sees that this is not its own disk: it is *refused*, and stops with a StartError.
 
-A node that is added later, or that replaces a lost disk, receives a `MemberList`. It joins once the leader has recorded
-its disk in that list.
+The members that form a cluster are its *founders*. `Membership.version` is 0 until their list first changes. After
+that, for example when a node is added or replaces a lost disk, an empty member receives a `MemberList` instead of
+`Form`. It joins once the leader has recorded its disk in that list.
 """
 
 from __future__ import annotations
@@ -52,7 +58,7 @@ REFUSED_REMINDERS: Final = 2
 """
 The number of `remind` calls, one per second, for which a refused node waits for the remaining members to answer.
 
-Those members may have learnt that the node's name has been assigned to a new disk.
+The member that refused it may be out of date. Another may know that the node's name has been assigned to its new disk.
 """
 
 
@@ -66,7 +72,7 @@ class Formation:
     def __init__(
         self, peers: Peers, out: Actions, random_bytes: Callable[[int], bytes], *, wants_bootstrap: bool
     ) -> None:
-        # These attributes belong to the log interface, and stay empty.
+        # These attributes belong to the log interface (see `OrderedLog`), and stay empty.
         self.has_news = False
         self.wants_commits = False
         self.received_ms = 0
@@ -83,16 +89,18 @@ class Formation:
         self._refusal: StartError | None = None  # set while a member lists another disk for this node
         self._refused_reminders = 0  # the number of `remind` calls since then
         if self._disk.identity.backs not in peers.membership.endpoints:
-            # The candidate was backed under another member list, and can no longer form a cluster with this member.
+            # The identity file may name a candidate that has since been removed from the settings. That candidate can
+            # no longer form a cluster with this member, so start out backing no candidate, which is written as "".
             self._disk.identity = self._disk.identity._replace(backs="")
         self.try_to_form()
 
     # -- input from members
 
     def peer_up(self, name: str, *, is_same_run: bool) -> None:
+        """Announce this node on a new connection. `is_same_run` is True if the member `name` has not restarted."""
         self._peers.announce(name)
         if is_same_run:
-            self.try_to_form()  # its announcement counts again
+            self.try_to_form()  # the member's earlier announcement was ignored while it was disconnected
 
     def peer_down(self, name: str) -> None:
         """Do nothing, because `try_to_form` only counts the members that are connected."""
@@ -121,9 +129,12 @@ class Formation:
         self._refusal = None
         if record is not None and record.disk_id == identity.disk_id:
             self._enter(membership.cluster_uuid, membership.founders, "joined the cluster")
-            # Record the members in the same write, or this node would mistake itself for a founder.
+            # Save the member list in the same write of the identity file. Without it, this node would take the founders
+            # for the current members after a restart.
             self._peers.record_members()
         elif record is not None and record.removal != REPLACED:
+            # The list has another disk for this name, or none yet. Another disk is an error, unless it is being
+            # replaced, in which case this node may be its successor.
             self._check_disk(membership.disks.items())
 
     def _check_disk(self, disks: Iterable[tuple[str, bytes]]) -> None:
@@ -166,7 +177,7 @@ class Formation:
             has_waited: True if all running members have had time to answer, so that a quorum may be sufficient.
         """
         if self._knows_of_a_cluster():
-            return  # its members decide whether this node belongs to it
+            return  # never form a second cluster; the members of the existing one decide whether this node may join
         node_id = self._disk.identity.node_id
         announcements = self._current_announcements()
         candidates = [name for name, announce in announcements.items() if announce.backs == name]
@@ -180,13 +191,13 @@ class Formation:
             self._enter(self._random_bytes(16), self._founding_disks(), "formed a new cluster")
 
     def _knows_of_a_cluster(self) -> bool:
-        """Return True if there is evidence of a cluster, even if its members have restarted since they gave it."""
+        """Return True if this node is joining a cluster, or if any message has shown that a cluster exists."""
         if self._disk.identity.cluster_uuid or self._peers.membership.cluster_uuid:
             return True
         return self._refusal is not None or any(peer.is_formed for peer in self._peers.known.values())
 
     def _current_announcements(self) -> dict[str, Announce]:
-        """Return the announcements of the connected members that have no problem, by name."""
+        """Return the announcements of the connected members, by name, except those with a `Peer.problem`."""
         # A disconnected member may belong to a cluster by now, whatever it announced earlier.
         return {
             name: peer.announce
@@ -198,8 +209,10 @@ class Formation:
         """Return True if this node, which backs no candidate yet, may back itself (step 1)."""
         peers = self._peers
         node_id = self._disk.identity.node_id
+        # `announcements` does not include this node, which also counts towards the quorum.
         if peers.wants_bootstrap and has_waited and len(announcements) + 1 >= peers.membership.quorum:
             return True
+        # A member that already backs a candidate cannot become one, so its name is left out of the comparison.
         is_lowest = all(node_id < name for name, announce in announcements.items() if not announce.backs)
         return is_lowest and len(announcements) == len(peers.known)
 
@@ -245,7 +258,7 @@ class Formation:
         if peer.announce is None or peer.problem or not form.cluster_uuid:
             return
         if membership.version or membership.cluster_uuid not in (b"", form.cluster_uuid):
-            return  # this node has more recent information
+            return  # a `MemberList` has told this node of later members, or of another cluster
         self._check_disk(form.disks)
         if self._refusal is None and membership.node_id in dict(form.disks):
             self._enter(form.cluster_uuid, form.disks, f"joined the cluster that {name!r} belongs to")
@@ -321,7 +334,8 @@ class Formation:
         for name in sorted(backs):
             if name != node_id and not known[name].is_up:
                 continue
-            # A backed member may back another one itself, so follow the chain to its end.
+            # A candidate may have given way to another one, so follow the chain of `backs` to its end. No chain is
+            # longer than the number of members.
             candidate = name
             for _ in range(len(backs)):
                 candidate = backs.get(candidate) or candidate
@@ -329,7 +343,7 @@ class Formation:
                 backers.setdefault(candidate, []).append(repr(name))
         return backers
 
-    # -- the log interface: there is no leader and nothing to apply
+    # -- the rest of the log interface (see `MemberLog`): there is no leader and nothing to apply
 
     term = last_index = snapshot_index = snapshot_size_bytes = 0
     leader = ""

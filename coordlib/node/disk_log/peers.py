@@ -1,22 +1,29 @@
 """
-Tracks the other members: their connections, their announcements, and whether they have the right disks.
+Tracks the other members (the *peers*): their connections, their announcements, and whether they have the right disks.
 
-Members announce their cluster and their disk on every new connection. The cluster records one disk for each name. A
-disk that was wiped, copied or swapped may have lost votes and entries that other members rely on, so it must not take
-part. This module performs no I/O.
+A disk that was wiped, copied or swapped may have lost votes and entries that other members rely on, so it must not take
+part in Raft. Each disk therefore has a random id, and the cluster *records* one disk id for each member's name. On
+every new connection, a member sends an *announcement* with its cluster id, its disk id and the position of its log.
+`Formation` and `ReplicatedLog` pass the announcements here, and the member's kernel reports connections and member
+lists. This module performs no I/O.
 
-A *run* is one lifetime of a member's process, and is identified by a random *incarnation* number. Two members have two
-connections, one opened by each of them.
+* A *position* is the (term, index) of a log's last entry.
+* A *run* is one lifetime of a member's process, and is identified by a random *incarnation* number.
+* A node is *formed* once it belongs to a cluster. Until then, its cluster id is b"".
+* The *founders* are the members that formed the cluster. `Membership.version` is 0 until their list first changes.
+* The *identity file* is where a disk stores its own id, its cluster id and the members that it knows.
 
-Once the membership has changed, a `MemberList` precedes every announcement. From then on, only the newest list
-determines which disk is right, so that a member that has missed a replacement cannot stop the new disk.
-
-A member that has moved can still connect to the others, but they cannot connect to it. It therefore sends them a
-`MemberList`, which has the endpoint from its own settings. They try that endpoint too, and once the member has answered
-there, the leader records it in the log. An endpoint that works is never given up, because it may be that of a proxy.
-
-Invariant: a peer is trusted only if the current run of its process has announced this cluster's id and the disk
+Invariant: a peer is *trusted* only if the current run of its process has announced this cluster's id and the disk
 recorded for its name. Only messages from trusted peers reach consensus.
+
+While the version is 0, a node stops if an announcement lists another disk for its name. After that, a `MemberList`
+precedes every announcement, and only the newest list determines which disk is right. Otherwise, a member that has
+missed the replacement of a disk would make the new disk stop.
+
+Two members have two connections, one opened by each of them. A member that has moved to a new endpoint can still
+connect to the others, but they cannot connect to it. It therefore sends them a `MemberList`, which has the endpoint
+from its own settings. They try that endpoint too, and once the member has answered there, the leader records it in the
+log. An endpoint that works is never given up, because it may be that of a proxy.
 """
 
 from __future__ import annotations
@@ -63,23 +70,31 @@ class Peer:
     )
 
     def __init__(self, since: int, endpoint: str) -> None:
-        self.since = since  # the log index that created its member record, or 0 for a founding member
-        self.endpoint = endpoint  # where this node tries to reach it
-        self.its_endpoints: dict[str, str] = {}  # its addresses for all members, including itself
-        self.missed_seconds = 0  # how long it has been unreachable
-        # The disk of a node that wants to become this member, while no disk is recorded.
-        self.offered_disk = b""
-        self.is_up = False  # this node's connection to it is established
-        self.incarnation = 0  # the run of its process that last connected to this node
-        self.reached_incarnation = 0  # the run to which this node last connected
-        self.announce: Announce | None = None  # the latest announcement of this run
+        self.since = since  # the log index that created its member record, or 0 for a founder
+
+        # The connections.
+        self.endpoint = endpoint  # where this node tries to reach the peer
+        self.its_endpoints: dict[str, str] = {}  # the peer's addresses for all members, including itself
+        # 0 while the peer is connected. Otherwise, which second of trying `endpoint` this is, counting from 1.
+        self.missed_seconds = 0
+        self.is_up = False  # this node's connection to the peer is established
+        self.incarnation = 0  # the run of the peer that last connected to this node
+        self.reached_incarnation = 0  # the run of the peer to which this node last connected
+
+        # Trust.
+        self.announce: Announce | None = None  # the latest announcement of the peer's current run
         self.is_trusted = False
-        self.problem = ""  # a human-readable reason why it is not trusted
-        self.own_announced_position = (0, 0)  # position of this node's log, as last announced to it
-        self.acknowledged = (0, 0)  # highest position that its disk has acknowledged to this node
-        self.acknowledged_by = 0  # the incarnation that did so
-        # Its disk has lost acknowledged entries, so its vote does not count until it has caught up.
+        self.problem = ""  # a human-readable reason why the peer is not trusted
+        self.offered_disk = b""  # the disk of a node that wants to become this member, while no disk is recorded
+
+        # Detecting a disk that has lost log entries.
+        self.own_announced_position = (0, 0)  # the position of this node's log, as last announced to the peer
+        self.acknowledged = (0, 0)  # the highest position that the peer's disk has acknowledged to this node
+        self.acknowledged_by = 0  # the incarnation that sent that acknowledgement
+        # The peer's disk has lost acknowledged entries, so its vote does not count until it has caught up.
         self.is_behind = False
+
+        # The peer's latest report of its status, which the kernel stores here.
         self.status: MemberStatus | None = None
         self.status_ms = 0  # when `status` arrived
 
@@ -98,6 +113,10 @@ class Peers:
     """
     Tracks the other members, exchanges announcements with them, and decides which of them to trust.
 
+    The methods form three groups: those that follow changes of members and endpoints, those that send this node's
+    announcement, and those that evaluate a peer's. `record_announcement` stores an announcement, `compare_position`
+    looks for lost log entries, and `judge` decides on trust.
+
     Attributes:
         known: All the other members, by name.
         is_formed: True if this node belongs to a cluster.
@@ -110,7 +129,7 @@ class Peers:
         self.known: dict[str, Peer] = {}
         self.is_formed = False
         self.wants_bootstrap = False
-        self.profile: Profile | None = None  # sent with each announcement (see `node.member.profiles`)
+        self.profile: Profile | None = None  # this node's features and fitness to lead; sent with each announcement
         self._out = out
         self.follow()
 
@@ -138,10 +157,11 @@ class Peers:
         membership = self.membership
         links = self._out.links
         records = membership.records
+        # A different `since` means that the member was replaced, and that a new member now has its name.
         gone = [name for name, peer in self.known.items() if name not in records or records[name].since != peer.since]
         for name in gone:
             del self.known[name]
-            links[name] = Redirect("", is_new_member=True)
+            links[name] = Redirect("", is_new_member=True)  # disconnect
         for name, endpoint in membership.dialed.items():
             peer = self.known.get(name)
             if peer is None and name != membership.node_id:
@@ -162,6 +182,7 @@ class Peers:
         """
         membership = self.membership
         for name, peer in self.known.items():
+            # The peer is reachable but has not connected back, so it may be looking for this node at an old endpoint.
             if self.is_formed and peer.is_up and peer.is_one_way:
                 self._out.send(name, membership.member_list)
             peer.missed_seconds = 0 if peer.is_up else peer.missed_seconds + 1
@@ -183,13 +204,15 @@ class Peers:
         self.membership.dial(name, endpoints[next_place])
 
     def take_endpoints(self, name: str, member_list: MemberList) -> None:
-        """Remember the addresses that the peer `name` uses, of which its own may be new."""
+        """Remember the addresses that the peer `name` uses. If its own address is new, try to reach it there."""
         peer = self.known[name]
         endpoints = dict(member_list.endpoints)
         has_moved = endpoints.get(name) != peer.its_endpoints.get(name)
         peer.its_endpoints = endpoints
         if has_moved and not peer.is_up and name in self.membership.records:
-            peer.missed_seconds = 1  # a connection to the present endpoint may be about to succeed
+            # Give the present endpoint its full time again, because a connection to it may be about to succeed.
+            peer.missed_seconds = 1
+            # Switch immediately only if the settings or the log also have the new address. Otherwise `search` tries it.
             if endpoints.get(name) in self.membership.candidates(name):
                 self.membership.dial(name, endpoints[name])
 
@@ -202,8 +225,8 @@ class Peers:
         """
         Return the (name, disk id, endpoint) of the members that have moved without the log knowing it.
 
-        A member has moved if another member has reached it at the endpoint in its own settings, and that is not its
-        listed endpoint.
+        A member has moved if it has been reached at the endpoint in its own settings, and the member list has a
+        different endpoint for it. The leader appends these endpoints to the log.
         """
         membership = self.membership
         node_id = self.membership.node_id
@@ -242,7 +265,8 @@ class Peers:
         peer = self.known.get(name)
         if peer is None or name in self.membership.disks or peer.offered_disk == announce.disk_id:
             return False
-        # Only a founding member joins before its disk is recorded. Any other used disk was removed or replaced.
+        # A disk that already belongs to a cluster is accepted only from a founder of this cluster, because only a
+        # founder can join before its disk is recorded. Any other such disk has been removed or replaced.
         is_own_founder = not peer.since and announce.cluster_uuid == self.membership.cluster_uuid
         if announce.cluster_uuid and not is_own_founder:
             return False
@@ -259,7 +283,7 @@ class Peers:
         name = self.membership.node_id
         record = self.membership.records.get(self.membership.node_id)
         if not self.membership.version:
-            return
+            return  # the members have never changed, so none can have been removed
         if record is None:
             raise MemberRemoved(
                 f"member {name!r} was removed from the cluster. To use this machine again, empty its data_dir and run "
@@ -302,9 +326,11 @@ class Peers:
         """
         Send this node's cluster id, disk id and log position to the peer `name`.
 
-        While the cluster is forming, nothing is sent if a change to the identity file has yet to be written.
+        While the cluster is forming, nothing is sent if a change to the identity file has yet to be written, because a
+        crash could otherwise make this node forget a decision that it has announced.
         """
-        lacks_endpoints = not all(self.membership.endpoints.values())  # the peer may send them in return
+        # A peer that receives a member list with missing endpoints answers with its own list.
+        lacks_endpoints = not all(self.membership.endpoints.values())
         if self.is_formed and (self.membership.version or lacks_endpoints):
             self._out.send(name, self.membership.member_list)
         if self.is_formed or self._out.identity is None:
@@ -322,7 +348,7 @@ class Peers:
 
     def record_announcement(self, name: str, announce: Announce) -> bool:
         """
-        Record a peer's announcement.
+        Record a peer's announcement, and stop trusting the peer until `judge` has evaluated it.
 
         Return False if both nodes are forming a cluster but have different member lists.
         """
@@ -333,7 +359,8 @@ class Peers:
         is_forming = not announce.cluster_uuid and not self.membership.cluster_uuid
         if not is_forming or announce.members_digest == self.membership.digest:
             return True
-        if any(disk for _, disk in announce.known_disks):  # then its digest is not from its settings
+        if any(disk for _, disk in announce.known_disks):
+            # The peer knows disk ids, so it has learnt its members from a cluster, and its settings are not to blame.
             peer.problem = f"member {name!r} has found a cluster, and is waiting to join it"
             return False
         peer.problem = (
@@ -347,7 +374,8 @@ class Peers:
         """Check whether a peer's log is now shorter than what it acknowledged, and mark the peer as behind if so."""
         peer = self.known[name]
         term, index = peer.acknowledged
-        # Nothing that the current run has acknowledged can be lost, so in that case the announcement is just late.
+        # A disk can only lose entries across a restart. If the acknowledgement came from the peer's current run, a
+        # lower position only means that the announcement was sent before that acknowledgement.
         is_late = peer.acknowledged_by == peer.incarnation
         peer.is_behind = (announce.last_term, announce.last_index) < peer.acknowledged and not is_late
         if peer.is_behind:
@@ -436,8 +464,8 @@ class Peers:
         """
         Save the current member list in the identity file, if it has changed.
 
-        Otherwise, a restart before the next snapshot would make this node forget the newer members, whose votes may be
-        needed for a majority.
+        Without this, a restart before the next snapshot would make this node forget the newer members, whose votes may
+        be needed for a majority.
         """
         identity = self.disk.identity
         membership = self.membership

@@ -1,15 +1,25 @@
 """
 An `OrderedLog` that the members keep themselves, using Raft and their own disks. This module performs no I/O.
 
-It owns the consensus core (`RawNode`) and provides everything that the core needs from a node: the ordering of writes
-and messages, trust in the other members' disks, and the transfer of snapshots.
+It owns the consensus *core* (`RawNode`) and provides everything that the core needs from a node: the ordering of writes
+and messages, trust in the other members' disks, and the transfer of snapshots. It has three callers. The member's
+*group* (`ConsensusGroup`) proposes entries and applies the committed ones, its *kernel* delivers messages and the time,
+and its *driver* performs the writes and reports when they are durable.
+
+* A *position* is the (term, index) of a log's last entry.
+* An *announcement* is the message in which a member states its cluster, its disk's id and its position. A peer is
+  *trusted* if it has announced this cluster and the disk that the member list records for its name.
+* A member is *barred* from voting while its log is below a position that it once acknowledged to a peer.
+* A *stall* is a slow write or a long computation, during which a member sends nothing. After stalls, the members wait
+  longer before they start an election, up to a limit. That extra time is their *patience*.
 
 Invariant: a message that depends on a write is sent only after `persisted`. The core holds such messages back.
 
 Invariant: a disk's votes and acknowledgements count only in configurations that refer to that disk.
 
 The second invariant needs care, because configurations contain only names, and when a member is replaced, its name
-passes to an empty disk. The new member is then a *namesake* of the old one. A node is in one of two situations:
+passes to an empty disk. The new member is then a *namesake* of the old one. Each of the other nodes is in one of two
+situations:
 
 * Its log lacks the entry that added the new member. The name may still refer to the old disk, so the node ignores the
   new disk's answers (`_is_namesake`).
@@ -56,7 +66,12 @@ from coordlib.wire.messages import Announce, EventsChunk, Form, SnapshotAck, Sna
 __all__ = ["ReplicatedLog"]
 
 RETAINED_SIZE_BYTES: Final = 16 * 1024 * 1024
-"""The maximum size of the entries retained after a small snapshot. These entries are also kept in memory."""
+"""
+The maximum size of the entries that are kept, on disk and in memory, although a snapshot covers them.
+
+They spare a follower that is slightly behind from needing the snapshot. A large snapshot raises the limit to half of
+its own size.
+"""
 
 RETAINED_SIZE_BYTES_LOW: Final = 2 * 1024 * 1024
 """The maximum size of the retained entries while the disk is nearly full."""
@@ -70,7 +85,8 @@ def _raft_config(node_id: str, timing: Timing, tuning: Tuning, *, reads_by_lease
     return RaftConfig(
         node_id=node_id,
         heartbeat_ticks=timing.heartbeat_ms,
-        # Two intervals can also pass after an AppendEntries, so no follower waits longer than that.
+        # An idle leader sends half as many heartbeats. That is no longer than followers wait anyway, because two
+        # intervals can also pass after an AppendEntries. Three heartbeats must still fit into an election timeout.
         idle_heartbeat_ticks=min(2 * timing.heartbeat_ms, timing.election_ms_min // 3),
         election_ticks_min=timing.election_ms_min,
         election_ticks_max=timing.election_ms_max,
@@ -95,7 +111,7 @@ class ReplicatedLog:
         recovered: The log found on disk, or None for a member that has just entered its cluster.
         snapshot: The payload of the recovered snapshot, in pieces.
         begin_restore: Starts building a new state for the group's machine.
-        events: The storage for the events that a received snapshot needs.
+        events: The storage for the events of streams, which a received snapshot refers to but does not contain.
         core_type: The factory for the consensus core. Tests pass in an instrumented version.
     """
 
@@ -141,13 +157,17 @@ class ReplicatedLog:
             decode_configuration=lambda data: ConfigurationEntry.decode(data).configuration,
         )
         self.raft = raft
-        self._ready: Ready | None = None  # the batch that is being written
-        # If the log is shorter than it once was, a leader has truncated it. See `disk_identity`.
+        self._ready: Ready | None = None  # the core's latest batch of output, kept until `persisted`
+
+        # Find the highest position that this disk has reached. It is above the end of the log if a leader has truncated
+        # the log, or if recovery has discarded entries that conflict with the snapshot (`cut_from`). Neither is a loss
+        # of data, so record the truncation, or the peers would mistake it for one after the next restart.
         end = (raft.log.last_term, raft.last_index)
         self._disk.log_found(max(end, recovered.cut_from))
         if end < self._disk.reached:
             self._disk.log_truncated(end)
 
+        # The attributes that `OrderedLog` describes.
         self.committed: deque[Entry] = deque()
         self.has_news = False
         self.confirmed: list[tuple[object, int]] = []
@@ -157,16 +177,17 @@ class ReplicatedLog:
         self.snapshot_index = meta.index
         self.snapshot_size_bytes = 0
         self.is_saving_snapshot = False
-        self.is_disk_low = False
         # Use the core's methods directly, since there is nothing to add.
         self.propose = raft.propose
         self.confirm_read = raft.request_read
 
+        # Snapshots. One chunk is saved and one is loaded in each iteration of the node's loop, so that input is not
+        # kept waiting. `continue_saving` makes an exception.
+        self.is_disk_low = False  # set from outside while the disk is nearly full
         self._saver = SnapshotSaver(out, tuning.chunk_size_bytes)
-        # One snapshot chunk is saved in each turn, so that input is not kept waiting. See also `continue_saving`.
-        self._is_chunk_due = False
+        self._is_chunk_due = False  # `advance` should save the next chunk of this member's own snapshot
         self._stall_ended_ms: int | None = None  # when this member's last stall ended
-        # Likewise, one chunk of a received snapshot is loaded per turn. The leader resends any chunk that is dropped.
+        # The received chunks that have yet to be loaded, with their senders. The leader resends any that are dropped.
         self._chunks: deque[tuple[str, SnapshotChunk]] = deque(maxlen=4 * CHUNKS_IN_FLIGHT_MAX)
         self._senders = SnapshotSenders(raft, out, tuning.chunk_size_bytes)
         self._receiver = SnapshotReceiver(raft, out, begin_restore, events)
@@ -175,8 +196,9 @@ class ReplicatedLog:
             for piece in snapshot:
                 self.restored.feed(piece)
 
-        self._was_barred = False  # this member has lost data, and has not yet announced that it may vote again
-        self._known_revision = membership.revision  # the revision that `_take_members` last handled
+        # Membership and trust.
+        self._was_barred = False  # this member has been barred, and has not yet announced that it has caught up
+        self._known_revision = membership.revision  # the value of this change counter at the last `_take_members`
         # The newest version of the member list that a configuration in this log has carried. A version is a log index,
         # so this log has the committed entries up to it.
         self._listed_index = 0
@@ -223,7 +245,7 @@ class ReplicatedLog:
         self.is_saving_snapshot = True
         self._saver.begin(SnapshotMeta(index, log.term_at(index), log.configuration_at(index)), state)
 
-    # -- time, and what follows from it
+    # -- timers, and the output of the Raft core
 
     @property
     def deadline(self) -> int:
@@ -240,8 +262,10 @@ class ReplicatedLog:
         """
         The earliest time at which `tick` schedules the next chunk of this member's own snapshot.
 
-        On a slow disk, the snapshot's syncs must delay neither an election nor a leader's pause, because sessions wait
-        for both. The snapshot therefore rests for a while after a stall.
+        On a slow disk, each chunk can cause a stall. That must delay neither an election nor the *pause* in which a
+        leader stops writing after a stall so that it can confirm reads, because clients' sessions wait for both. No
+        chunk is therefore scheduled during a pause, or for an election timeout after a stall. If there is no
+        established leader, the rest lasts as long as the members' greatest patience.
         """
         raft = self.raft
         if raft.is_pausing:
@@ -265,7 +289,8 @@ class ReplicatedLog:
         """
         Record that one iteration of the node's loop took `busy_ms`. An election timeout or more is a stall.
 
-        A request that blocks this member will block the next leader too, so this member must not help to depose it.
+        A request that blocks this member blocks the leader too, and would block any new leader. The core is told of the
+        stall so that it waits longer for the leader, instead of starting a useless election.
         """
         if busy_ms >= self.raft.config.election_ticks_min:
             self.raft.report_stall(self.raft.node_id, busy_ms, now)
@@ -285,7 +310,7 @@ class ReplicatedLog:
             self._take_members()
         if self._was_barred and not raft.is_barred:
             self._was_barred = False
-            self._peers.announce_to_all()  # its votes count again
+            self._peers.announce_to_all()  # the peers ignore this member's votes until they learn that it has caught up
         if not raft.has_ready():
             # Snapshots advance only when Raft has nothing more urgent to do.
             if self._is_chunk_due:
@@ -307,8 +332,10 @@ class ReplicatedLog:
         for follower in ready.snapshots_wanted:
             self._senders.start(follower, now)
         self._saver.log_grew(ready.entries)
+        # Track the position that the log will have after this write. A lower one means that a leader is truncating it.
         last_written = ready.entries[-1] if ready.entries else ready.snapshot
         if last_written is not None:
+            # If this member becomes the leader, it continues the log's clock from the arrival of the newest command.
             if ready.snapshot is not None or _COMMAND in map(_KIND, ready.entries):
                 self.received_ms = now
             end = (last_written.term, last_written.index)
@@ -346,8 +373,8 @@ class ReplicatedLog:
         """Record how long the last write took, and return True if it was a stall."""
         if not self.raft.report_write(duration_ms, now):
             return False
-        # A member that stalls all the time would never finish its snapshot, so save a chunk after each slow write,
-        # unless two such writes in a row could exhaust the other members' patience.
+        # `_next_chunk_ms` postpones the snapshot after a stall, so a member that stalls all the time would never finish
+        # it. Save a chunk after each slow write, unless the two writes together could exhaust the others' patience.
         has_time = 2 * duration_ms < self.raft.config.patience_ticks_max
         self._is_chunk_due = self._saver.source is not None and has_time and not self.raft.is_between_leaders
         return True
@@ -373,6 +400,7 @@ class ReplicatedLog:
         if self.is_disk_low:
             size_bytes_max = RETAINED_SIZE_BYTES_LOW
         retained = log.count_before(meta.index, self.tuning.entries_retained, size_bytes_max)
+        # A follower that is being sent an older snapshot needs all the entries after it, so allow more in that case.
         self.raft.compact(meta.index, retained, hold_bytes_max=4 * size_bytes_max)
         self.is_saving_snapshot = False
         self.snapshot_index = log.snapshot.index
@@ -416,8 +444,9 @@ class ReplicatedLog:
     def remind(self) -> None:
         """Repeat this node's announcement to the peers that may not have received it. Called once a second."""
         membership = self._peers.membership
-        # In these cases, announce to all peers. Their answers show whether this member has been removed, and where the
-        # others are.
+        # Normally, announce only to the peers that have not announced a cluster. Announce to all of them if their
+        # answers may have news: a member without a leader may have been removed (possible only once the member list has
+        # a version above 0), and a member that lacks endpoints learns them from its peers' member lists.
         may_be_removed = membership.version and not self.leader
         lacks_endpoints = not all(membership.endpoints.values())
         self._peers.announce_to_all(only_unheard=not (may_be_removed or lacks_endpoints))
@@ -426,7 +455,7 @@ class ReplicatedLog:
         """
         Handle a log message from the member `name`.
 
-        Return False if it was ignored because the sender is not trusted.
+        Return False if it was ignored because the sender is not trusted, or because its answer must not be counted.
         """
         kind = type(message)
         peer = self._peers.known[name]
@@ -445,7 +474,9 @@ class ReplicatedLog:
         elif kind is SnapshotAck:
             self._senders.acknowledged(name, message, now)
         elif peer.since and kind in (AppendReply, HeartbeatReply, VoteReply) and self._is_namesake(peer.since):
-            return False  # the answer could be counted for an earlier member with the same name
+            # The peer was added later (a founding member's `since` is 0), and this log does not show that yet. The core
+            # could count the answer for an earlier member with the same name.
+            return False
         else:
             if kind is AppendReply:
                 # Remember what the peer's disk has acknowledged, in order to detect a later loss.
@@ -479,8 +510,8 @@ class ReplicatedLog:
         if answer is not None:
             self._out.send(name, answer)
         if not is_repeated and (announce.wants_answer or peer.is_behind):
-            # The announcement may be older than the member's last acknowledgement. In that case the member corrects it
-            # when it receives the position that this node remembers.
+            # A peer that seems to be behind is answered too, because the answer has the position that this node
+            # remembers. With that, the peer either bars itself or corrects its announcement (`_check_own_position`).
             peers.announce(name)
         if not peer.is_trusted:
             return
@@ -488,8 +519,9 @@ class ReplicatedLog:
         raft.report_reachable(name)
         if peer.is_behind and not is_repeated:
             raft.report_lost(name, announce.last_index)
-        # A trusted member's disk records are committed. This node may be unable to get them from the log, because the
-        # current leader may be the very member whose disk was recorded while this node was down.
+        # Learn the disks that the peer has on record. That is safe, because a trusted member announces only committed
+        # records. Waiting for them to arrive in the log could take for ever: if the leader's own disk was recorded
+        # while this node was down, this node does not trust the leader, and accepts no entries from it.
         membership = peers.membership
         unknown_disks = [(member, disk) for member, disk in announce.known_disks if member not in membership.disks]
         if membership.learn_disks(unknown_disks):
@@ -504,7 +536,8 @@ class ReplicatedLog:
         if remembered > self._disk.reached:
             self._bar_until(remembered)
         elif peers.known[name].own_announced_position < remembered and not self.raft.is_barred:
-            peers.announce(name)  # the last announcement is out of date, and could be mistaken for a loss
+            # This node has acknowledged more since its last announcement, which the peer could mistake for a loss.
+            peers.announce(name)
 
     def _bar_until(self, remembered: tuple[int, int]) -> None:
         """Stop this member from voting until its log reaches `remembered`, because its disk has lost data."""
@@ -527,12 +560,14 @@ class ReplicatedLog:
         membership = self._peers.membership
         self._configuration = log.configuration
         index = log.configuration_index
-        if index > log.snapshot.index:  # a snapshot's member list is part of its state
+        # If the snapshot covers the configuration's entry, the member list comes from the snapshot's state instead.
+        if index > log.snapshot.index:
             (entry,) = log.slice(after=index - 1, to=index)
             logged = ConfigurationEntry.decode(entry.data)
             self._listed_index = max(self._listed_index, logged.version)
             membership.learn(logged.version, logged.records)
         record = membership.records.get(membership.node_id)
+        # This node must not campaign while its name in the configuration may refer to an earlier member.
         self.raft.is_namesake = record is None or self._is_namesake(record.since)
 
     def _is_namesake(self, since: int) -> bool:

@@ -1,14 +1,15 @@
 """
 Saving this node's own snapshots, sending snapshots to followers, and receiving them from the leader.
 
-All three work in chunks, at most a few per iteration of the event loop, so that heartbeats are never delayed. This
-module performs no I/O.
+All three work in chunks, at most a few per iteration of the event loop, so that heartbeats are never delayed.
+`ReplicatedLog` drives them. This module performs no I/O.
 
 A follower needs a snapshot when the leader has discarded the entries that it lacks. A transfer has three steps:
 
 1. The leader sends a few chunks ahead. The follower answers each with the next offset that it needs, and the leader
    goes back to that offset if a chunk is lost.
-2. A snapshot refers to the events of streams, but does not contain them. The follower asks for those that it lacks.
+2. A snapshot refers to the events of streams, but does not contain them. The follower asks for those that it lacks, by
+   their *position*, which is an event's sequence number.
 3. The follower makes the file durable, passes the snapshot to its Raft core, and sends the final acknowledgement.
 """
 
@@ -52,9 +53,10 @@ RETRY_MS: Final = 20
 HOLE_MS: Final = 200
 """The minimum interval between resends of a lost chunk, since the reply to every later chunk reports the same loss."""
 
-RESEND_MS_MIN: Final = 500  # if the last answer came quickly
+# How long a transfer may go without progress before all unacknowledged chunks are resent. The timeout starts at
+# RESEND_MS, and falls towards RESEND_MS_MIN if the follower answers quickly.
+RESEND_MS_MIN: Final = 500
 RESEND_MS: Final = 3000
-"""How long a transfer may go without progress before all unacknowledged chunks are resent."""
 
 SAVING_PACE: Final = 4
 """
@@ -129,7 +131,8 @@ class _Transfer:
 
     def __init__(self, now: int) -> None:
         self.meta: SnapshotMeta | None = None  # known once the first chunk was read
-        self.size = 1  # the snapshot's size, also known after the first chunk
+        # The snapshot's size in bytes. Until the first chunk reveals it, the placeholder 1 lets that chunk be sent.
+        self.size = 1
         self.offset = 0  # the next byte to send
         self.acked = 0  # the number of bytes that the follower has acknowledged
         # Once the follower has the whole snapshot, the position of the first event that it lacks. 0 until then.
@@ -142,6 +145,7 @@ class _Transfer:
 
     def note_progress(self, now: int) -> None:
         """Record progress, and adapt the resend timeout so that losses are detected sooner on a fast connection."""
+        # Allow four times as long as the last step of the transfer took, on top of the minimum.
         self.patience_ms = min(RESEND_MS, RESEND_MS_MIN + 4 * (now - self.progress_ms))
         self.progress_ms = now
 
@@ -175,6 +179,7 @@ class SnapshotSenders:
             self._raft.report_snapshot(follower, SnapshotStatus(index=0, is_success=False))
 
     def stop_all(self) -> None:
+        """Abort all transfers after a change of leadership. The Raft core no longer expects a report on them."""
         for follower in list(self.transfers):
             self._end(follower)
 
@@ -383,7 +388,7 @@ class SnapshotReceiver:
     def stored(self, meta: SnapshotMeta) -> None:
         """Pass a received snapshot to the Raft core once its file is durable, and acknowledge it to the leader."""
         if not self._is_finishing:
-            return  # its contents have arrived by other means in the meantime
+            return  # the transfer was aborted, because this node has committed the snapshot's entries in the meantime
         self._is_finishing = False
         self._raft.step(self._sender, InstallSnapshot(self._term, meta))
         self._out.send(self._sender, SnapshotAck(self._term, meta.index, self._size, is_refused=False))
