@@ -58,12 +58,12 @@ class Peer:
         "is_behind",
         "is_trusted",
         "is_up",
-        "its_endpoints",
         "missed_seconds",
         "offered_disk",
         "own_announced_position",
         "problem",
         "reached_incarnation",
+        "reported_endpoints",
         "since",
         "status",
         "status_ms",
@@ -74,7 +74,7 @@ class Peer:
 
         # The connections.
         self.endpoint = endpoint  # where this node tries to reach the peer
-        self.its_endpoints: dict[str, str] = {}  # the peer's addresses for all members, including itself
+        self.reported_endpoints: dict[str, str] = {}  # the peer's addresses for all members, including itself
         # 0 while the peer is connected. Otherwise, which second of trying `endpoint` this is, counting from 1.
         self.missed_seconds = 0
         self.is_up = False  # this node's connection to the peer is established
@@ -193,7 +193,7 @@ class Peers:
     def _dial_next_endpoint(self, name: str, peer: Peer) -> None:
         """Switch to the next of the endpoints at which an unreachable peer might be, trying them in rotation."""
         # A peer that has connected to this node may have sent its new endpoint.
-        claimed = peer.its_endpoints.get(name) if peer.is_one_way else None
+        claimed = peer.reported_endpoints.get(name) if peer.is_one_way else None
         possible = [claimed, *self.membership.candidates(name)]
         endpoints = [endpoint for endpoint in dict.fromkeys(possible) if endpoint]  # without duplicates
         if not endpoints:
@@ -207,8 +207,8 @@ class Peers:
         """Remember the addresses that the peer `name` uses. If its own address is new, try to reach it there."""
         peer = self.known[name]
         endpoints = dict(member_list.endpoints)
-        has_moved = endpoints.get(name) != peer.its_endpoints.get(name)
-        peer.its_endpoints = endpoints
+        has_moved = endpoints.get(name) != peer.reported_endpoints.get(name)
+        peer.reported_endpoints = endpoints
         if has_moved and not peer.is_up and name in self.membership.records:
             # Give the present endpoint its full time again, because a connection to it may be about to succeed.
             peer.missed_seconds = 1
@@ -232,8 +232,8 @@ class Peers:
         node_id = self.membership.node_id
         connected = {name: peer for name, peer in self.known.items() if peer.is_up and peer.is_trusted}
         # Find the members that have been reached at the endpoint that they claim: first the peers, then this node.
-        confirmed = [name for name, peer in connected.items() if peer.its_endpoints.get(name) == peer.endpoint]
-        if any(peer.its_endpoints.get(node_id) == membership.dialed.get(node_id) for peer in connected.values()):
+        confirmed = [name for name, peer in connected.items() if peer.reported_endpoints.get(name) == peer.endpoint]
+        if any(peer.reported_endpoints.get(node_id) == membership.dialed.get(node_id) for peer in connected.values()):
             confirmed.append(node_id)
         return [
             (name, disk_id, membership.dialed[name])

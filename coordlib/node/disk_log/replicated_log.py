@@ -183,12 +183,12 @@ class ReplicatedLog:
 
         # Snapshots. One chunk is saved and one is loaded in each iteration of the node's loop, so that input is not
         # kept waiting. `continue_saving` makes an exception.
-        self.is_disk_low = False  # set from outside while the disk is nearly full
+        self.is_disk_low = False  # set by the kernel while the disk is nearly full
         self._saver = SnapshotSaver(out, tuning.chunk_size_bytes)
-        self._is_chunk_due = False  # `advance` should save the next chunk of this member's own snapshot
+        self._is_own_chunk_due = False  # `advance` should save the next chunk of this member's own snapshot
         self._stall_ended_ms: int | None = None  # when this member's last stall ended
         # The received chunks that have yet to be loaded, with their senders. The leader resends any that are dropped.
-        self._chunks: deque[tuple[str, SnapshotChunk]] = deque(maxlen=4 * CHUNKS_IN_FLIGHT_MAX)
+        self._received_chunks: deque[tuple[str, SnapshotChunk]] = deque(maxlen=4 * CHUNKS_IN_FLIGHT_MAX)
         self._senders = SnapshotSenders(raft, out, tuning.chunk_size_bytes)
         self._receiver = SnapshotReceiver(raft, out, begin_restore, events)
         if meta.index:
@@ -198,14 +198,14 @@ class ReplicatedLog:
 
         # Membership and trust.
         self._was_barred = False  # this member has been barred, and has not yet announced that it has caught up
-        self._known_revision = membership.revision  # the value of this change counter at the last `_take_members`
+        self._known_revision = membership.revision  # the value of this change counter at the last `_membership_changed`
         # The newest version of the member list that a configuration in this log has carried. A version is a log index,
         # so this log has the committed entries up to it.
         self._listed_index = 0
-        self._take_configuration()
+        self._configuration_changed()
         for name, peer in peers.known.items():
             if peer.announce is not None:
-                self._take_announcement(name, peer.announce, is_repeated=True)
+                self._handle_announcement(name, peer.announce, is_repeated=True)
 
     # -- for the group
 
@@ -254,11 +254,11 @@ class ReplicatedLog:
         if self._senders.transfers:
             deadline = min(deadline, self._senders.deadline)
         if self._saver.source is not None:
-            deadline = min(deadline, self._next_chunk_ms)
-        return 0 if self._chunks else deadline  # received chunks are due immediately
+            deadline = min(deadline, self._next_own_chunk_ms)
+        return 0 if self._received_chunks else deadline  # received chunks are due immediately
 
     @property
-    def _next_chunk_ms(self) -> int:
+    def _next_own_chunk_ms(self) -> int:
         """
         The earliest time at which `tick` schedules the next chunk of this member's own snapshot.
 
@@ -277,9 +277,9 @@ class ReplicatedLog:
 
     def tick(self, now: int) -> None:
         """Schedule a chunk of this member's snapshot, load a chunk of a received one, and run Raft's timers."""
-        self._is_chunk_due = self._saver.source is not None and now >= self._next_chunk_ms
-        if self._chunks:
-            name, chunk = self._chunks.popleft()
+        self._is_own_chunk_due = self._saver.source is not None and now >= self._next_own_chunk_ms
+        if self._received_chunks:
+            name, chunk = self._received_chunks.popleft()
             ack = self._receiver.receive(name, chunk)
             if ack is not None:
                 self._out.send(name, ack)
@@ -305,16 +305,16 @@ class ReplicatedLog:
         raft = self.raft
         out = self._out
         if raft.log.configuration is not self._configuration:
-            self._take_configuration()
+            self._configuration_changed()
         if self._known_revision != self._peers.membership.revision:
-            self._take_members()
+            self._membership_changed()
         if self._was_barred and not raft.is_barred:
             self._was_barred = False
             self._peers.announce_to_all()  # the peers ignore this member's votes until they learn that it has caught up
         if not raft.has_ready():
             # Snapshots advance only when Raft has nothing more urgent to do.
-            if self._is_chunk_due:
-                self._is_chunk_due = False
+            if self._is_own_chunk_due:
+                self._is_own_chunk_due = False
                 self._saver.step()
             if self._senders.transfers:
                 self._senders.step(now)
@@ -362,7 +362,7 @@ class ReplicatedLog:
             self.snapshot_index = ready.snapshot.index
             self.committed.clear()
             self._saver.abort()
-            self._is_chunk_due = False
+            self._is_own_chunk_due = False
             self.is_saving_snapshot = False
             self.restored = self._receiver.take_state(ready.snapshot)
             self.has_news = True
@@ -373,16 +373,16 @@ class ReplicatedLog:
         """Record how long the last write took, and return True if it was a stall."""
         if not self.raft.report_write(duration_ms, now):
             return False
-        # `_next_chunk_ms` postpones the snapshot after a stall, so a member that stalls all the time would never finish
-        # it. Save a chunk after each slow write, unless the two writes together could exhaust the others' patience.
+        # `_next_own_chunk_ms` postpones the snapshot after a stall, so a member that stalls all the time would never
+        # finish it. Save a chunk after each slow write, unless two such writes could exhaust the others' patience.
         has_time = 2 * duration_ms < self.raft.config.patience_ticks_max
-        self._is_chunk_due = self._saver.source is not None and has_time and not self.raft.is_between_leaders
+        self._is_own_chunk_due = self._saver.source is not None and has_time and not self.raft.is_between_leaders
         return True
 
     def continue_saving(self) -> None:
         """Write another chunk of this member's snapshot right away, if the snapshot has fallen behind the log."""
         if self._saver.is_behind:
-            self._is_chunk_due = True
+            self._is_own_chunk_due = True
 
     def snapshot_stored(self, origin: str, meta: SnapshotMeta) -> None:
         """
@@ -434,7 +434,7 @@ class ReplicatedLog:
         self._peers.announce(name)
         if is_same_run and peer.announce is not None:
             # The answers to its announcement could not be sent while there was no connection.
-            self._take_announcement(name, peer.announce, is_repeated=True)
+            self._handle_announcement(name, peer.announce, is_repeated=True)
         self.raft.report_reachable(name)
 
     def peer_down(self, name: str) -> None:
@@ -460,13 +460,13 @@ class ReplicatedLog:
         kind = type(message)
         peer = self._peers.known[name]
         if kind is Announce:
-            self._take_announcement(name, message)
+            self._handle_announcement(name, message)
         elif kind is Form:
             pass  # a late answer, since this member already belongs to a cluster
         elif not peer.is_trusted:
             return False
         elif kind is SnapshotChunk:
-            self._chunks.append((name, message))
+            self._received_chunks.append((name, message))
         elif kind is EventsChunk:
             ack = self._receiver.receive_events(name, message)
             if ack is not None:
@@ -490,7 +490,7 @@ class ReplicatedLog:
             self.raft.step(name, message)
         return True
 
-    def _take_announcement(self, name: str, announce: Announce, *, is_repeated: bool = False) -> None:
+    def _handle_announcement(self, name: str, announce: Announce, *, is_repeated: bool = False) -> None:
         """
         Process and answer a peer's announcement of its cluster id, disk id and log position.
 
@@ -525,7 +525,7 @@ class ReplicatedLog:
         membership = peers.membership
         unknown_disks = [(member, disk) for member, disk in announce.known_disks if member not in membership.disks]
         if membership.learn_disks(unknown_disks):
-            self._take_members()
+            self._membership_changed()
 
     def _check_own_position(self, name: str, announce: Announce) -> None:
         """Compare this disk's log with the position that the peer `name` remembers it acknowledging."""
@@ -554,7 +554,7 @@ class ReplicatedLog:
                 remembered_index=index,
             )
 
-    def _take_configuration(self) -> None:
+    def _configuration_changed(self) -> None:
         """Update the member list from the newest Raft configuration in the log."""
         log = self.raft.log
         membership = self._peers.membership
@@ -578,7 +578,7 @@ class ReplicatedLog:
         """
         return since > max(self.raft.commit_index, self._listed_index)
 
-    def _take_members(self) -> None:
+    def _membership_changed(self) -> None:
         """Save a changed membership to disk, and start trusting the peers whose disks are now recorded."""
         peers = self._peers
         self._known_revision = peers.membership.revision
@@ -588,7 +588,7 @@ class ReplicatedLog:
             disk_id = peers.membership.disks.get(name)
             is_awaiting_trust = peer.is_formed and not peer.is_trusted
             if is_awaiting_trust and announce is not None and announce.disk_id == disk_id:
-                self._take_announcement(name, announce, is_repeated=True)
+                self._handle_announcement(name, announce, is_repeated=True)
 
     # -- status
 

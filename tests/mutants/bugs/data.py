@@ -45,7 +45,7 @@ MUTANTS = (
         "copy-goes-back-to-what-a-slower-member-has",
         "a client switches to a slower member, and a read returns an older state than the one before it",
         unit_test("node/client/test_copies.py", "test_a_lagging_member_does_not_roll_the_copy_back"),
-        [Edit("coordlib.node.client.copies:Copies._ask", "sequence=revision", "sequence=_mutant_hit(0)")],
+        [Edit("coordlib.node.client.copies:Copies._make_query", "sequence=revision", "sequence=_mutant_hit(0)")],
     ),
     Mutant(
         "deletion-comes-back-to-life",
