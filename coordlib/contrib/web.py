@@ -87,6 +87,8 @@ _ROUTE: Final = re.compile(rf"[A-Z][A-Z_-]* (/|(/(\*|{_LITERAL}))+/?)")  # such 
 _PARAMETER: Final = re.compile(r"(?<=/)\{\w+\}(?=/|$)")  # a whole segment such as "{id}", without a converter
 _ID: Final = re.compile(r"-?[0-9]+|[0-9a-fA-F-]{16,}|[0-7][0-9A-Z]{25}")  # a number, a UUID or hash, or a ULID
 
+_MIDDLEWARES_MAX: Final = 100  # a chain is followed no further, in case it is circular
+
 _HEADERS_BYTES_MAX: Final = 4096  # the default of nginx's proxy_buffer_size
 _SERVER_HEADERS_BYTES: Final = 256  # an allowance for the status line and the headers that the server adds
 _HELD_BYTES_MAX: Final = 16 << 20  # how much of a response's body `_VotingResponse` holds back
@@ -452,7 +454,18 @@ def _may_be_in_lifespan(app: object) -> bool:
     A running event loop is not enough to tell, because uvicorn also imports applications in one. But Starlette passes
     the next middleware as `app`, and never a whole application or a router, which would have `routes`.
     """
-    return running_loop() is not None and "starlette" in sys.modules and not hasattr(app, "routes")
+    if running_loop() is None or "starlette" not in sys.modules:
+        return False
+    return not hasattr(app, "routes") and not _wraps_starlette_application(app)
+
+
+def _wraps_starlette_application(app: object) -> bool:
+    """Return True if `app` is a chain of middlewares around a whole application, and not around its router."""
+    for _ in range(_MIDDLEWARES_MAX):
+        app = getattr(app, "app", None)  # by convention, a middleware keeps the next one there
+        if hasattr(app, "build_middleware_stack"):
+            return True
+    return False
 
 
 def _failing_the_lifespan(

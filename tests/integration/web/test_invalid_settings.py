@@ -46,11 +46,12 @@ def test_without_a_lifespan_every_request_raises_the_mistake(cluster: coordlib.C
             asyncio.run(client.get("http://shop/"))
 
 
-def test_wrapping_an_application_raises_immediately_even_in_an_event_loop(cluster: coordlib.Cluster) -> None:
+@pytest.mark.parametrize("app", [FastAPI(), GZipMiddleware(FastAPI())], ids=["bare", "wrapped"])
+def test_wrapping_an_application_raises_immediately_even_in_an_event_loop(cluster: coordlib.Cluster, app: Any) -> None:
     """A worker of uvicorn imports the application in its loop, and a mounted application never gets a lifespan."""
 
     async def load() -> None:
-        ASGIMiddleware(FastAPI(), cluster, paths=["orders"])
+        ASGIMiddleware(app, cluster, paths=["orders"])
 
     with pytest.raises(coordlib.ConfigError, match="must list routes like"):
         asyncio.run(load())
