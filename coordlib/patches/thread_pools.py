@@ -1,10 +1,14 @@
 """
-Keeping the jobs that a transaction gives to a thread pool from writing outside that transaction unnoticed.
+A guard against writes that escape from a transaction because the application makes them in a thread pool.
 
-`ThreadPoolExecutor.submit` and `loop.run_in_executor` do not pass the context on, so their jobs are outside the
-transaction, and an abort would not undo their writes. We cannot simply add a job to the transaction, because we do not
-know whether the application will wait for it. Instead, we patch the pool so that each such job runs as a `PoolJob`,
-which remembers its transaction. Code that is about to write calls `running_job`, and checks the job that it returns.
+`ThreadPoolExecutor.submit` and `loop.run_in_executor` do not pass context variables on, and the current transaction is
+kept in one. A *job*, which is a function given to such a pool, therefore runs outside the transaction, and an abort
+would not undo its writes. We cannot simply add the job to the transaction, because we do not know whether the
+application will wait for it.
+
+Instead, `guard_thread_pools` patches the pool so that each such job runs as a `PoolJob`, which remembers its
+*submitter*, the transaction that submitted it. Code that is about to write outside any transaction, such as a database
+adapter, calls `running_job`. If that returns a job, the job's `check` or `refuse` method stops the write.
 
 Invariant: a job writes only after the transaction that submitted it has committed. An earlier attempt is refused, and
 aborts the transaction. If it is too late to abort, the job waits for the outcome.
@@ -44,26 +48,32 @@ FUTURE_CALLBACK: Final = Patch(
 _REMEDY: Final = "submit it in `with coordlib.independent():`, or mark the whole pool with coordlib.independent(pool)"
 
 independent_executors: Final[WeakSet[Executor]] = WeakSet()  # the pools that `coordlib.independent` has marked
-_watched: Final[WeakSet[Future[Any]]] = WeakSet()  # the futures whose callbacks also run as a `PoolJob`
+_watched: Final[WeakSet[Future[Any]]] = WeakSet()  # futures of a transaction's jobs, whose callbacks are guarded too
 
 
 class Submitter(Protocol):
-    """The transaction that has submitted a job. `api.context.scope.Scope` implements and documents these members."""
+    """The transaction that has submitted a job. `api.context.scope.Scope` implements this protocol."""
 
     @property
-    def is_open(self) -> bool: ...
+    def is_open(self) -> bool:
+        """True while work can still be added, which is until just before the commit or the rollback."""
 
     @property
-    def is_inherited(self) -> bool: ...
+    def is_inherited(self) -> bool:
+        """True if this process is a forked child and the transaction belongs to its parent."""
 
     @property
-    def written_databases(self) -> dict[object, object]: ...
+    def written_databases(self) -> dict[object, object]:
+        """The engines and aliases through which an ORM may have written, each with its address if that is known."""
 
-    def refuse(self, reason: RefusalReason, why: str) -> Exception: ...
+    def refuse(self, reason: RefusalReason, why: str) -> Exception:
+        """Log that an operation is refused, prevent the commit if it is not too late, and return the error to raise."""
 
-    def add_job(self, future: Future[Any]) -> None: ...
+    def add_job(self, future: Future[Any]) -> None:
+        """Remember a job until it finishes, so that the transaction can tell whether any is still running."""
 
-    def wait_for_commit(self) -> bool: ...
+    def wait_for_commit(self) -> bool:
+        """Wait for the outcome until shortly after the deadline, and return True if the transaction has committed."""
 
 
 class PoolJob:
@@ -83,10 +93,16 @@ class PoolJob:
             self.has_finished = True
 
     def check(self, action: str) -> None:
-        """Refuse `action` unless the transaction has committed. If it is being decided, wait for that first."""
+        """
+        Raise an error unless the transaction has committed. If its commit has begun, wait for the outcome first.
+
+        Args:
+            action: A description of what the job is about to do, for the error message.
+        """
         if self.submitter.is_open:
             error = self.refuse(action)
-            # Check again, because the commit may have begun in the meantime without noticing the refusal.
+            # Another thread may have begun the commit just before the refusal was recorded. The transaction may then
+            # still commit, so in that case wait for the outcome below instead of raising.
             if self.submitter.is_open:
                 raise error
         if not self.submitter.wait_for_commit():
@@ -107,13 +123,18 @@ class PoolJob:
 
 
 current_job: Final[ContextVar[PoolJob | None]] = ContextVar("coordlib_job", default=None)
-"""The job that the caller belongs to. It may be stale, so use `running_job` except to test for None."""
+"""
+The job that the calling code runs in.
+
+None reliably means that there is no job. Any other value may be out of date, so use `running_job` to get the job.
+"""
 
 
 def running_job() -> PoolJob | None:
     """Return the job that the caller belongs to, if any. It only matters if the caller has no transaction."""
     job = current_job.get()
     # A finished job can still be set, because asgiref copies a job's variables back to the thread that submitted it.
+    # A forked child also inherits the variable, although the transaction belongs to its parent.
     if job is not None and (job.has_finished or job.submitter.is_inherited):
         current_job.set(None)
         return None
@@ -136,6 +157,7 @@ def guard_thread_pools(find_transaction: Callable[[], Submitter | None]) -> None
             if submitter is None or pool in independent_executors:
                 return submit(pool, function, *arguments, **options)
             if _has_own_context(function):
+                # The function runs in the context that the application chose, which can include the transaction.
                 future = submit(pool, function, *arguments, **options)
             else:
                 future = submit(pool, partial(PoolJob(submitter).run, function), *arguments, **options)
@@ -160,6 +182,7 @@ def guard_thread_pools(find_transaction: Callable[[], Submitter | None]) -> None
 
 def _has_own_context(function: object) -> bool:
     """Return True if `function` is a context's `run` method, as from `asyncio.to_thread`, or a partial of one."""
-    function = getattr(function, "__wrapped__", function)  # the check for side effects may have wrapped it
+    # `coordlib.testing.effects` also patches the pool, and may have put a wrapper around the function.
+    function = getattr(function, "__wrapped__", function)
     method = function.func if isinstance(function, partial) else function
     return isinstance(getattr(method, "__self__", None), Context)

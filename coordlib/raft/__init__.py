@@ -1,6 +1,9 @@
 """
 An implementation of Raft without I/O, in which each member of a group is a plain object. This docstring is its manual.
 
+Raft makes the members agree on one log of commands. In coordlib, the caller of this package is
+`node.disk_log.replicated_log`. Time is measured in *ticks*, which are milliseconds in production.
+
 Start with `rawnode.RawNode`, which is the only interface that callers use. Each module owns its part of the state:
 
 ============  ============================================================================  ====================
@@ -16,7 +19,8 @@ module        does                                                              
 `reads`       queues reads that wait for a quorum, and holds the leader's lease             `ReadQueue`
 ============  ============================================================================  ====================
 
-The caller owns the clock, the randomness, the disk, the network and the replicated state machine. It runs this loop::
+The caller owns the clock, the randomness, the disk, the network and the replicated state machine. It passes
+input to the node, and collects the resulting work in batches, each of which is called a *Ready*. It runs this loop::
 
     node = RawNode(config, hard_state=..., snapshot=..., entries=..., random_ticks=..., now=clock())
     while True:
@@ -40,16 +44,19 @@ The caller MUST:
    outstanding, so that the disk can be written on a separate thread.
 2. Send the messages that `persisted` returns only after that call. Messages may be lost, duplicated or reordered in
    transit, but they must not be altered, and `step` must be given their true sender.
-3. Stop permanently if a write fails. No promise depends on that write yet.
+3. Stop permanently if a write fails. This is safe, because no vote or acknowledgement that depends on that write has
+   been sent.
 4. Restore the state machine to `snapshot` before applying `committed` from the same or a later Ready.
-5. Step all waiting messages before calling `tick`, and read the clock only after that.
-6. Answer a read in `reads` only once the state machine has applied its read index. Reads in `failed_reads` were not
-   performed.
+5. Step all waiting messages before calling `tick`, and read the clock only after that. The node assumes that
+   each message arrived no later than the time given to the next `tick`.
+6. Answer a read in `reads` only once the state machine has applied the log up to the index that comes with the read.
+   Reads in `failed_reads` were not performed.
 7. Call `report_snapshot` when each transfer requested by `snapshots_wanted` has finished or failed. Step an
    InstallSnapshot only once its file is complete and durable on this node.
 8. Provide `random_ticks` from a source that differs between members.
 9. Call `report_reachable` when a follower has restarted, and step no messages from its previous run after that. The
-   follower may have lost entries that it had acknowledged, and commits nothing until it has been probed.
+   follower may have lost entries that it had acknowledged, so it commits nothing until the leader has compared
+   their logs again, which this call prompts the leader to do.
 
 docs/internals/divergence.md explains where this implementation differs from the paper, and why that is safe.
 

@@ -1,7 +1,7 @@
 """
 The settings of a Raft node: ticks, sizes and counts.
 
-The caller defines the length of a tick (1 ms in production).
+A *tick* is the unit of time. The caller defines its length, which is 1 ms in production.
 """
 
 from __future__ import annotations
@@ -23,23 +23,40 @@ class RaftConfig:
     """
 
     node_id: str
+
+    # Heartbeats and elections. A follower that has no contact with a leader campaigns after a random time between
+    # `election_ticks_min` and `election_ticks_max`.
     heartbeat_ticks: int = 50
     idle_heartbeat_ticks: int = 0  # a longer interval for when the leader is idle; 0 disables it
     election_ticks_min: int = 300
     election_ticks_max: int = 600
-    patience_ticks_max: int = 5000  # stalls lengthen no timeout beyond this (see `patience`)
-    stall_memory_ticks: int = 10_000  # how long a stall lengthens them
+
+    # Slow disks. A *stall* is a period in which a member sends nothing, usually because it is waiting for its disk.
+    # After a stall, timeouts are lengthened, so that a slow member is not mistaken for a dead one (see `patience`).
+    patience_ticks_max: int = 5000  # the longest that a timeout can become because of stalls
+    stall_memory_ticks: int = 10_000  # how long after a stall the timeouts stay lengthened
+
+    # Limits on what the leader sends to one follower.
     append_size_bytes_max: int = 1 << 20  # per AppendEntries; a larger entry is sent on its own
-    append_entries_max: int = 1024
+    append_entries_max: int = 1024  # per AppendEntries
     probe_size_bytes_max: int = 1 << 16  # per AppendEntries to a follower whose log is not known yet
-    inflight_messages_max: int = 64
-    inflight_size_bytes_max: int = 8 << 20
+    inflight_messages_max: int = 64  # the number of AppendEntries that may be unanswered
+    inflight_size_bytes_max: int = 8 << 20  # the total size of the entries in those messages
+
+    # Limits on pending work.
     uncommitted_size_bytes_max: int = 32 << 20  # proposals beyond this raise Overloaded
-    committed_entries_max: int = 4096  # per Ready, so that a long log does not stall the caller
+    committed_entries_max: int = 4096  # per call of `RawNode.ready`, so that applying them does not block the caller
     reads_pending_max: int = 100_000  # reads beyond this raise Overloaded
-    spare_batch_ticks: int = 0  # how long to batch entries for a spare follower (see `leader`); 0 disables it
+
+    # Batching. A follower is *spare* while the other members form a quorum without it. The leader saves messages by
+    # sending it entries in batches. If commits stop, the spare follower may be needed after all, so the leader
+    # *hedges*: it sends the batch early (see `leader`).
+    spare_batch_ticks: int = 0  # how long to collect entries for one batch; 0 disables batching
     spare_batch_entries: int = 512  # a batch is sent early when it reaches this size
-    hedge_ticks: int = 4  # it is also sent when the commit index has been stuck for this long
+    hedge_ticks: int = 4  # how long the commit index may stand still before the leader hedges
+
+    # Reads. A *lease* is a period in which no other leader can be elected, so the leader can answer reads without
+    # asking a quorum (see `reads`).
     reads_by_lease: bool = False
     drift_percent: int = 1  # how much the clock rates of two members may differ; only used for leases
 
@@ -80,9 +97,9 @@ class RaftConfig:
         """
         The duration of the leader's read lease, in ticks of its own clock.
 
-        The lease relies on a quorum's promise not to vote for another candidate. It lasts half of the time that clock
-        drift alone would allow. The other half covers pauses that no clock reveals, such as a virtual machine that is
-        briefly suspended by its host. Two ticks are subtracted because each side may read its clock up to one tick
-        late. Heartbeats are frequent enough to keep renewing the lease.
+        The lease relies on a quorum's promise not to vote for another candidate for `election_ticks_min`. The lease
+        lasts half of the time that clock drift alone would allow. The other half covers pauses that no clock reveals,
+        such as a virtual machine that is briefly suspended by its host. Two ticks are subtracted because each side may
+        read its clock up to one tick late. Heartbeats are frequent enough to keep renewing the lease.
         """
         return max(0, self.election_ticks_min * (100 - self.drift_percent) // 200 - 2)

@@ -1,19 +1,24 @@
 """
 The election state of a node: when it campaigns, which votes it has received, and when it must not vote for others.
 
-After receiving a message from a leader, a node is *silent*: it votes for no other candidate until `election_ticks_min`
-have passed (Thesis §4.2.3, §6.4.1). This stops a node that was partitioned from deposing a working leader, and leases
-depend on it. There are three exceptions:
+`RawNode` owns one `ElectionState`, and consults it whenever it ticks or is asked for a vote.
 
-- a campaign caused by a leadership transfer, because the leader requested it and gave up its lease;
-- a request from that same leader, which must have stepped down (hashicorp #605);
+After receiving a message from a leader, a node is *silent*: it votes for no other candidate until `election_ticks_min`
+have passed (Thesis §4.2.3, §6.4.1). This stops a node that was partitioned from deposing a working leader. It also gives
+the leader its *lease*, a period in which it can answer reads on its own because no other leader can be elected. A
+silent node still considers these requests:
+
+- a request caused by a leadership transfer, because the leader asked for that election and gave up its lease;
+- a request from the leader itself, which must have stepped down if it is campaigning (hashicorp #605);
 - a request from the candidate that already has this node's vote.
 
-A node is also silent when it starts, because it may have made this promise before it crashed.
+A node is also silent when it starts, because it may have received a message from a leader just before it crashed.
 
-`RawNode.step` is not given the time, so a message is only known to have arrived between two ticks. A *promise* (the
-silence, or the node's own election timeout) is therefore counted from the next tick, and a *claim* (the lease) from the
-previous one. Both err on the safe side, however long the process was paused.
+`RawNode.step` is not given the time, so a message is only known to have arrived between two ticks. The silence and
+the election timeout must not end too early, so they are counted from the tick after the message. Until that tick, the
+flags `is_leader_heard` and `is_timer_due` record that they have yet to be started. The lease must not end too late, so
+the leader counts it from the tick before it sent its message. Both choices are safe, however long the process was
+paused.
 
 Terms, the votes that this node has cast, and the log do not belong in this module.
 """
@@ -28,7 +33,7 @@ from coordlib.raft.messages import RequestVote
 __all__ = ["ElectionState"]
 
 DEFERRED_MAX = 64
-"""The maximum number of vote requests that wait for the next tick. It exceeds the voters of any configuration."""
+"""The maximum number of vote requests that wait for the next tick. No configuration has this many voters."""
 
 
 class ElectionState:
@@ -36,18 +41,22 @@ class ElectionState:
     A node's election timers and the votes that it has received.
 
     While the node is the leader, only `silent_until` is relevant.
+
+    Args:
+        random_ticks: A function that returns a random integer between its two arguments, inclusive.
+        is_alone: True if this node is the only voter.
     """
 
     def __init__(self, config: RaftConfig, random_ticks: Callable[[int, int], int], now: int, is_alone: bool) -> None:
         self._random_ticks = random_ticks
         self._silence_ticks = config.election_ticks_min
         self._timeout_max = config.election_ticks_max
-        self._timeout = config.election_ticks_min
-        self.votes: dict[str, bool] = {}  # the replies in the current campaign
+        self._timeout = config.election_ticks_min  # the current election timeout; `restart` picks a random one
+        self.votes: dict[str, bool] = {}  # whether each voter that has replied in this campaign granted its vote
         self.deadline = now  # when to campaign, unless a leader makes contact first
         self.waiting_since = now  # when the timer was last started
-        self.is_timer_due = False  # the next tick restarts the timeout
-        self.is_leader_heard = False  # since the last tick
+        self.is_timer_due = False  # the next tick must call `start_timer`
+        self.is_leader_heard = False  # a leader has made contact, so the next tick must call `begin_silence`
         self._heard_from = ""  # the last leader that this node received a message from
         self.silent_until = now  # when this node may vote for other candidates again
         if not is_alone:  # the only voter has no reason to wait
@@ -70,7 +79,12 @@ class ElectionState:
         self.deadline = now + self._timeout
 
     def keep_waiting(self, now: int) -> None:
-        """Wait for one more random timeout, so that members whose patience ends together do not campaign together."""
+        """
+        Postpone the campaign by one more election timeout, because a slow disk can explain the wait.
+
+        The timeout differs between members, so members that are delayed by the same stall do not campaign together and
+        split the vote. Unlike `start_timer`, this keeps `waiting_since`, so the total wait can still be measured.
+        """
         self.deadline = now + self._timeout
 
     def record_leader_contact(self, leader: str) -> None:

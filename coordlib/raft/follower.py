@@ -4,6 +4,10 @@ The follower's side of replication, which accepts entries from the leader and ac
 `RawNode` has already checked that each message comes from the leader of the current term. A reply is sent only after
 the entries that it acknowledges are durable. Committed entries are never truncated.
 
+Two numbers pass through this module. A message's `round` numbers the leader's broadcasts of heartbeats. Each reply
+echoes it, so that the leader can tell how recently this node still followed it (see `reads`). A rejection's *hint* is
+the last index at which the two logs may still match, and tells the leader where to try next.
+
 Votes, timers and the choice of a leader do not belong in this module.
 """
 
@@ -39,8 +43,10 @@ class FollowerState:
         self._log = log
         self._counters = counters
         self._after_write = after_write
-        self.wants_commits = False  # see `AppendReply`
-        # Since this node started, the leader of `_verified_term` has confirmed that the logs match up to this index.
+        # True if the leader should report each commit immediately, instead of with its next entries or heartbeat.
+        self.wants_commits = False
+        # This node's log is *verified* up to `_verified_index`: messages that it has received from the leader of
+        # `_verified_term` since it started show that their logs match that far. See `handle_heartbeat` for the purpose.
         self._verified_index = 0
         self._verified_term = 0
 
@@ -73,7 +79,7 @@ class FollowerState:
         # entries below the commit index.
         if prev_index >= log.commit_index and log.term_at(prev_index) != prev_term:
             self._reject(leader, message)
-        elif log.merge(entries):
+        elif log.merge(entries):  # if an entry contradicts a committed one, the message is dropped without a reply
             # Find the last position at which the two logs are now known to match.
             if entries:
                 index = entries[-1].index
@@ -114,6 +120,10 @@ class FollowerState:
 
         Later entries are not acknowledged, because they may differ from the leader's (CCF #6016). The exception is
         committed entries, which are always known to match.
+
+        Args:
+            term, round_number, prev_index: The values from the leader's message, which the reply echoes.
+            index, index_term: The index and the term of the last entry that is known to match.
         """
         log = self._log
         after_write = self._after_write
@@ -121,13 +131,14 @@ class FollowerState:
             index = log.commit_index
             index_term = log.term_at(log.commit_index)
         if term == self._verified_term:
-            # The message may have truncated the log.
+            # Keep what was verified earlier, except for any entries that this message has truncated.
             self._verified_index = max(min(self._verified_index, log.last_index), index)
         else:
             self._verified_term = term
             self._verified_index = index
         if after_write:
-            # If the newest unsent message is a similar acknowledgement, this one replaces it.
+            # If the newest unsent message acknowledges no more than this reply does, to the same leader in the same
+            # term, it is redundant. Replace it, and keep the newer of the two rounds.
             receiver, queued = after_write[-1]
             if (
                 receiver == leader
@@ -144,8 +155,9 @@ class FollowerState:
     def handle_heartbeat(self, leader: str, message: Heartbeat) -> None:
         """Advance the commit index as far as the heartbeat allows, and reply if the leader wants an answer."""
         log = self._log
-        # The leader relies on the entries that this node has acknowledged, but the disk may since have lost them and
-        # hold older entries in their place. Therefore, commit only verified entries.
+        # A heartbeat does not prove that the logs match. The leader limits `message.commit` to what this node has
+        # acknowledged, but that may have been before a restart. If the disk has since lost those entries and holds
+        # older ones in their place, committing them would be wrong. Therefore, commit only verified entries.
         if message.term == self._verified_term:
             log.commit_to(min(message.commit, self._verified_index))
         if message.commit > log.last_index:
@@ -169,4 +181,5 @@ class FollowerState:
         else:
             self._counters["snapshots_installed"] += 1
             log.restore(meta)
+        # A snapshot belongs to no round of heartbeats, so the reply echoes round 0, which confirms nothing.
         self._acknowledge(leader, message.term, 0, meta.index, meta.index, meta.term)

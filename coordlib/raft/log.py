@@ -1,6 +1,10 @@
 """
 The in-memory log, which tracks how far its entries have been written to disk, committed and applied.
 
+The log performs no I/O. `RawNode` hands new entries to its caller to be written, and committed entries to be applied.
+Old entries are *compacted*, which means that they are discarded because a snapshot of the state machine covers them.
+Some entries hold a *configuration*, which is the list of the group's members, and the log tracks those as well.
+
 ::
 
     0 ......... start_index | entries ... stable_index ... writing_index ... last_index
@@ -87,11 +91,13 @@ class RaftLog:
         if entries:
             first = entries[0].index
             invariant(first <= snapshot.index + 1, "log begins at %d, snapshot is at %d", first, snapshot.index)
-            offset = snapshot.index - first
+            offset = snapshot.index - first  # where in `entries` the last entry that the snapshot covers would be
             if offset < 0:  # the entries begin immediately after the snapshot
                 kept = list(entries)
             elif offset < len(entries) and entries[offset].term == snapshot.term:
-                # The term before the first entry is not known, so that entry becomes the starting point.
+                # The entries overlap the snapshot and agree with it. `start_term` must be the term just before the
+                # first kept entry, and the term before `entries[0]` is unknown. So `entries[0]` only supplies that
+                # starting position, and is not kept.
                 self.start_index = first
                 self.start_term = entries[0].term
                 kept = list(entries[1:])
@@ -107,11 +113,12 @@ class RaftLog:
         self.writing_index = index
         self.stable_index = index
         self.last_term = term
-        # The number of truncations of entries that had already been handed to the disk. See `stable_to`.
+        # How many times entries that had already been handed to the disk were discarded, by a truncation or for a
+        # leader's snapshot. `stable_to` uses this count to recognise a write that has been superseded.
         self.rewrites = 0
         self.commit_index = snapshot.index
         self.applying_index = snapshot.index
-        self.restored: SnapshotMeta | None = None  # a snapshot that the next Ready must pass to the caller
+        self.restored: SnapshotMeta | None = None  # a leader's snapshot that has yet to be handed to the caller
         # The snapshot's configuration, followed by those of the later entries in log order.
         self._configurations = [_LoggedConfiguration(snapshot.index, snapshot.configuration)]
         # The newest configuration in the log, which takes effect as soon as it is appended (Thesis §4.1).
@@ -142,11 +149,11 @@ class RaftLog:
         return in_force
 
     def term_at(self, index: int) -> int:
-        """Return the term of the entry at `index`, or -1 if that entry has been compacted or does not exist yet."""
+        """Return the term of the entry at `index`, or -1 if `index` is below `start_index` or above `last_index`."""
         if index == self.last_index:
             return self.last_term
         offset = index - self.start_index - 1
-        if offset < 0:
+        if offset < 0:  # the entry has been compacted, and only the term at `start_index` is still known
             return self.start_term if offset == -1 else -1
         if index > self.last_index:
             return -1
@@ -283,9 +290,10 @@ class RaftLog:
 
         Args:
             rewrites: The value of `self.rewrites` when the entry was handed to the disk. If the log has been truncated
-                since, this acknowledgement is ignored even if the log contains the same (term, index) again, because
-                the disk may still write the replaced entries in between (the ABA race). The write that follows the
-                truncation will be acknowledged separately, and covers everything before it.
+                since, the call is ignored, even if the log contains the same (term, index) again. For example, entry A
+                may be replaced by B, and B by A again, while all three writes are queued. A is not safe after the first
+                write, because the second will overwrite it. The write that follows the truncation is reported
+                separately, and covers everything before it.
         """
         if rewrites == self.rewrites and entry.index > self.stable_index:
             if self._entries[entry.index - self.start_index - 1].term != entry.term:
@@ -293,7 +301,11 @@ class RaftLog:
             self.stable_index = entry.index
 
     def compact(self, meta: SnapshotMeta, start_index: int) -> None:
-        """Record a newer snapshot of the state machine, and discard the durable entries up to `start_index`."""
+        """
+        Record a newer snapshot of the state machine, and discard the entries up to `start_index`.
+
+        Entries that the snapshot does not cover, or that are not durable yet, are always kept.
+        """
         start_index = min(start_index, meta.index, self.stable_index)
         self.snapshot = meta
         if start_index > self.start_index:

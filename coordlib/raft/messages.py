@@ -4,6 +4,14 @@ The messages that Raft nodes exchange, and the entries of the log. This module c
 The messages are NamedTuples, which are immutable, cheap to create, compared by value, and directly encodable as CBOR
 arrays. A message does not include its sender, because the receiver gets that from the authenticated connection.
 
+Most fields are those of the Raft paper's Figure 2. Two terms come from the extensions:
+
+* A *pre-vote* is a trial election, which changes no node's term or vote. A node holds one before it campaigns, so that
+  it does not disrupt the group with an election that it cannot win.
+* A *round* numbers the leader's broadcasts of heartbeats. The leader's messages carry its newest round, and replies
+  echo it. Once a quorum has echoed a round, the leader knows that it still led when that round began, and can answer
+  the reads that it received before then.
+
 The order and meaning of the fields are part of the wire format. See docs/internals/formats.md.
 """
 
@@ -41,7 +49,7 @@ class Entry(NamedTuple):
 
     term: int
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not used
-    kind: int
+    kind: int  # an `EntryKind`
     data: bytes
 
 
@@ -56,7 +64,8 @@ class Configuration(NamedTuple):
     """
     The membership of a Raft group, as sorted tuples of unique names.
 
-    `outgoing` holds the old voters during joint consensus (Thesis §4.3), and is empty otherwise.
+    `learners` receive the log, but do not count towards a quorum. `outgoing` holds the old voters while the voters are
+    being changed (joint consensus, Thesis §4.3), and is empty otherwise.
     """
 
     voters: tuple[str, ...]
@@ -73,6 +82,8 @@ class SnapshotMeta(NamedTuple):
 
 
 class RequestVote(NamedTuple):
+    """A request for a vote or a pre-vote, with the index and term of the last entry in the candidate's log."""
+
     term: int  # for a pre-vote, the term in which the sender would campaign
     last_index: int
     last_term: int
@@ -81,37 +92,51 @@ class RequestVote(NamedTuple):
 
 
 class VoteReply(NamedTuple):
-    term: int  # granted pre-vote: the requested term; otherwise the voter's term
+    term: int  # the voter's term, except that a granted pre-vote carries the requested term
     request_term: int  # the term of the request, used to recognise a late reply
     is_granted: bool
     is_pre_vote: bool
 
 
 class AppendEntries(NamedTuple):
+    """Entries from the leader, which a follower accepts only if its log has `prev_term` at `prev_index`."""
+
     term: int
     prev_index: int
     prev_term: int
     commit: int  # the leader's commit index
-    round: int  # newest read-confirmation round at sending; echoed in the reply
-    entries: tuple[Entry, ...]  # consecutive from prev_index + 1; may be empty (a probe)
+    round: int  # the leader's newest round
+    entries: tuple[Entry, ...]  # consecutive from prev_index + 1; may be empty, to test only whether the logs match
 
 
 class AppendReply(NamedTuple):
+    """
+    A follower's reply to AppendEntries or InstallSnapshot.
+
+    Attributes:
+        prev_index: A copy from the request, by which the leader recognises an outdated rejection.
+        match_index: On success, the index up to which the follower's durable log matches the leader's. In a rejection,
+            the last index at which the two logs may still match, so that the leader knows where to try next.
+        match_term: The term of the follower's entry at `match_index`.
+        last_index: The follower's last durable index.
+        wants_commits: True if the follower's clients are waiting for commits. The leader then reports each commit
+            immediately, instead of with its next entries or heartbeat.
+    """
+
     term: int
     round: int
     is_success: bool
-    prev_index: int  # copied from the request, to recognise a stale rejection
-    match_index: int  # success: prev_index + len(entries), durable; rejection: hint, see `FollowerState`
-    match_term: int  # success: term of match_index; rejection: the follower's term at the hint
-    last_index: int  # the follower's last durable index
-    # The follower wants commits reported immediately, because its clients are waiting.
+    prev_index: int
+    match_index: int
+    match_term: int
+    last_index: int
     wants_commits: bool = False
 
 
 class Heartbeat(NamedTuple):
     term: int
     commit: int  # min(leader's commit index, last entry that the follower has acknowledged)
-    round: int  # read-confirmation round
+    round: int  # the leader's newest round
     wants_answer: bool = True  # False if the message only reports the commit index
 
 

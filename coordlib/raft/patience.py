@@ -3,12 +3,17 @@ The adaptive part of a node's timeouts, which keeps a group together while its d
 
 A member sends nothing while it waits for its disk, or works on a very large request. If a quorum *stalls* like that for
 longer than an election timeout, fixed timeouts depose every leader, and end every election before its votes are
-durable. A node therefore waits for at least a few of the stalls that it has recently seen. In a healthy group, that is
-less than the configured timeouts.
+durable. Each node therefore remembers recent stalls, and waits for at least a small multiple of the longest one. This
+minimum wait is its *patience*. In a healthy group, it is shorter than the configured timeouts, and has no effect.
 
-Invariant: patience only postpones campaigning, granting a pre-vote, stepping down and abandoning a transfer. It changes
-neither the promise not to vote (see `election`) nor the lease that relies on it. Reads therefore stay safe, even though
-each member has different timeouts.
+`RawNode` records the stalls: its own, and those that other members report. Before `RawNode` or `LeaderState` acts on
+a timeout, it asks the `for_*` method that matches what it is waiting for. The multiples are counted in *syncs*, which
+are calls of fsync, on the assumption that each sync may take as long as the longest stall.
+
+Invariant: patience only postpones campaigning, granting a pre-vote (the trial vote that precedes an election), stepping
+down and abandoning a transfer of leadership. It changes neither the time for which a follower promises not to vote for
+another candidate (see `election`) nor the leader's read lease, which relies on that promise. Reads therefore stay safe,
+even though each member has different timeouts.
 """
 
 from __future__ import annotations
@@ -47,13 +52,19 @@ class Patience:
 
     def __init__(self, config: RaftConfig) -> None:
         self._config = config
-        # By member, oldest first. Each stall is shorter than the one before it, which bounds their number.
+        # The stalls of each member, oldest first. Only the longest recent stall matters, so a stall is dropped once a
+        # later one is at least as long. Each list is therefore strictly decreasing in length, which bounds its size.
         self._stalls: defaultdict[str, list[_Stall]] = defaultdict(list)
         self._disconnected: set[str] = set()
-        self._quick_writes = 0  # since this node's last stall
+        self._quick_writes = 0  # the number of quick writes since this node's last stall
 
     def judge_write(self, ticks: int) -> bool:
-        """Return True if one of this node's writes was long enough to be a stall. Otherwise, count it as quick."""
+        """
+        Return True if a write by this node that took `ticks` counts as a stall.
+
+        It does if `SYNCS_IN_A_ROW` such writes would outlast an election timeout. Any other write counts as quick, and
+        after enough quick writes this node's own stalls are forgotten.
+        """
         config = self._config
         if SYNCS_IN_A_ROW * ticks > config.election_ticks_min:
             return True
@@ -63,7 +74,7 @@ class Patience:
         return False
 
     def record_stall(self, member: str, ticks: int, now: int) -> None:
-        """Remember a stall of `member`. It replaces the earlier ones that were no longer than it."""
+        """Remember a stall of `member`. It replaces any earlier stall of the same or a shorter duration."""
         if member == self._config.node_id:
             self._quick_writes = 0
         ticks = min(ticks, self._config.patience_ticks_max)
@@ -76,6 +87,7 @@ class Patience:
         self._disconnected.discard(member)
 
     def disconnected(self, member: str) -> None:
+        """Record that the connection to `member` has closed, so that a slow disk no longer explains its silence."""
         self._disconnected.add(member)
         self._stalls.pop(member, None)
 
@@ -92,8 +104,9 @@ class Patience:
         """
         Return how long after a message from `leader` a follower refuses pre-votes.
 
-        A candidate that needs a slow member's vote falls behind a leader that is still writing. It would depose that
-        leader and then lose the election.
+        A follower with a slow disk assumes that the leader may be slow too, and is still writing. Such a leader keeps
+        adding entries while a candidate waits for the slow follower's vote. The candidate would depose the leader, and
+        then lose the election because its log has fallen behind.
         """
         return self._time_for_leader(SYNCS_PER_ROUND, leader, now)
 

@@ -1,11 +1,21 @@
 """
 The leader's record of each member's log, and of how far a quorum of the members has got.
 
-Messages and the leader's own log do not belong in this module.
+`LeaderState` uses it to decide what to send to each follower, and what is committed. Messages and the leader's own log
+do not belong in this module.
+
+Each follower is in one of three states:
+
+* PROBE: the leader does not know where the follower's log stops matching its own. It sends one AppendEntries, called a
+  *probe*, and waits for a reply to it or to a heartbeat before it sends another.
+* REPLICATE: the logs match, so the leader sends entries without waiting for replies. The unanswered messages are *in
+  flight*, and form the *window*, whose size is limited in both messages and bytes.
+* SNAPSHOT: the leader's log no longer has the entries that the follower needs, so the leader waits for a snapshot to
+  be transferred.
 
 ::
 
-                   rejected, unreachable, window lost
+                   rejected, unreachable, message lost
         +--------------------------------------------------+
         v                                                  |
       PROBE -- success --------------------------------> REPLICATE
@@ -13,10 +23,6 @@ Messages and the leader's own log do not belong in this module.
         |  | transfer failed, or ended                     | success at or above the log's start
         v  |                                               |
       SNAPSHOT --------------------------------------------+
-
-In PROBE, the leader sends one message and then waits for its reply or for a heartbeat reply. In REPLICATE, it sends
-optimistically, up to a window of unanswered messages and bytes. In SNAPSHOT, the log no longer has the entries that the
-follower needs, so the leader waits for a snapshot to be transferred.
 """
 
 from __future__ import annotations
@@ -43,9 +49,9 @@ class ProgressState(IntEnum):
 class Inflight(NamedTuple):
     """A record of an AppendEntries message that has not been answered yet."""
 
-    last_index: int
+    last_index: int  # the index of the last entry in the message
     size_bytes: int
-    round: int
+    round: int  # the leader's newest round of heartbeats when it sent the message
     sent_at: int
 
 
@@ -67,23 +73,31 @@ class Progress:
 
     def __init__(self, node_id: str, next_index: int, now: int) -> None:
         self.node_id = node_id
+        self.is_voter = False
+
+        # The member's log, and the entries on their way to it.
         self.match = 0
         self.next = next_index  # the next entry to send. Invariant: next > match
         self.state = ProgressState.PROBE
-        self.is_paused = False  # PROBE only: a message is in flight
-        self.inflight: deque[Inflight] = deque()  # REPLICATE only: oldest first
+        self.is_paused = False  # PROBE only: no probe is sent until the member answers a probe or a heartbeat
+        self.inflight: deque[Inflight] = deque()  # REPLICATE only: the window, oldest first
         self.inflight_bytes = 0
         self.pending_snapshot = 0  # SNAPSHOT only: index of the snapshot that is being sent
-        self.round_echoed = 0  # the newest round of heartbeats that it has answered (see `reads`)
+        # True if the others had already committed the last entry that the member acknowledged. Commits do not depend on
+        # such a member, so the leader may send it entries in batches.
+        self.is_spare = False
+
+        # Contact with the member.
+        self.round_echoed = 0  # the number of the newest broadcast of heartbeats that it has answered
         self.heard_at = now  # the first tick after its last reply
-        self.is_heard = False  # it has replied since the last tick
+        self.is_heard = False  # it has replied since the last tick, so `heard_at` is out of date
         self.sent_at = now  # when it was last sent a message that it must answer
-        self.commit_sent = 0  # the highest commit index that it has been sent
-        self.wants_commits = False  # see `AppendReply`
-        self.is_spare = False  # its last acknowledged entry had already been committed by the others
         self.is_heartbeat_due = False
-        self.is_notice_due = False  # the follower must be sent the commit index
-        self.is_voter = False
+
+        # What the member knows about commits.
+        self.commit_sent = 0  # the highest commit index that it has been sent
+        self.wants_commits = False  # it has asked to be told about each commit immediately
+        self.is_notice_due = False  # it must be sent the commit index, even if there is nothing else to send
 
     def become_probe(self) -> None:
         """Switch to sending one message at a time, starting after the last entry that is known to match."""
@@ -141,8 +155,8 @@ class ProgressTracker:
         self.by_name: dict[str, Progress] = {}
         self.peers: list[Progress] = []  # all but the leader
         self._voters: list[Progress] = []
-        self._outgoing: list[Progress] = []
-        self._heard: list[Progress] = []  # since the last tick
+        self._outgoing: list[Progress] = []  # the old voters during a change of voters (joint consensus)
+        self._heard: list[Progress] = []  # the members that have replied since the last tick
 
     def configure(self, node_id: str, configuration: Configuration, last_index: int, now: int) -> None:
         """Switch to a new configuration, keeping the progress of only those members that are still in it."""
@@ -150,9 +164,10 @@ class ProgressTracker:
         for name in members(configuration):
             progress = known.get(name)
             if progress is None:
-                # The first message carries the last entry: the leader's no-op or the change that adds this member.
+                # Start probing with the last entry of the log. That is either the empty entry with which the leader
+                # began its term, or the configuration that adds this member.
                 progress = Progress(name, last_index, now)
-                self.note_answer(progress)
+                self.note_answer(progress)  # so that the member's time to reply counts from the next tick
             progress.is_voter = is_voter(configuration, name)
             self.by_name[name] = progress
         # A leader that is being removed still has a progress record, but no vote (Thesis §4.2.2).
@@ -181,6 +196,7 @@ class ProgressTracker:
             self._heard.append(progress)
 
     def tick(self, now: int) -> None:
+        """Set `heard_at` to `now` for the members that have replied since the previous tick."""
         for progress in self._heard:
             progress.is_heard = False
             progress.heard_at = now

@@ -1,7 +1,10 @@
 """
 Quorum arithmetic, as pure functions of a `Configuration`. This module is independent of roles, logs and messages.
 
-In joint consensus (Thesis §4.3), `voters` and `outgoing` must both agree. Each is counted separately, never as a union.
+A *quorum* is normally a majority of the configuration's `voters`. Its `learners` receive the log, but do not count.
+While the voters are being changed, the group is in *joint consensus* (Thesis §4.3), and `outgoing` holds the old
+voters. A quorum then needs a majority of the new voters and, counted separately, a majority of the old ones.
+
 A configuration without voters has no quorum, so nothing commits and no candidate wins.
 """
 
@@ -18,7 +21,7 @@ __all__ = ["VoteResult", "is_alone", "is_voter", "members", "value_reached", "vo
 class VoteResult(Enum):
     PENDING = "pending"
     WON = "won"
-    LOST = "lost"  # no further answer can change it
+    LOST = "lost"  # so many voters have refused that the remaining ones cannot form a quorum
 
 
 def value_reached(values: Sequence[int]) -> int:
@@ -54,7 +57,7 @@ def vote_result(configuration: Configuration, votes: Mapping[str, bool]) -> Vote
     outgoing = _majority_result(configuration.outgoing, votes)
     if outgoing is VoteResult.LOST:
         return outgoing
-    if result is outgoing:
+    if result is outgoing:  # both majorities are won, or both are pending
         return result
     return VoteResult.PENDING
 

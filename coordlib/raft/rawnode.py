@@ -12,6 +12,22 @@ The state machine of one Raft member: its roles, its votes, and the interface th
 
 `RawNode` holds the term, vote, role and leader. It decides which nodes may vote and lead, and the order in which writes
 and messages are released. Each of the other modules owns its own state, as described in the package's docstring.
+That docstring also shows the loop in which a caller drives a `RawNode`.
+
+The module uses these terms in addition to those of the Raft paper:
+
+* A *tick* is the unit of time. The node only learns the time when the caller passes it to `tick`.
+* A *pre-vote* is a trial election that changes no term or vote. A node campaigns only after it has won a pre-vote.
+* A node is *silent* for `election_ticks_min` after it starts or receives a message from a leader, which means that it
+  refuses to vote for other candidates. This gives the leader a *lease*, during which it can confirm reads on its own.
+* A *stall* is a period in which a member sends nothing, usually because it is waiting for its disk. After recent
+  stalls, a node is *patient*: it waits for longer than its usual timeouts. A leader may also *pause* after its own
+  stall, and delay its new entries briefly so that waiting reads can finish.
+* A node is *barred* from voting and campaigning if its disk has lost entries that it had acknowledged, until it has
+  caught up. Otherwise, it could help to elect a leader that lacks a committed entry.
+
+`RawNode` begins with the methods that the caller uses for input and output. The private methods that follow deal with
+roles, campaigns, votes for others, messages from a leader and replies to a leader. The read-only views come last.
 """
 
 from __future__ import annotations
@@ -69,6 +85,8 @@ class Ready:
 
     Attributes:
         hard_state, entries, snapshot: What must be written. A `snapshot` also replaces the log and the state machine.
+        term, leader, role: The node's state when this Ready was made. `leader` is empty if no leader is known.
+        messages: The messages to send, as (receiver, message).
         committed: The entries to apply, in order.
         reads: The confirmed reads, as (context, the index that must be applied before answering).
         failed_reads: The contexts of the reads that can no longer be confirmed.
@@ -79,7 +97,7 @@ class Ready:
         self.term = term
         self.leader = leader
         self.role = role
-        self.is_leadership_changed = is_leadership_changed  # since the last Ready
+        self.is_leadership_changed = is_leadership_changed  # the term, leader or role differs from the last Ready
         self.messages: list[tuple[str, RaftMessage]] = []
         self.hard_state: HardState | None = None
         self.entries: Sequence[Entry] = ()
@@ -88,8 +106,9 @@ class Ready:
         self.reads: Sequence[tuple[object, int]] = ()
         self.failed_reads: Sequence[object] = ()
         self.snapshots_wanted: Sequence[str] = ()
+        # The remaining attributes are for `RawNode`, which needs them while the write is outstanding.
         self._messages_after_write: Sequence[tuple[str, RaftMessage]] = ()
-        self._log_rewrites = 0  # see `RaftLog.stable_to`
+        self._log_rewrites = 0  # `RaftLog.rewrites` when this Ready was made, to detect a later truncation
         self._made_at = 0  # the tick at which `RawNode.ready` returned it
 
     @property
@@ -100,7 +119,9 @@ class Ready:
 
 class RawNode:
     """
-    One member of a Raft group. It is single-threaded, performs no I/O and reads no clock. Its attributes are read-only.
+    One member of a Raft group. It is single-threaded, performs no I/O and reads no clock.
+
+    The caller may read its public attributes, but may only set `is_namesake` and `wants_commits`.
 
     Args:
         config: The node's validated settings.
@@ -137,16 +158,17 @@ class RawNode:
         invariant(self.term >= log.last_term, "term %d, log has %d", self.term, log.last_term)
         self.role = Role.FOLLOWER
         self.is_leader = False
-        self.leader = ""
+        self.leader = ""  # empty if no leader is known
         self._election = ElectionState(config, random_ticks, now, is_alone(log.configuration, self.node_id))
         self._patience = Patience(config)
         self._reads = ReadQueue()
-        # Set by the caller if this node's name in the configuration refers to an earlier node with the same name.
+        # A member that replaces another one takes over its name. The caller sets this while the name in the
+        # configuration may still refer to the earlier member, and this node then does not campaign.
         self.is_namesake = False
 
         self._durable_state = hard_state  # the term and vote that are on disk
         self._written_state = hard_state  # the term and vote that are on disk or being written
-        self._outstanding: deque[Ready] = deque()  # not durable yet
+        self._outstanding: deque[Ready] = deque()  # the Readies that `persisted` has not received yet
         # Messages to send once all state changes so far are durable. The leader and follower states also add to it.
         self._after_write: list[tuple[str, RaftMessage]] = []
         self._as_follower = FollowerState(log, self.counters, self._after_write)
@@ -217,7 +239,8 @@ class RawNode:
         waited = self.now - self._election.waiting_since
         if self.leader:
             return waited < self._patience.for_leader(self.leader, self.now)
-        # This node has voted in the current term, but has no entry from a winner yet.
+        # An election may still be under way if this node has voted in the current term, but has no entry from a winner
+        # yet. A pre-candidate has already given up on that election.
         is_vote_pending = bool(self.vote) and self.log.last_term < self.term and self.role is not Role.PRE_CANDIDATE
         return is_vote_pending and waited < self._patience.for_election(self.now)
 
@@ -300,14 +323,15 @@ class RawNode:
 
     def compact(self, index: int, retain: int, hold_bytes_max: int = 0) -> None:
         """
-        Record that the state machine's snapshot at `index` is durable, and discard the log up to `index - retain`.
+        Record that the state machine's snapshot at `index` is durable, and discard the entries that it covers.
 
+        The last `retain` of those entries are kept, so that a follower that is slightly behind needs no snapshot.
         A snapshot that is not newer than the current one is ignored. The storage layer may delete entries below
         `log.start_index`.
 
-        While a snapshot is being sent to a follower, up to `hold_bytes_max` of the entries after it are also kept.
-        Without them, the follower would need another snapshot and might never catch up (openraft #1706). The limit
-        protects against a very slow follower.
+        While a snapshot is being sent to a follower, the entries after that snapshot are also kept, up to
+        `hold_bytes_max` bytes. Without them, the follower would need another snapshot and might never catch up
+        (openraft #1706). The limit protects against a very slow follower.
         """
         log = self.log
         if index <= log.snapshot.index:
@@ -362,7 +386,8 @@ class RawNode:
         if self._as_leader is not None:
             self._as_leader.pause_after(ticks, now)
         else:
-            # Followers that were writing the same entries would otherwise time out together, and split the vote.
+            # The stall may have used up this node's election timeout, and those of other followers that were writing
+            # the same entries. Start a new timeout, or they would all campaign now and split the vote.
             self._election.keep_waiting(now)
 
     def report_lost(self, follower: str, last_index: int) -> None:
@@ -382,13 +407,13 @@ class RawNode:
         """
         Start an election without waiting for the election timeout.
 
-        This does nothing if the node is already the leader, is not eligible to lead, or is still in the waiting period
-        that follows a restart or a message from a leader.
+        This does nothing if the node is already the leader, is not eligible to lead, or is still silent after a restart
+        or a message from a leader.
         """
         election = self._election
         if self.is_leader or not self._can_campaign() or election.is_leader_heard:
             return
-        # A node in term 0 has never answered a leader, so it has promised nothing.
+        # A node in term 0 has never answered a leader, so no lease can depend on its silence.
         if self.term == 0 or self.now >= election.silent_until:
             self._begin_campaign()
 
@@ -419,7 +444,8 @@ class RawNode:
     @wants_commits.setter
     def wants_commits(self, is_wanted: bool) -> None:
         if is_wanted and not self._as_follower.wants_commits and self.leader not in ("", self.node_id):
-            # The leader may be holding back entries and commits that this follower now needs.
+            # The leader may be holding back entries and commits that this follower now needs, so tell it immediately.
+            # Round 0 means that this reply answers no heartbeat.
             self._after_write.append((self.leader, HeartbeatReply(self.term, round=0, wants_commits=True)))
         self._as_follower.wants_commits = is_wanted
 
@@ -503,9 +529,8 @@ class RawNode:
             self._lift_bar()
         if not ready._messages_after_write:
             return []
-        # Drop messages from an earlier term. They are no longer needed, and the entries that they acknowledge may have
-        # been replaced since, even by a later message in the same round.
-        # Each item is a (receiver, message) pair.
+        # Each item is a (receiver, message) pair. Drop the messages from an earlier term. They are no longer needed,
+        # and a newer leader may have replaced the entries that they acknowledge, even before those were written.
         return [item for item in ready._messages_after_write if item[1].term >= self.term]
 
     # -- roles
@@ -573,8 +598,9 @@ class RawNode:
         log = self.log
         if is_voter(log.configuration, self.node_id):
             return True
-        # The log has removed this node, but until that is committed, it may be the only node whose log is long enough
-        # to lead (Thesis §4.2.2). In that case, it does not count its own vote.
+        # This node is not a voter in the newest configuration. If that configuration has removed it and is not
+        # committed yet, this node may be the only one whose log is long enough to lead. It may therefore still
+        # campaign, although its own vote does not count (Thesis §4.2.2).
         return log.configuration_index > log.commit_index and is_voter(log.previous_configuration, self.node_id)
 
     def _ask_for_votes(self, term: int, *, is_pre_vote: bool = False, is_transfer: bool = False) -> None:
@@ -600,7 +626,8 @@ class RawNode:
             self._tally()
 
     def _handle_vote_reply(self, sender: str, message: VoteReply) -> None:
-        # A granted pre-vote carries the requested term, which no node has yet.
+        # A higher term makes this node step down, except in a granted pre-vote. That reply only repeats the term that
+        # this node proposed.
         if message.term > self.term and not (message.is_pre_vote and message.is_granted):
             self._meet_later_term(sender, message.term)
             return
@@ -646,11 +673,13 @@ class RawNode:
 
     def _handle_request_vote(self, sender: str, message: RequestVote) -> None:
         """Answer a request for a vote, or defer it until the next tick if this node may still be silent."""
+        # A candidate campaigns in a new term, so its log can only have entries of earlier terms.
         if message.last_index < 0 or message.last_term < 0 or message.last_term >= message.term:
             self.counters["malformed"] += 1
             return
         is_repeated = self.vote == sender and message.term == self.term and not message.is_pre_vote
-        # A stale request is refused anyway, and `election` explains the other two exceptions.
+        # The silence is irrelevant to a request from an old term, which is refused anyway. It does not apply to a
+        # transfer, which the leader itself asked for, or to a candidate that already has this node's vote.
         ignores_silence = message.term < self.term or message.is_transfer or is_repeated
         if ignores_silence or not self._is_silent_towards(sender):
             self._answer_vote(sender, message)
@@ -698,7 +727,7 @@ class RawNode:
             return
         if not message.is_pre_vote:
             self.vote = sender
-            self._election.is_timer_due = True
+            self._election.is_timer_due = True  # give the candidate a full election timeout to win
         reply = VoteReply(message.term, message.term, is_granted=True, is_pre_vote=message.is_pre_vote)
         self._after_write.append((sender, reply))
 

@@ -1,12 +1,17 @@
 """
 Linearizable reads that need no log entry: the queue of reads waiting for a quorum, and the leader's lease.
 
+Before a leader answers a read, it must make sure that no other leader has replaced it. This *confirms* the read, and
+gives it a *read index*, which is a commit index that the state machine must reach before the read is answered. There
+are two ways to confirm a read. Either a quorum answers a new round of heartbeats, or the leader holds a *lease*, a
+period in which a quorum has promised not to elect another leader.
+
 A *round* is a number that increases with every broadcast of heartbeats, and members echo the newest round that they
 have seen. An echo of round r in the current term proves that the member still followed this leader after round r
-started. A round may therefore only confirm reads that were requested before it started (etcd #20418: retrying under the
-same number lets an old confirmation answer a new read).
+started. A round may therefore only confirm reads that were requested before it started. For the same reason, a round's
+number is never reused, or a late echo could confirm a newer read (etcd #20418).
 
-Quorums and messages do not belong in this module. The caller reports which round a quorum has echoed.
+Quorums and messages do not belong in this module. `LeaderState` reports which round a quorum has echoed.
 
 Source: Thesis §6.4 (ReadIndex), §6.4.1 (leases).
 """
@@ -22,12 +27,14 @@ class ReadQueue:
     """
     A queue that tracks each linearizable read until it is confirmed or fails.
 
-    Reads are identified by opaque contexts.
+    A read is identified by its *context*, which is any object that the caller chooses. It moves from one of the two
+    waiting lists to `rounds`, and then to `confirmed` or `failed`, from which `RawNode.ready` collects it. A read that
+    the lease confirms skips `rounds`.
     """
 
     def __init__(self) -> None:
-        self.waiting: list[object] = []  # no round has begun for them yet
-        self.waiting_for_quorum: list[object] = []  # the same, but a lease must not confirm them
+        self.waiting: list[object] = []  # the reads for which no round has begun yet
+        self.waiting_for_quorum: list[object] = []  # like `waiting`, but the lease must not confirm these reads
         self.is_round_due = False  # at least one of these two lists is not empty
         # The unconfirmed rounds, oldest first, as (round number, read index, contexts).
         self.rounds: deque[tuple[int, int, list[object]]] = deque()
@@ -94,12 +101,13 @@ class ReadLease:
     member's promise starts later, when it receives the heartbeat.
     """
 
-    ROUNDS_MAX = 4096  # unechoed rounds to keep; dropping the oldest only shortens the lease
+    # The number of rounds to remember. Beyond it, the oldest is dropped, which can only shorten the lease.
+    ROUNDS_MAX = 4096
 
     def __init__(self, ticks: int) -> None:
         self.ticks = ticks
-        # Set once another node has been asked to campaign. That message may arrive at any time in this term, and voters
-        # take part in such an election even if they have just heard from this leader.
+        # True once the leader has asked a successor to campaign, which ends the lease for the rest of the term. That
+        # request may arrive at any later time, and voters take part in such an election despite their promise.
         self.is_void = False
         # The recent rounds, oldest first, as (round number, tick at which it started).
         self._begun: deque[tuple[int, int]] = deque(maxlen=self.ROUNDS_MAX)

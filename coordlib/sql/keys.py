@@ -6,6 +6,10 @@ of `item`, then `SELECT * FROM item WHERE id IN (1, 2)` has one *lookup*, whose 
 
 This is not a parser. It collects the values that each column is compared with, and ignores whether AND or OR connects
 the comparisons. So it may find rows that the query does not return, which are then locked unnecessarily.
+
+`find_lookups` works in three steps. `split_queries` separates the statement from its subqueries, and returns each as a
+list of the lexer's tokens. For each query, `find_sources` then finds its *sources*, which are the tables that it names,
+and `_compared_values` finds the values that their columns are compared with.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ __all__ = [
 ]
 
 TableKeys = Mapping[str, Sequence[tuple[str, ...]]]
-"""The columns of each table's primary key, and then those of its other unique keys."""
+"""The unique keys of each table, primary key first. For example: `{"item": [("id",), ("shop_id", "code")]}`."""
 
 PLACEHOLDER: Final = re.compile(r"%\((?P<name>[\w.]+)\)s|(?<!\w)\$(?P<number>\d+)")
 """A parameter in a value of a `Lookup`."""
@@ -42,7 +46,7 @@ _BEFORE_TABLE: Final = frozenset({"from", "join", "straight_join", "update", "in
 _AFTER_TABLES: Final = frozenset({"select", "where", "set", "values", "group", "order", "window", "returning"})
 _NOT_ALIASES: Final = KEYWORDS | _AFTER_TABLES | {"inner", "left", "right", "full", "cross", "natural"}
 
-# These patterns match tokens that are separated by single spaces.
+# These patterns match the tokens of one query, joined by single spaces, as in ` where id in ( 1 , $2 ) `.
 _NAME: Final = r'(?:"[^"]*"|[^\W\d]\w*)'
 _COLUMN: Final = rf"{_NAME}(?:\.{_NAME})*"
 _CAST: Final = rf" :: {_COLUMN}(?: \( [\d ,]+ \))?(?: with(?:out)? time zone)?"
@@ -51,7 +55,9 @@ _VALUE: Final = rf"(?:\$\d+|%\([\w.]*\)s|\d+|true\b|false\b|{_PLAIN_STRING})(?:{
 _ROW: Final = rf"\( {_VALUE}(?: , {_VALUE})* \)"
 _ROWS: Final = rf"{_ROW}|\( (?:values )?{_ROW}(?: , {_ROW})* \)"
 _COLUMNS: Final = rf"{_COLUMN}|\( {_COLUMN}(?: , {_COLUMN})* \)"
-# Each side must be a whole operand, because a part of an expression can have another type.
+# A comparison counts only if each side is a whole operand. In `id = 1 + 2`, for example, 1 is not the value of `id`,
+# and a part of an expression can even have another type. So a comparison must follow WHERE, AND, OR, ON or "(", and
+# must be followed by a word, a closing parenthesis, a comma, a semicolon or the end of the text.
 _START: Final = r"(?:(?<= where )|(?<= and )|(?<= or )|(?<= on )|(?<= \( ))"
 _END: Final = r"(?= [a-z),;]| $)"
 _COMPARISON: Final = rf"{_START}({_COLUMNS}) (= {_VALUE}|(?:=|in) (?:{_ROWS})){_END}"  # a = 1, or (a, b) IN ((1, 2))
@@ -101,12 +107,15 @@ def find_write_lookups(sql: str, dialect: Dialect, tables: TableKeys) -> list[Lo
     """
     Return the lookups of an UPDATE or DELETE that uses one of `tables`, if it has a subquery or a join.
 
-    A write that has waited for its row sees the new version of that row, but the old versions of all others.
+    Such a write reads other rows as well. If it had to wait for the lock on its own row, it would afterwards see the
+    new version of that row, but the other rows as they were before the wait. The caller avoids that by locking the rows
+    first. A write that reads no other rows needs no such help, so the result is then empty.
     """
     if next(Lexer(sql, dialect), "") not in ("update", "delete", "with"):
         return []
     tokens, *subqueries = split_queries(sql, dialect)
     sources = [source.table.lower() for source in find_sources(tokens)]
+    # INTO means that a statement that begins with WITH is not an UPDATE or DELETE, but for example an INSERT.
     if "into" in tokens or not any(table.lower() in sources for table in tables):
         return []
     reads_other_rows = subqueries or len(sources) > 1 or "using" in tokens
@@ -121,7 +130,14 @@ def parameter_of(placeholder: re.Match[str], parameters: Any) -> object:
 
 
 def split_queries(sql: str, dialect: Dialect) -> list[list[str]]:
-    """Return the tokens of the statement and of each SELECT in it separately, leaving out negated conditions."""
+    """
+    Return the tokens of the outer statement, followed by a separate list for each SELECT.
+
+    Every SELECT starts a new list, so the first list is empty if the statement itself begins with SELECT. The tokens
+    are simplified in three ways. Each `%s` is numbered, as `$1`, `$2` and so on. A string that might need escaping
+    becomes `?`, so that it is never taken for a key's value. The condition in `NOT (...)` is left out, because it names
+    rows that the query does not select.
+    """
     queries: list[list[str]] = [[]]
     current = queries[0]  # the query that receives the next token
     enclosing: list[list[str]] = []  # for each open parenthesis, the query that continues after it
@@ -181,7 +197,7 @@ def _compared_values(tokens: list[str], only_alias: str) -> defaultdict[tuple[st
     text = f" {' '.join(tokens)} "
     values = defaultdict(list)
     for columns, rows in re.findall(_COMPARISON, text):
-        # The values of all rows come in one flat list, so the columns repeat for each row.
+        # For `(a, b) IN ((1, 2), (3, 4))`, the values come as 1, 2, 3, 4, and are paired with a, b, a, b.
         for column, value in zip(cycle(re.findall(_COLUMN, columns)), re.findall(_VALUE, rows)):
             values[resolve(column)].append(value)
     for value, column in re.findall(_REVERSED, text):

@@ -1,6 +1,8 @@
 """
 An SQL lexer that takes linear time and accepts any text.
 
+`statements` and `keys` use it to examine an application's SQL without being misled by strings and comments.
+
 A token is a string in a normal form, so that it can be compared directly:
 
 * A keyword or an unquoted name is in lower case.
@@ -39,10 +41,11 @@ class Dialect(StrEnum):
 
 _DIALECTS: Final = {"postgresql": Dialect.POSTGRESQL, "mariadb": Dialect.MARIADB, "mysql": Dialect.MARIADB}
 
+# `*+` is a possessive repeat, which never backtracks. The closing quotes are optional, to accept unclosed strings.
 _LETTER: Final = r"(?:[A-Za-z_]|[^\x00-\x7f])"
 _WORD: Final = rf"{_LETTER}(?:[\w$]+|[^\x00-\x7f]+)*+"
 _STRING: Final = r"'(?:[^']+|'')*+'?"
-_NAME: Final = r'"(?:[^"]+|"")*+"?'
+_NAME: Final = r'"(?:[^"]+|"")*+"?'  # a quoted name
 _BACKTICKS: Final = r"`(?:[^`]+|``)*+`?"
 _BLOCK_COMMENT: Final = r"/\*.*?(?:\*/|\Z)"
 _NUMBER: Final = r"(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?"
@@ -62,8 +65,9 @@ _RULES: Final = {
         "string": r"'(?:[^'\\]+|\\.|'')*+'?",
         "word": rf"[@$]{{0,2}}{_WORD}",
         "name": rf'{_BACKTICKS}|"(?:[^"\\]+|\\.|"")*+"?',
-        "code_start": r"/\*M?!(?:\d{5,6})?",  # the server runs the contents of such a comment
-        "code_end": r"\*(?=/)",  # outside such a comment, this is an ordinary asterisk
+        # MariaDB runs the contents of a *code comment*, such as /*! ... */ or /*M!100500 ... */, so they are tokens.
+        "code_start": r"/\*M?!(?:\d{5,6})?",
+        "code_end": r"\*(?=/)",  # outside a code comment, this is an ordinary asterisk
         "comment": rf"(?:#|--(?![^\x00- ]))[^\n]*|{_BLOCK_COMMENT}",
     },
     Dialect.OTHER: {
@@ -78,7 +82,12 @@ _COMMENT_MARK: Final = re.compile(r"/\*|\*/")
 
 @cache
 def _patterns(dialect: Dialect) -> tuple[re.Pattern[str], re.Pattern[str]]:
-    """Return a pattern for one token, and one for a run of tokens that cannot end a statement or begin a comment."""
+    """
+    Return the two patterns of a dialect.
+
+    The first matches one token, in a group that is named after its kind. The second matches a *run*: any number of
+    consecutive tokens that can neither end a statement nor begin a comment, and so can be skipped in one step.
+    """
     rules = _RULES[dialect]
     flags = re.ASCII | re.DOTALL
     kinds = "|".join(f"(?P<{kind}>{pattern})" for kind, pattern in rules.items())
@@ -134,6 +143,8 @@ class Lexer:
         """Move past the next semicolon. This is much faster than reading the tokens before it."""
         if self._sql.find(";", self._position) < 0:
             self._position = len(self._sql)
+        # Alternate between skipping a run and reading the token that stopped it. A run may be empty, so the pattern
+        # always matches, and the loop ends only at a semicolon or at the end of the text.
         while run := self._run_pattern.match(self._sql, self._position):
             self._position = run.end()
             if next(self, ";") == ";":
@@ -163,7 +174,7 @@ class Lexer:
 
 def is_name(token: str) -> bool:
     """Return True if `token` is a keyword or a name, whether quoted or not."""
-    first = token.lstrip("$")[:1]
+    first = token.lstrip("$")[:1]  # `$name` can be a name, but `$1` is a placeholder
     return first.isalpha() or first in ('"', "_") or not first.isascii()
 
 
@@ -185,7 +196,13 @@ def unquote(token: str) -> str:
 
 
 def text_of(sql: Any) -> str:
-    """Return the text of anything that a driver accepts as a statement, with "?" for the parts that are not known."""
+    """
+    Return the text of anything that a driver accepts as a statement, with "?" for the parts that are not known.
+
+    Besides strings and bytes, that includes Python's template strings, and the *composed statements* that applications
+    build with `psycopg.sql` or `psycopg2.sql`. Their parts are recognised by their attributes, so that no driver has
+    to be imported.
+    """
     match sql:
         case str():
             return sql
@@ -195,10 +212,10 @@ def text_of(sql: Any) -> str:
             return "".join(map(text_of, sql))
         case object(format_spec="q", value=nested):  # {nested:q} in a template string
             return text_of(nested)
-        # psycopg2 needs a connection to render an identifier or a literal.
-        case object(strings=names):
+        # psycopg2 needs a connection to render an identifier or a literal, so these two are rendered here.
+        case object(strings=names):  # an `Identifier`
             return ".".join('"' + name.replace('"', '""') + '"' for name in names)
-        case object(wrapped=value):
+        case object(wrapped=value):  # a `Literal`
             return "'" + str(value).replace("'", "''") + "'"
         case object(as_string=render):  # any other part of a composed statement
             with suppress(Exception):  # only the connection may know how to render a value

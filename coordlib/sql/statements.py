@@ -11,7 +11,14 @@ that it calls. That result is cached. `_with_set_configs` then adds the settings
 because their names may be among the parameters.
 
 This is not a parser, and it errs on the side of caution: a statement counts as a plain read only if it is a query that
-calls nothing but well-known functions. See `lexer` for the form of the tokens.
+calls nothing but well-known functions.
+
+A *script* is a text with one or more statements. `lexer` turns it into *tokens*, which are plain strings: keywords and
+unquoted names in lower case, strings in single quotes, quoted names in double quotes, and punctuation. An *advisory
+lock* is a lock that the application names itself, with a function such as `pg_advisory_lock` or `GET_LOCK`.
+
+The result types, the tables of keywords and the public functions come first. Three private sections follow: "commands"
+judges whole statements, "expressions" finds function calls, and "settings" works out which settings change.
 """
 
 from __future__ import annotations
@@ -56,16 +63,17 @@ class Impact(Flag):
     SETS_LOCAL = auto()  # a setting that lasts until the end of the transaction
     SETS_SESSION = auto()  # a setting that lasts as long as the connection
     SETS_TRANSACTION = auto()  # the isolation level
-    SETS_CONSTRAINTS = auto()
-    SAVEPOINT = auto()
+    SETS_CONSTRAINTS = auto()  # SET CONSTRAINTS, which changes when constraints are checked
+    SAVEPOINT = auto()  # it sets or releases a savepoint, or rolls back to one
     UNDOES = auto()  # a rollback to a savepoint
     ENDS_TRANSACTION = auto()
     STREAMS = auto()  # its rows are fetched later, through a server-side cursor
     UNOBSERVED = auto()  # the application has the driver's connection, and can use it at any time
 
+    # Combinations, for testing whether an impact includes any of several flags.
     CHANGES = WRITES | MAY_WRITE | UNOBSERVED
     LOCKS = LOCKS_ROWS | LOCKS_TABLE | ADVISORY_XACT_LOCK
-    ADVISORY_LOCK = ACQUIRES_ADVISORY | RELEASES_ADVISORY
+    ADVISORY_LOCK = ACQUIRES_ADVISORY | RELEASES_ADVISORY  # the advisory locks that outlast a transaction
     ANY_ADVISORY = ADVISORY_LOCK | ADVISORY_XACT_LOCK
     SETS = SETS_LOCAL | SETS_SESSION
 
@@ -124,7 +132,7 @@ _TRANSACTION_MODES: Final = frozenset(
     {"work", "transaction", "deferred", "immediate", "exclusive", "isolation", "level", "serializable", "repeatable"}
     | {"read", "committed", "uncommitted", "write", "only", "not", "deferrable", "with", "consistent", "snapshot", ","}
 )
-# The impact of each known function. Any other function may write.
+# The impact of each known function. Any other function may write. Calls are not examined in `Dialect.OTHER`.
 _FUNCTIONS: Final = {
     Dialect.POSTGRESQL: {
         **dict.fromkeys(POSTGRESQL_FUNCTIONS, Impact.NONE),
@@ -148,9 +156,11 @@ _FUNCTIONS: Final = {
         "release_all_locks": Impact.RELEASES_ADVISORY,
     },
 }
-# A text without these fragments calls no function that takes a lock, releases one or changes a setting.
+# A function is *notable* if it takes a lock, releases one or changes a setting. Each such function has one of these
+# fragments in its name, so a quick search for them can show that a text calls none.
 _NOTABLE_FRAGMENTS: Final = ("_advisory_", "get_lock", "release_lock", "release_all_locks", "set_config")
-# After these tokens, a name and a parenthesis are a table or an alias with its columns, or a type with its size.
+# After these tokens, `name (...)` is not a call. It is a table or an alias with its columns, as in `INTO item (id)`,
+# or a type with its size, as in `AS varchar(10)`.
 _BEFORE_DEFINITION: Final = frozenset({"as", "::", "into", "insert", "ignore", "replace", "table", "ordinality"})
 # The settings behind the special forms of SET, such as SET TIME ZONE, by their first word.
 _SETTING_ALIASES: Final = {
@@ -214,7 +224,11 @@ def read_savepoint(sql: str, dialect: Dialect) -> tuple[str, str] | None:
 
 
 class _SetConfig(NamedTuple):
-    """Two arguments of `set_config(name, value, is_local)`. Both are single tokens, or "" if either is more complex."""
+    """
+    The first and the third argument of a call of PostgreSQL's `set_config(name, value, is_local)`.
+
+    Each is a single token, such as a constant or a placeholder. Both are "" if either argument is more complex.
+    """
 
     name: str
     is_local: str
@@ -228,7 +242,8 @@ def _scan(sql: str, dialect: Dialect) -> tuple[Statement, tuple[_SetConfig, ...]
     return script.statement, tuple(script.set_configs)
 
 
-# Each cache holds at most 8 Mi characters, and drops the text that was used least recently.
+# The results of `_scan` are cached by text. Short and long texts have separate caches, so that each holds at most
+# 8 Mi characters. A full cache drops the text that was used least recently, and longer texts are not cached at all.
 _SHORT_LENGTH_MAX: Final = 8 * 1024
 _LONG_LENGTH_MAX: Final = 128 * 1024
 _scan_short: Final = lru_cache(maxsize=1024)(_scan)
@@ -255,6 +270,7 @@ def _split(sql: str, dialect: Dialect) -> Iterator[list[str]]:
     numbers = count(1)
     for first in lexer:
         if first in _ROW_CHANGES and not is_notable:
+            # The first word already shows that the statement writes, and only a notable function could add to that.
             lexer.skip_statement()
             yield [first]
         elif first != ";":
@@ -265,7 +281,11 @@ def _split(sql: str, dialect: Dialect) -> Iterator[list[str]]:
 
 
 def _has_open_body(tokens: list[str], dialect: Dialect) -> bool:
-    """Return True if a CREATE statement continues after its first semicolon, as far as END."""
+    """
+    Return True if `tokens`, a CREATE statement up to its first semicolon, stop inside a BEGIN ... END body.
+
+    The body of a routine or a trigger has statements of its own, so that semicolon does not end the CREATE statement.
+    """
     if dialect is Dialect.POSTGRESQL:
         head = tokens[:4]  # CREATE [OR REPLACE] FUNCTION
         is_routine = "function" in head or "procedure" in head
@@ -292,6 +312,7 @@ def _executed_part(tokens: list[str]) -> list[str]:
         tokens = tokens[tokens.index("for") + 1 :]
     if tokens[:1] in (["explain"], ["analyze"]):
         prefix = [unquote(word) for word in takewhile(lambda token: token not in _EXPLAINABLE, tokens)]
+        # EXPLAIN runs the statement only with the option ANALYZE, and not if that is turned off: (ANALYZE false).
         for option, value in pairwise([*prefix, ""]):
             if option in ("analyze", "analyse") and value not in ("false", "off", "0"):
                 return tokens[len(prefix) :]
@@ -310,13 +331,15 @@ class _Script:
         self._dialect = dialect
         self._impact = Impact.READS
         self._settings: list[Assignment] = []
-        self._has_bare_call = False  # whether a statement that is not a query of a table may write
+        # True once a statement may write and is not a query of a table, such as `SELECT f()` or `CALL p()`.
+        self._has_bare_call = False
 
     @property
     def statement(self) -> Statement:
-        """The description of the statements so far. It is one of the constants if possible, for the use of `is`."""
+        """The description of the statements so far."""
         is_table_query = Impact.MAY_WRITE in self._impact and not self._has_bare_call
         statement = _with_settings(Statement(self._impact, is_table_query=is_table_query), self._settings)
+        # Return the constants themselves, because callers compare with them by identity.
         if statement == PLAIN_READ:
             return PLAIN_READ
         if statement == OPAQUE:
@@ -334,8 +357,10 @@ class _Script:
         is_mariadb = self._dialect is Dialect.MARIADB
         match tokens:
             case [first, *_] if first in _QUERIES or (first == "do" and is_mariadb):
+                # MariaDB's DO evaluates expressions like a SELECT, whereas PostgreSQL's runs a block of code.
                 return self._read_query(tokens)
             case [first, *_] if first in _ROW_CHANGES or (first == "create" and "table" in tokens[:4]):
+                # The statement certainly writes, so an unknown function adds nothing. Only advisory locks do.
                 advisory_locks = self._read_calls(tokens) & Impact.ANY_ADVISORY
                 return Impact.WRITES | advisory_locks
             case ["copy", "(", first, *_]:  # COPY (query) TO STDOUT
@@ -351,12 +376,13 @@ class _Script:
             case ["rollback", *_] if "to" in tokens:
                 return Impact.SAVEPOINT | Impact.UNDOES
             case ["prepare", "transaction", _] | ["reset", "all"]:
+                # RESET ALL does not end the transaction on the server, but the adapters refuse it just like COMMIT.
                 return Impact.ENDS_TRANSACTION
             case ["begin", *modes] | ["start", "transaction", *modes] if _TRANSACTION_MODES.issuperset(modes):
                 return Impact.SETS_TRANSACTION if "isolation" in modes or "read" in modes else Impact.NONE
             case ["set" | "reset", *assignments]:
                 return self._read_set(assignments) | self._read_query(assignments)  # a value can be a query
-            case ["use", *_]:
+            case ["use", *_]:  # MariaDB's USE counts as a change to a setting called "database"
                 return self._read_set(["database"])
             case [first, *_] if first in _COMMANDS and not (first == "end" and is_mariadb):
                 return _COMMANDS[first]  # in MariaDB, END closes a block of code instead of committing
@@ -382,9 +408,9 @@ class _Script:
             # MariaDB's SET SESSION TRANSACTION also applies to later transactions, so it counts as a setting.
             case ["transaction", *modes] if not (scope and is_mariadb):
                 if modes in (["read", "only"], ["read", "write"]):
-                    return Impact.SETS_LOCAL  # the access mode ends with the savepoint
+                    return Impact.SETS_LOCAL  # unlike the isolation level, this lasts only until its savepoint ends
                 return Impact.SETS_TRANSACTION
-            case ["global" | "password" | "default", *_]:
+            case ["global" | "password" | "default", *_]:  # these change the server or an account, not the session
                 return Impact.MAY_WRITE
         # In MariaDB, one SET can have several assignments, and LOCAL means the same as SESSION.
         assignments = _split_at_commas(tokens) if is_mariadb else [tokens]
@@ -396,6 +422,7 @@ class _Script:
     def _read_query(self, tokens: list[str]) -> Impact:
         """Read a query, which can call functions, lock rows, store its result, or contain a write."""
         impact = self._read_calls(tokens)
+        # In the known dialects, a query can contain an UPDATE or a DELETE only in a WITH clause.
         may_nest_writes = "with" in tokens or self._dialect is Dialect.OTHER
         for before, token, after in zip(["", *tokens], tokens, [*tokens[1:], ""], strict=False):
             if token not in ("update", "share", "delete", "into"):
@@ -419,7 +446,7 @@ class _Script:
             return impact
         for name, arguments in _calls(tokens):
             if self._dialect is Dialect.MARIADB:
-                name = name.lower()
+                name = name.lower()  # MariaDB ignores the case of a function's name, even if it is quoted
             elif name == "set_config":
                 self.set_configs.append(_read_set_config(arguments))
                 continue
@@ -440,12 +467,19 @@ def _selects_from_table(tokens: list[str]) -> bool:
 
 
 def _calls(tokens: list[str]) -> Iterator[tuple[str, list[str]]]:
-    """Yield the name and the arguments of each function call. Parentheses within the arguments are left empty."""
+    """
+    Yield the name of each function call and the tokens of its arguments, inner calls first.
+
+    Parentheses within the arguments are left empty. For example, `f(1, g(2))` yields `("g", ["2"])`, and then
+    `("f", ["1", ",", "g", "(", ")"])`.
+    """
     words = ["", "", "", *join_names(tokens)]  # the padding gives every parenthesis three words before it
     # For each open parenthesis: its position, whether it may begin a call, and the contents of the level around it.
     enclosing: list[tuple[int, bool, list[str]]] = []
     contents: list[str] = []  # the words so far inside the innermost open parenthesis
-    alias_position = 0  # a name that follows a closing parenthesis is usually an alias
+    # The position just after the latest closing parenthesis. A name there is an alias and not a function, even if a
+    # parenthesis follows it, like `t` in `(SELECT 1) t (a)`.
+    alias_position = 0
     for position, word in enumerate(words):
         if word == "(":
             earlier, before, name = words[position - 3 : position]
@@ -479,7 +513,7 @@ def _begins_common_table(tokens: list[str]) -> bool:
     match tokens:
         case ["as", "materialized", "(", _] | ["as", "not", "materialized", "("]:
             return True
-        case ["as", "(", first, _]:  # otherwise these are the columns of a function's result
+        case ["as", "(", first, _]:  # unless a statement follows, this is a call with its columns: f(x) AS (a int)
             return first in _QUERIES or first in _ROW_CHANGES
     return False
 
@@ -525,7 +559,7 @@ def _setting_name(assignment: list[str], dialect: Dialect) -> str:
 
 def _assignment(name: str, is_local: bool | None) -> Assignment:
     """Return an `Assignment`, which is to `UNKNOWN_SETTING` if `name` is empty or unusual, or `is_local` is None."""
-    # Callers put the name into SQL of their own.
+    # Callers put the name into SQL of their own, so a name that would need quoting must not reach them.
     is_safe = name.isascii() and all(character.isalnum() or character in "_.@$" for character in name)
     if name and is_safe and is_local is not None:
         return Assignment(name, is_local)

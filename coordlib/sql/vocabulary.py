@@ -1,7 +1,9 @@
 """
 The words that can precede a parenthesis in a query that only reads.
 
-Any other word is taken for a stored function, which may write. So an omission can cause a refusal, but no lost write.
+`statements` uses these lists to tell whether `word(...)` in a query is harmless. It takes any other word for a stored
+function, which may write. If a harmless word is missing here, a query may be treated as a write and refused
+unnecessarily. That is the safer mistake, because a write that is taken for a read could be lost.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ KEYWORDS: Final = _words("""
     placing range regexp repeatable returning rlike rollup row rows select set sets some sql_calc_found_rows
     sql_no_cache straight_join symmetric system then to trailing union using values variadic varying when where xor zone
 """)
+"""The keywords that can precede a parenthesis without being a call, as in `IN (1, 2)`."""
 
 _COMMON: Final = _words("""
     abs acos ascii asin atan atan2 avg bit bit_and bit_length bit_or bit_xor cast ceil ceiling char char_length
@@ -36,6 +39,7 @@ _COMMON: Final = _words("""
     st_length st_overlaps st_srid st_touches st_union st_within st_x st_y stddev stddev_pop stddev_samp substr substring
     sum tan time timestamp to_char trim upper var_pop var_samp varchar variance version
 """)
+"""The types and functions without side effects that PostgreSQL and MariaDB share."""
 
 POSTGRESQL_FUNCTIONS: Final = _COMMON | _words("""
     age any_value array_agg array_append array_cat array_dims array_fill array_length array_lower array_ndims

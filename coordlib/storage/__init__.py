@@ -9,8 +9,13 @@ tests/support/conformance/storage.py:
   through `files.FileSystem`, which the simulator replaces.
 * `memory.MemoryStorage` keeps everything in memory, for `coordlib.local()` and for tests.
 
-`database.py` stores the data that is not in the log: eventual maps (`eventual.py`) and the journal of services.
-`events.py` stores the events of streams, `backups.py` defines backup files, and `shards.py` detects lost shards.
+The remaining modules store what is not in the log:
+
+* `database.py` is a key-value store in an SQLite file. `eventual.py` keeps the eventually consistent maps in one, and
+  `coordlib.txn.journal` keeps a service's prepared transactions in another.
+* `events.py` stores the events of streams.
+* `backups.py` reads and writes backup files.
+* `shards.py` detects that the directory of a shard, which is one of the cluster's Raft groups, has been lost.
 
 This package does not import its submodules, so that an in-memory cluster does not load the code for files.
 """

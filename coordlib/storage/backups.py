@@ -1,7 +1,8 @@
 """
-Backup files, which consist of opaque pieces followed by a hash. `node.member.backup` defines what the pieces contain.
+Writing and reading backup files, for `coordlib backup` and `coordlib restore`.
 
-The file format is::
+The leader serves a backup as a series of byte strings, called *pieces*. `node.member.backup` defines what they contain,
+and this module only frames them and adds a hash. The file format is as follows, with sizes in bytes::
 
     file  = magic "coordbak", version (4), pieces, an empty piece, SHA-256 of everything before it (32)
     piece = size (4, little-endian), bytes
@@ -44,15 +45,16 @@ class BackupStream:
         self.size_bytes += len(data)
 
     def write(self, piece: bytes) -> None:
+        """Append one piece, after the file's header if it is the first. An empty piece marks the end of the pieces."""
         if not self.size_bytes:
             self._append(_MAGIC + _NUMBER.pack(FORMAT_VERSION))
         self._append(_NUMBER.pack(len(piece)) + piece)
 
     def finish(self) -> None:
         """
-        Write the final hash, without which readers reject the backup.
+        Write the end marker and the hash, without which readers reject the backup.
 
-        Then fsync the output if it is a regular file.
+        If the output is a regular file, also make it durable.
         """
         self.write(b"")
         self._append(self._hash.digest())
@@ -69,7 +71,7 @@ class BackupWriter(BackupStream):
     """
 
     def __init__(self, path: str) -> None:
-        ownership.check_links(path)
+        ownership.check_links(path)  # another user's symbolic link could point at any file
         self._path = os.path.realpath(path)
         if os.path.exists(path) and not os.path.isfile(path):
             raise UsageError(f"{path} is not a regular file: give the name of the backup file")
@@ -103,7 +105,8 @@ def read_backup(source: str | int, spool_directory: str | None = None) -> Iterat
         StartError: The backup was written by a newer version of coordlib.
     """
     pieces = _checked_pieces(source, spool_directory)
-    next(pieces)  # runs the verification
+    # Run the generator up to its first yield, so that a damaged backup raises here, before the caller uses any of it.
+    next(pieces)
     return pieces
 
 
@@ -116,7 +119,9 @@ def _checked_pieces(source: str | int, spool_directory: str | None) -> Iterator[
             if file.isatty():
                 raise UsageError(f"{name} is a terminal: redirect it from a backup file")
             if not file.seekable():
-                with fork.importing:  # applications never need these two
+                # The backup is read twice, which a pipe does not allow, so copy it to a temporary file. Only this case
+                # needs the two modules. They are imported under a lock, so that no fork happens during the import.
+                with fork.importing:
                     import shutil
                     import tempfile
 
@@ -125,7 +130,7 @@ def _checked_pieces(source: str | int, spool_directory: str | None) -> Iterator[
                 shutil.copyfileobj(pipe, file)
                 file.seek(0)
             start = file.tell()
-            for _ in _pieces(file, name):
+            for _ in _pieces(file, name):  # the first pass only checks the hash
                 pass
             yield b""
             file.seek(start)
@@ -140,6 +145,7 @@ def _pieces(file: IO[bytes], name: str) -> Iterator[bytes]:
     digest = hashlib.sha256(_MAGIC)
 
     def read(size: int) -> bytes:
+        # A damaged size field could ask for gigabytes. With the limit, it causes a short read and the error instead.
         data = file.read(min(size, PIECE_SIZE_BYTES_MAX))
         if len(data) != size:
             raise damaged

@@ -1,16 +1,24 @@
 """
 The contract between a node and its durable storage.
 
+`LogStorage` is the main interface. It stores the following for each Raft *group*, which is identified by a number:
+
+* the log's entries, and the *hard state*, which is the node's current term and vote;
+* the newest *snapshot* of the state machine, which replaces old entries (`SnapshotWriter`, `SnapshotReader`);
+* the *events* that applications have published to streams (`EventStorage`).
+
+It also stores one `DiskIdentity`, which says which node and cluster the directory belongs to.
+
 A storage object is owned by one node, which uses it from one thread at a time, and never from a forked child. It does
 not read the clock or generate random numbers. Nor does it validate entries: Raft decides which entries are correct, and
 the storage preserves them across crashes.
 
 Every implementation makes these guarantees:
 
-* Once `write` returns, the batch survives a crash of the process or the machine. (The in-memory storage is the
-  exception, because its data is lost when the process exits.)
-* `open` returns everything that was written, with a later entry replacing an earlier one at the same index. Batches
-  that were written but not acknowledged may be missing, but only from the end, and a batch is never returned in part.
+* Once `write` returns, its *batch* of changes survives a crash of the process or the machine. (The in-memory storage is
+  the exception, because its data is lost when the process exits.)
+* `open` returns everything that was written, with a later entry replacing an earlier one at the same index. A batch
+  whose `write` did not return may be missing, but only from the end, and a batch is never returned in part.
 * A failed write is permanent. Every later call raises the same error, and the process never opens the directory again.
   This is because the kernel marks the lost pages as clean after a failed fsync, so the next fsync succeeds without
   writing them.
@@ -54,7 +62,8 @@ class LogCut(NamedTuple):
     """
     A record that the log was deliberately truncated at a leader's request.
 
-    It prevents the shorter log from being mistaken for data loss.
+    Peers remember how far this node's log has reached, and conclude that it has lost data if it restarts with less.
+    This record prevents a truncated log from being mistaken for such a loss.
     """
 
     reached: tuple[int, int]  # highest (term, index) that the log had reached
@@ -62,20 +71,34 @@ class LogCut(NamedTuple):
 
 
 class DiskIdentity(NamedTuple):
-    """The node and the cluster that a disk belongs to. The first four fields never change."""
+    """
+    The node and the cluster that a disk belongs to. The first four fields never change.
+
+    Attributes:
+        disk_id: 16 random bytes, supplied by the caller that first opened the directory. They let peers tell this disk
+            from another one that is used under the same `node_id`.
+        cluster_uuid: The cluster's unique id, or b"" until the member joins a cluster.
+        disks: The (node id, disk id) of each initial member when the cluster formed. A disk id is b"" if it was not
+            known at the time.
+        backs: Before the cluster forms, the name of the one member that this member allows to form it, or "" if it has
+            not chosen one (ADR 4).
+        recorded: The (node id, disk id) of the initial members whose disks were unknown when the cluster formed, but
+            have since been recorded in the log.
+        cut: The latest truncation that left the log shorter than it had been, if any.
+        member_list: The encoded list of members and their addresses. It is b"" while the cluster still has its initial
+            members and the settings name them all.
+    """
 
     format_version: int
     node_id: str
-    disk_id: bytes  # 16 random bytes, supplied by the caller that first opened the directory
+    disk_id: bytes
     cluster_name: str
-    cluster_uuid: bytes  # b"" until the member joins a cluster
-    # The initial members' disk ids when the cluster formed, or b"" for those that were unknown at the time.
+    cluster_uuid: bytes
     disks: tuple[tuple[str, bytes], ...]
-    backs: str = ""  # before the cluster forms, the candidate that this member allows to form it (ADR 4)
-    # The disk ids that were unknown when the cluster formed, but have since been recorded in the log.
+    backs: str = ""
     recorded: tuple[tuple[str, bytes], ...] = ()
-    cut: LogCut | None = None  # latest truncation below the highest position
-    member_list: bytes = b""  # the members, once they differ from the founding or the configured ones
+    cut: LogCut | None = None
+    member_list: bytes = b""
 
 
 class Persist(NamedTuple):
@@ -89,18 +112,23 @@ class Persist(NamedTuple):
     group: int
     hard_state: HardState | None
     entries: Sequence[Entry]
-    restored: SnapshotMeta | None = None  # the log restarts after this snapshot, which is already durable
+    restored: SnapshotMeta | None = None  # a leader's snapshot, already durable, that replaces the whole log
 
 
 class RecoveredGroup(NamedTuple):
+    """The stored state of one Raft group, as `LogStorage.open` found it."""
+
     hard_state: HardState  # HardState(0, "") if none was written
     snapshot: SnapshotMeta | None  # the newest durable snapshot
     entries: list[Entry]  # consecutive, starting at snapshot.index + 1 (or 1)
-    # The (term, index) of the log's last entry, if that entry is discarded because the log conflicts with the snapshot.
+    # If the log was discarded because it conflicts with the snapshot, the (term, index) of its last entry, and
+    # otherwise (0, 0). As with a `LogCut`, this keeps the shorter log from being mistaken for data loss.
     cut_from: tuple[int, int] = (0, 0)
 
 
 class RecoveredDisk(NamedTuple):
+    """The content of a directory, as `LogStorage.open` returns it."""
+
     identity: DiskIdentity
     groups: dict[int, RecoveredGroup]
     is_new: bool  # the directory was empty, and this call gave it its identity
@@ -122,8 +150,9 @@ class SnapshotWriter(Protocol):
         """
         Make the snapshot durable, install it as its group's newest, and remove older snapshots.
 
-        The group's events are synced first. If the group has acquired a durable snapshot with the same or a higher
-        index in the meantime, this snapshot is discarded instead.
+        The group's events are synced first, because the entries that the snapshot covers will not be applied again to
+        recreate them. If the group has acquired a durable snapshot with the same or a higher index in the meantime,
+        this snapshot is discarded instead.
         """
 
     def abort(self) -> None:
@@ -155,6 +184,9 @@ class SnapshotReader(Protocol):
 class EventStorage(Protocol):
     """
     Storage for a Raft group's events, which are immutable byte strings at consecutive positions.
+
+    Positions start at 1. The events are kept in a series of files, each of which is identified by the position of its
+    first event. A damaged file can be repaired with events from another member.
 
     An event can be read as soon as it has been appended, but may be lost in a crash until `sync` is called. Every
     method can raise `StorageFailed`, with the same consequences as in `LogStorage.write`.
@@ -221,6 +253,7 @@ class EventStorage(Protocol):
         The repair is complete and durable once `file` is no longer listed in `damage`.
 
         Args:
+            file: The file's key in `damage`.
             position, events: Events fetched from another member, and the position of the first. They are ignored unless
                 they are the ones that the repair needs next.
 
@@ -314,7 +347,9 @@ def check_identity(identity: DiskIdentity, directory: str, node_id: str, cluster
     Raises:
         StartError: The directory belongs to a different node or cluster, or was closed by `coordlib move`.
     """
-    if identity.cluster_name.startswith(f"{cluster_name} (moved to "):  # see `StoredCluster.moved_name`
+    # `coordlib move` transfers a cluster's state to another log. It closes each old directory by appending the new
+    # address to the stored cluster name (see `StoredCluster.moved_name`).
+    if identity.cluster_name.startswith(f"{cluster_name} (moved to "):
         raise StartError(
             f"`coordlib move` has closed {directory} of cluster {identity.cluster_name}. When the move is complete, "
             "give that address as log, instead of node, members and data_dir",

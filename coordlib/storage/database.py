@@ -1,17 +1,20 @@
 """
 A key-value store in an SQLite file.
 
-Like the log, it is readable only by its owner (mode 0600), makes writes durable, and detects corruption.
+It holds data that is not in the Raft log: a member's eventually consistent maps, or a service's journal of prepared
+transactions. Like the log, it is readable only by its owner (mode 0600), makes writes durable, and detects corruption.
 
 SQLite on its own would fall short in three ways:
 
-* Its pages have no checksums. The `summary` table therefore holds the sum of the checksums of all rows.
+* Its pages have no checksums. The `summary` table therefore holds the number of commits, and a checksum that is the sum
+  of that number and the checksums of all rows. A write can update this sum without reading the other rows.
 * It discards a damaged commit in its write-ahead log (WAL), and all later ones, as if they were torn writes. A second
-  file therefore counts the commits. That file is written after each commit without an fsync, so it may lag behind after
-  a power cut, but it is never ahead.
-* It accepts every commit that it can read from the WAL, even one whose fsync failed. A power cut would then lose that
-  commit and all later ones. The WAL is therefore rewritten before SQLite opens it. This protects the main file too,
-  because its pages stay in the WAL until a checkpoint has fsynced them.
+  file, the *counter file*, therefore also counts the commits, and a database that has fewer is damaged. That file is
+  written after each commit without an fsync, so it may lag behind after a power cut, but it is never ahead.
+* It accepts every commit that it can read from the WAL, even one whose fsync failed and which is only in the kernel's
+  cache. A power cut would then lose that commit and all later ones. Before SQLite opens the WAL, we therefore write its
+  bytes back over themselves and fsync them. This protects the main file too, because a page stays in the WAL until
+  SQLite has copied it to the main file and fsynced it there.
 
 The file format is described in docs/internals/formats-disk.md.
 """
@@ -63,6 +66,7 @@ class Database:
         self._path = path
         self._remedy = remedy
         self._files = ExitStack()
+        # These two are set by `open`.
         self._connection: sqlite3.Connection
         self._count_file: File
 
@@ -90,7 +94,7 @@ class Database:
                 advice = chown_advice(error, os.path.dirname(self._path))
                 raise StorageFailed(f"{self._path} cannot be used: {error}{advice}") from error
             fork.keep(self)  # a forked child that closed the connection would delete the WAL
-            self._files = files.pop_all()
+            self._files = files.pop_all()  # keep the files open until `close`
         return items
 
     def _connect(self, files: ExitStack) -> None:
@@ -123,7 +127,7 @@ class Database:
         verdict = self._query_value("PRAGMA quick_check(1)")
         if verdict != "ok":
             raise self._damaged(verdict)
-        # Raises if a damaged header forbids writes.
+        # A damaged header can mark the file as read-only. Try a write and undo it, so that this is detected now.
         self._connection.executescript("BEGIN; UPDATE summary SET commits = 0; ROLLBACK")
         items = dict(self._connection.execute("SELECT key, value FROM items"))
         commits = self._verify_summary(items)
@@ -180,6 +184,7 @@ class Database:
             else:
                 run("INSERT OR REPLACE INTO items VALUES (?, ?)", (key, value))
                 difference += _checksum(key, value)
+        # The stored checksum includes the number of commits, so it grows by 1 as well as by `difference`.
         run("UPDATE summary SET commits = commits + 1, checksum = checksum + 1 + ?", (difference,))
         return int(run("SELECT commits FROM summary").fetchone()[0])
 
@@ -193,6 +198,7 @@ def _checksum(key: object, value: object) -> int:
     """Return the checksum of a row, or -1 if corruption has turned either column into something other than bytes."""
     if type(key) is not bytes or type(value) is not bytes:
         return -1
+    # Start from the key's length, so that moving bytes between the key and the value changes the checksum.
     return crc32(value, crc32(key, len(key)))
 
 
