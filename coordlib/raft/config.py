@@ -102,4 +102,5 @@ class RaftConfig:
         such as a virtual machine that is briefly suspended by its host. Two ticks are subtracted because each side may
         read its clock up to one tick late. Heartbeats are frequent enough to keep renewing the lease.
         """
-        return max(0, self.election_ticks_min * (100 - self.drift_percent) // 200 - 2)
+        promise_ticks = self.election_ticks_min * (100 - self.drift_percent) // 100  # after allowing for drift
+        return max(0, promise_ticks // 2 - 2)

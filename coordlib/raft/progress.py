@@ -79,7 +79,7 @@ class Progress:
         self.match = 0
         self.next = next_index  # the next entry to send. Invariant: next > match
         self.state = ProgressState.PROBE
-        self.is_paused = False  # PROBE only: no probe is sent until the member answers a probe or a heartbeat
+        self.is_awaiting_reply = False  # PROBE only: the next probe waits for a reply to a probe or a heartbeat
         self.inflight: deque[Inflight] = deque()  # REPLICATE only: the window, oldest first
         self.inflight_bytes = 0
         self.pending_snapshot = 0  # SNAPSHOT only: index of the snapshot that is being sent
@@ -106,7 +106,7 @@ class Progress:
         else:
             self.next = self.match + 1
         self.state = ProgressState.PROBE
-        self.is_paused = False
+        self.is_awaiting_reply = False
         self.pending_snapshot = 0
         self.inflight.clear()
         self.inflight_bytes = 0
@@ -114,7 +114,7 @@ class Progress:
     def become_replicate(self) -> None:
         self.state = ProgressState.REPLICATE
         self.next = self.match + 1
-        self.is_paused = False
+        self.is_awaiting_reply = False
         self.pending_snapshot = 0
         self.inflight.clear()
         self.inflight_bytes = 0
@@ -122,7 +122,7 @@ class Progress:
     def become_snapshot(self, index: int) -> None:
         self.state = ProgressState.SNAPSHOT
         self.pending_snapshot = index
-        self.is_paused = False
+        self.is_awaiting_reply = False
         self.inflight.clear()
         self.inflight_bytes = 0
 

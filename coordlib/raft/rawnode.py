@@ -17,7 +17,7 @@ That docstring also shows the loop in which a caller drives a `RawNode`.
 The module uses these terms in addition to those of the Raft paper:
 
 * A *tick* is the unit of time. The node only learns the time when the caller passes it to `tick`.
-* A *pre-vote* is a trial election that changes no term or vote. A node campaigns only after it has won a pre-vote.
+* A *pre-vote* is a trial election that changes no term or vote. A node normally has to win one before it campaigns.
 * A node is *silent* for `election_ticks_min` after it starts or receives a message from a leader, which means that it
   refuses to vote for other candidates. This gives the leader a *lease*, during which it can confirm reads on its own.
 * A *stall* is a period in which a member sends nothing, usually because it is waiting for its disk. After recent
@@ -463,7 +463,7 @@ class RawNode:
             or reads.confirmed
             or reads.failed
             or log.restored is not None  # a snapshot to install
-            or (leader is not None and (leader.is_send_due or (leader.is_open and reads.is_round_due)))
+            or (leader is not None and (leader.is_send_due or (leader.has_committed_in_term and reads.is_round_due)))
             or (self.term, self.vote) != self._written_state  # a term or vote to write
             or (self.term, self.leader, self.role) != self._reported  # a change of leadership to report
         )
@@ -478,7 +478,7 @@ class RawNode:
         ready = Ready(self.term, self.leader, self.role, is_leadership_changed)
         self._reported = reported
         if leader is not None:
-            if leader.is_open and reads.is_round_due:
+            if leader.has_committed_in_term and reads.is_round_due:
                 leader.begin_read_round()
             if leader.is_send_due:
                 ready.messages = leader.take_messages()

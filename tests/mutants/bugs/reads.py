@@ -12,12 +12,12 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.raft.rawnode:RawNode.ready",
-                "if leader.is_open and reads.is_round_due:",
+                "if leader.has_committed_in_term and reads.is_round_due:",
                 "if reads.is_round_due:",
             ),
             Edit(
                 "coordlib.raft.rawnode:RawNode.has_ready",
-                "(leader.is_open and reads.is_round_due)",
+                "(leader.has_committed_in_term and reads.is_round_due)",
                 "reads.is_round_due",
             ),
             Edit(
@@ -75,7 +75,7 @@ MUTANTS = (
                 "            progress.round_echoed = round_number\n"
                 "            self._lease.begin(_mutant_hit(round_number), self._now)\n",
             ),
-            Edit("coordlib.raft.config:RaftConfig.lease_ticks", "// 200 - 2)", "// 100 - 2)"),
+            Edit("coordlib.raft.config:RaftConfig.lease_ticks", "promise_ticks // 2 - 2", "promise_ticks - 2"),
         ],
     ),
     Mutant(
@@ -114,8 +114,8 @@ MUTANTS = (
             Edit("coordlib.raft.leader:LeaderState._send_timeout_now", "self._lease.is_void = True", "_mutant_hit()"),
             Edit(
                 "coordlib.raft.leader:LeaderState._is_lease_valid",
-                "if not self.is_open or self.transfer_target:",
-                "if not self.is_open:",
+                "if not self.has_committed_in_term or self.transfer_target:",
+                "if not self.has_committed_in_term:",
             ),
         ],
     ),
