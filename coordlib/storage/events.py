@@ -1,13 +1,16 @@
 """
-The files that hold a group's events, which are arbitrary byte strings at consecutive positions.
+The files in which a member keeps the events of a Raft group's streams.
 
-Every event is also in the log until a snapshot covers it. Events are therefore written without syncing, and `sync` is
-called before a snapshot is installed. After a crash, replaying the log produces the events that follow the snapshot
+To this module, an event is an arbitrary byte string, and its *position* is its number among all the group's events,
+counted from 1. The member appends events as it applies the Raft log, reads them for clients, and *drops* the oldest
+ones when they are no longer retained. Each file holds a consecutive range of events, and is identified by its *start*,
+the position of its first event. Only whole files are deleted.
+
+Every event is also in the Raft log until a snapshot covers it. Events are therefore written without syncing, and `sync`
+is called before a snapshot is installed. After a crash, replaying the log produces the events that follow the snapshot
 again, at the same positions, and they overwrite whatever the crash left of them.
 
-On disk, a file `<group>-<position>.dropped` is an empty marker. It records that the cluster has dropped the events
-before this position, until a snapshot records the same. A file `<group>-<position>.events` holds events starting at
-this position::
+A file is named `<group>-<start>.events`, and has this layout (offset, field, size in bytes)::
 
     file     = header, index, events
     header   = 0  magic          8   "coordevt"
@@ -17,14 +20,20 @@ this position::
               32  first          8   position of the first event
               40  slots          4   maximum number of events
               44  checksum       4   crc32 of bytes 0..44
-    index    = 48 offsets        4 * (slots + 1)   where the events begin; each also ends the one before
+    index    = 48 offsets        4 * (slots + 1)   event n of the file lies between offsets n and n + 1
     event    = 0  checksum       4   crc32 of the payload, started with (header checksum + position) mod 2^32
                4  payload
 
-The event at a position is found with two reads, and nothing has to be kept in memory for it.
+Finding an event takes one read of the index and one of the event, so no index has to be kept in memory.
 
-A repair writes a copy of a damaged file, with `.tmp` appended to its name, and then renames the copy, so a crash during
-a repair leaves the original file unchanged.
+There are two rare cases:
+
+* A member that has fallen far behind may receive a snapshot whose events begin after the end of its own. It then
+  deletes all its files, after creating an empty *marker* file, `<group>-<position>.dropped`. The marker records that
+  the events before that position are gone on purpose, until the member's own snapshot records the same.
+* A read that finds a file damaged lists it in `damage`. `node.member.scrubber` then *repairs* the file step by step,
+  with events from other members. A repair writes a copy, with `.tmp` appended to its name, and finally renames it, so a
+  crash during a repair leaves the original file unchanged.
 """
 
 from __future__ import annotations
@@ -48,9 +57,9 @@ BUFFER_SIZE = 64 << 10
 
 WRITEBACK_SIZE = 1 << 20
 """
-The number of bytes after which events are sent on their way to the disk, so that `sync` has little left to do.
+The number of bytes after which the kernel is asked to start writing events to disk, so that `sync` has little to do.
 
-Appending does not wait for that, because every reply waits for entries to be applied.
+`append` does not wait for the disk. It runs while log entries are applied, so waiting would delay replies to clients.
 """
 
 GROWTH_STEPS = 16
@@ -58,14 +67,16 @@ GROWTH_STEPS = 16
 The number of steps in which successive event files reach the full file size.
 
 The first files are smaller because only whole files can be deleted, so even a small disk must have room for several.
+While there are n files, the newest counts as full at n / GROWTH_STEPS of the full size.
 """
 
 COPY_SIZE = 256 << 10  # bytes of intact events that one step of a repair copies
-READ_EVENTS_MAX = 4096
-OPEN_FILES_MAX = 4
+READ_EVENTS_MAX = 4096  # the most events that one call to `read` returns
+OPEN_FILES_MAX = 4  # the file that is being appended to may stay open in addition
 REMOVALS_MAX = 1
 """The maximum number of files that one call to `drop` removes. Removing 64 MiB takes several ms on ext4."""
 
+# The extensions of event files and of markers.
 EVENTS = "events"
 DROPPED = "dropped"
 _TEMPORARY = ".tmp"
@@ -103,14 +114,15 @@ class EventFiles:
     """
     An implementation of `EventStorage` that keeps events in a series of files.
 
-    Each file is identified by the position of its first event. `EventStorage` documents the public methods.
+    `EventStorage` documents the public methods. An argument or a list item that is called `file` is the start of a
+    file. The *last* file is the newest, to which events are appended.
 
     Args:
         file_size_bytes: The size at which a file is considered full.
         slots: The maximum number of events in a file.
         check: A function that raises if the storage has failed or been closed.
         on_error: A function that is called with every OSError. It records the failure and raises.
-        is_copy: True if these files are a temporary copy that will replace a damaged file.
+        is_copy: True if this object writes the temporary copy for a repair. Another `EventFiles` then owns it.
     """
 
     def __init__(
@@ -135,19 +147,22 @@ class EventFiles:
         self._check = check
         self._on_error = on_error
         self._is_copy = is_copy
-        self.damage: dict[int, str] = {}
-        self._copy: EventFiles | None = None  # the replacement for the file being repaired
-        self._needed = 1  # earlier events are not needed by any reader, or after a restart
-        self._firsts: list[int] = []  # position of the first event of each file, ascending
-        self._files: dict[int, _OpenFile] = {}  # the open files, keyed by first position
+        # The files:
+        self._firsts: list[int] = []  # the start of each file, ascending
+        self._files: dict[int, _OpenFile] = {}  # by start, in the order in which they were opened
         self._is_directory_synced = True
-        self.next = 1
+        # Appending:
+        self.next = 1  # the position of the next event
         self._last: _OpenFile | None = None  # the file being appended to; None to start a new one
         self._end = 0  # the end offset of the last file, including buffered events
-        self._buffer: list[bytes] = []
+        self._buffer: list[bytes] = []  # the checksums and events that have not been written yet
         self._offsets: list[int] = []  # the end offsets of the buffered events
         self._buffered_size = 0
-        self._unsynced_size = 0
+        self._unsynced_size = 0  # the bytes of events that have been written to the last file since it was synced
+        # Repairing:
+        self.damage: dict[int, str] = {}  # the start of each damaged file -> a description of the damage
+        self._copy: EventFiles | None = None  # the replacement for the file being repaired
+        self._needed = 1  # a repair skips the events before this position, because they have been dropped
 
     # -- life cycle --------------------------------------------------------------------------------
 
@@ -159,15 +174,16 @@ class EventFiles:
             files, markers = self._list_directory()
             for dropped in markers:
                 if dropped > first:
+                    # The snapshot is older than the marker, and expects events that were deleted on purpose.
                     first = dropped
                     next = max(dropped, next)
                 else:
-                    self._fs.unlink(self._path(dropped, DROPPED))  # the state machine now records this
+                    self._fs.unlink(self._path(dropped, DROPPED))  # `first` now says as much as the marker
             self._keep_only(files, first, next)
             self._last = None
             self.next = next
             self._needed = first
-            if first != next:
+            if first != next:  # otherwise there are no events
                 self._reopen(first, next)
         except OSError as exc:
             self._on_error(exc)
@@ -186,13 +202,15 @@ class EventFiles:
 
     def _keep_only(self, files: list[int], first: int, next: int) -> None:
         """Adopt those of `files` that hold the events from `first` up to `next`, and delete the others."""
+        # If `first == next`, no events are wanted, and both lists are empty.
         earlier = [file for file in files if file <= first < next]
         later = [file for file in files if first < file < next]
         self._firsts = earlier[-1:] + later  # of the earlier files, only the last can hold the event at `first`
         for file in files:
             if file not in self._firsts:
                 self._unlink(file)
-                # If a crash brought a later file back, it would hide events that are written from now on.
+                # The deletion must be durable by the next snapshot. If a crash brought back a file that starts at or
+                # after `next`, reads would look there for the events that we append from now on.
                 self._is_directory_synced = False
         self.damage = {file: text for file, text in self.damage.items() if file in self._firsts}
 
@@ -204,8 +222,10 @@ class EventFiles:
             StorageCorrupt: An event is missing. This is raised last, so that the storage is usable afterwards.
         """
         if self.first > first:
-            self._firsts.insert(0, first)  # a lost file counts as a damaged one
-        # The last event of each file shows that none is missing. The others are checked when they are read.
+            # The oldest file is lost. List it anyway, so that the read below records it as damaged, for a repair.
+            self._firsts.insert(0, first)
+        # Each file must reach up to the start of the next. If a file was truncated, or the one after it is lost, then
+        # reading the event just before that start fails. The other events are checked whenever they are read.
         last_events = [end - 1 for end in (*self._firsts[1:], next)]
         errors = []
         for position in (first, *last_events):
@@ -223,8 +243,8 @@ class EventFiles:
         """
         Discard all events, and continue at `position`.
 
-        A marker file is written first, so that the events are not reported as lost if the node crashes before its new
-        state is durable.
+        The marker is written first. If the member crashes before its next snapshot is durable, it restarts from an
+        older one, and without the marker `resume` would report the discarded events as lost.
         """
         self._sync_last()
         self._fs.open(self._path(position, DROPPED), create=True).close()
@@ -260,6 +280,7 @@ class EventFiles:
         try:
             if position > self.next:
                 self._begin_at(position)
+            # Each pass fills one file, and advances `self.next`.
             while unstored := events[self.next - position :]:
                 last = self._last
                 if last is None or self._end >= self._last_size_max or self.next - last.first >= last.slots:
@@ -274,6 +295,7 @@ class EventFiles:
     @property
     def _last_size_max(self) -> int:
         """The size at which the file that is being appended to counts as full. See `GROWTH_STEPS`."""
+        # A copy may reach the full size at once, because the file that it replaces may have that size.
         steps = GROWTH_STEPS if self._is_copy else min(len(self._firsts), GROWTH_STEPS)
         return self._file_size * steps // GROWTH_STEPS
 
@@ -289,7 +311,7 @@ class EventFiles:
         for event in events[:free_slots]:
             buffer += (pack(crc32(event, seed)), event)  # crc32 takes its start mod 2^32
             seed += 1
-            end += 4 + len(event)
+            end += 4 + len(event)  # the checksum takes 4 bytes
             offsets.append(end)
             if end >= size_max:
                 break
@@ -308,12 +330,13 @@ class EventFiles:
             self._on_error(exc)
 
     def _start_file(self) -> _OpenFile:
+        """Sync the last file, and create a new one that starts at `self.next`."""
         self._sync_last()
         first = self.next
         slots = self._slots
         header = _HEADER.pack(_MAGIC, FORMAT_VERSION, self._group, self._disk_id, first, slots)
         seed = crc32(header)
-        self._end = _INDEX + _OFFSET.size * (slots + 1)
+        self._end = _INDEX + _OFFSET.size * (slots + 1)  # the first event follows the index
         file = self._fs.open(self._path(first), create=True)
         self._is_directory_synced = False
         self._firsts.append(first)
@@ -328,7 +351,9 @@ class EventFiles:
             return
         buffer_offset = self._end - self._buffered_size
         last.file.pwrite(b"".join(self._buffer), buffer_offset)
-        slot = self.next - len(offsets) - last.first  # of the first buffered event, whose end goes in the next slot
+        # This is the index slot of the first buffered event. It already has the offset at which that event begins, so
+        # the end offsets go into the slots after it.
+        slot = self.next - len(offsets) - last.first
         last.file.pwrite(struct.pack(f"<{len(offsets)}I", *offsets), _INDEX + _OFFSET.size * (slot + 1))
         self._unsynced_size += self._buffered_size
         # Start the writeback of each stretch of `WRITEBACK_SIZE` bytes that this write has completed.
@@ -341,6 +366,7 @@ class EventFiles:
             last.file.start_writeback(start, stop - start)
 
     def _sync_last(self) -> None:
+        """Write out the buffer, and make the last file durable. Earlier files were synced before it was created."""
         self._flush()
         if self._last is not None and self._unsynced_size:
             self._last.file.datasync()
@@ -351,7 +377,7 @@ class EventFiles:
         self._needed = max(self._needed, position)
         try:
             for _ in range(REMOVALS_MAX):
-                if self._firsts and self.end_of(self.first) <= position:
+                if self._firsts and self.end_of(self.first) <= position:  # the whole oldest file is dropped
                     if len(self._firsts) == 1:
                         self._end_last()
                     # No sync is needed: if a crash brings the file back, its events are never requested.
@@ -369,6 +395,7 @@ class EventFiles:
         return self._firsts[following] if following < len(self._firsts) else self.next
 
     def _unlink(self, first: int) -> None:
+        """Delete a file, and cancel any repair if it is damaged. The caller updates the list of files."""
         if first in self.damage:
             self.cancel_repair()
         self._forget(first)
@@ -386,25 +413,28 @@ class EventFiles:
 
     def repair(self, file: int, position: int = 0, events: Sequence[bytes] = ()) -> int:
         self._check()
+        # The repair copies the events from `first` up to `end`. Returning 0 means that no event has to be fetched.
         first = max(file, self._needed)
         end = self.end_of(file)
         try:
             if file == self._firsts[-1]:
-                self._end_last()
+                self._end_last()  # new events go to a new file, so that `end` stays fixed during the repair
             if first >= end:  # none of the file's events is needed any more
                 self.drop(first)
                 return 0
             copy = self._copy
+            # Continue an earlier step's copy only if it is of this file, is unfinished, and either contains `first` or
+            # would get it next. The copy may be of another file, or `drop` may have moved `first` beyond its end.
             if copy is None or not file <= copy.first <= first <= copy.next < end:
                 self.cancel_repair()
-                # No repair is in progress, or its copy is not an unfinished one of the events that are needed.
                 copy = self._begin_copy(first)
                 self._copy = copy
-            if position != copy.next or not events:  # the caller has not supplied the next events, so try our own
+            if position != copy.next or not events:
+                # The caller has not supplied the next events, so read them from the damaged file, if they are intact.
                 try:
                     events = self.read(copy.next, READ_EVENTS_MAX, COPY_SIZE)
                 except StorageCorrupt:
-                    return copy.next
+                    return copy.next  # the caller must fetch this event from another member
             copy.append(copy.next, events[: end - copy.next])
             if copy.next == end:
                 self._replace(file, copy)
@@ -413,6 +443,7 @@ class EventFiles:
         return 0
 
     def _begin_copy(self, first: int) -> EventFiles:
+        """Return an empty copy for a repair, whose first event will have the position `first`."""
         copy = EventFiles(
             self._fs,
             self._directory,
@@ -437,10 +468,12 @@ class EventFiles:
         copy.close()
         self._copy = None
         self._forget(file)
-        for first in reversed(copy._firsts):  # the damaged file keeps its other events until the end
+        # Rename the copy's first file last, because it may overwrite the damaged file. If we crash before then, the
+        # damaged file still has its intact events.
+        for first in reversed(copy._firsts):
             self._fs.rename(copy._path(first), self._path(first))
             self._fs.sync_directory(self._directory)
-        if copy.first != file:
+        if copy.first != file:  # the copy leaves out dropped events, so its name differs and nothing was overwritten
             self._unlink(file)
         place = self._firsts.index(file)
         self._firsts[place : place + 1] = copy._firsts
@@ -473,9 +506,11 @@ class EventFiles:
             start = offsets[0]
             count = max(1, bisect_right(offsets, start + size_bytes_max) - 1)  # as many as fit, but at least one
             # The index has no checksum, because a wrong offset makes the event fail its own checksum.
+            # A wrong offset may be huge or out of order, though, so keep the read within the file.
             stop = min(max(offsets[1], offsets[count]), opened.file.size())
             data = opened.file.pread(max(0, stop - start), start)
         except OSError as exc:
+            # An unreadable or missing file can be repaired. Any other error makes the whole storage fail.
             if exc.errno not in (errno.EIO, errno.ENOENT):
                 self._on_error(exc)
             raise self._damaged(position, f"it cannot be read ({exc.strerror})") from exc
@@ -504,6 +539,7 @@ class EventFiles:
         return struct.unpack(f"<{count}I", data.ljust(_OFFSET.size * count, b"\0"))
 
     def _open(self, first: int) -> _OpenFile:
+        """Return the file with the given start. If it is not open yet, open it and verify its header."""
         opened = self._files.get(first)
         if opened is not None:
             return opened
@@ -526,6 +562,7 @@ class EventFiles:
 
     def _keep_open(self, opened: _OpenFile) -> _OpenFile:
         """Add a file to the open ones. To make room, close the oldest, except the one that is being appended to."""
+        # These are all but the newest `OPEN_FILES_MAX - 1`, which leaves room for the new one.
         oldest = list(self._files)[: -(OPEN_FILES_MAX - 1)]
         for first in oldest:
             if self._files[first] is not self._last:

@@ -1,17 +1,29 @@
 """
 The `identity` file of a data directory: which node and cluster the disk belongs to.
 
-The file format is::
+The storage reads it at every start, so that a member never runs on another member's data. The file also holds the few
+facts that a member keeps outside its log. This module only encodes and decodes a `DiskIdentity`.
+
+The file format is (offset, field, size in bytes)::
 
     identity = 0  magic     8   "coordid\\n"
                8  version   4   format version of the whole directory, little-endian
               12  size      4   of the body
               16  checksum  4   crc32 of bytes 0..16 and the body
-              20  body          canonical CBOR [node_id, disk_id, cluster_name, cluster_uuid, disks, backs,
-                                recorded, cut, member_list]
-                                disks, recorded = [[node_id, disk_id], ...]
-                                cut = [[term, index], [term, index]], or [] for none
-                                member_list may be empty
+              20  body          a canonical CBOR array
+
+The body has these items, in this order::
+
+    node_id        the member's name
+    disk_id        a random id that the directory got when it was first used
+    cluster_name
+    cluster_uuid   empty until the member is in a cluster
+    disks          [[node_id, disk_id], ...] of the initial members, as known when the cluster formed
+    backs          until the cluster forms, the name of the member that this one allows to form it
+    recorded       [[node_id, disk_id], ...] that were unknown when the cluster formed, but are now in the log
+    cut            [[term, index], [term, index]]: how far the log had reached before a leader truncated it, and where
+                   it ended afterwards; [] if there is no such truncation
+    member_list    the encoded members, once they differ from the founding or the configured ones; otherwise empty
 """
 
 from __future__ import annotations
@@ -27,7 +39,7 @@ from coordlib.storage.files import FileSystem, replace_file
 __all__ = ["IDENTITY_NAME", "decode_identity", "read_identity", "write_identity"]
 
 IDENTITY_NAME = "identity"
-_SIZE_MAX = 1 << 20
+_SIZE_MAX = 1 << 20  # no more than this is read, so a larger file counts as damaged
 _MAGIC = b"coordid\n"
 _HEADER = struct.Struct("<8sII")
 _CHECKSUM = struct.Struct("<I")

@@ -1,5 +1,9 @@
 """
-An in-memory `LogStorage`, for tests and for single-process clusters.
+An in-memory `LogStorage`, for tests and for the single-process cluster of `coordlib.local()`.
+
+`MemoryStorage` keeps the log and the newest snapshot of each Raft group. `MemoryEvents` keeps the events of a group's
+streams, each at its *position*, counted from 1. Members whose log is in etcd also use that class. The protocols in
+base.py document the methods of both.
 
 The data survives closing and reopening the same object, but is lost with the object.
 """
@@ -27,6 +31,8 @@ __all__ = ["MemoryEvents", "MemoryStorage"]
 
 
 class _StoredGroup:
+    """Everything that is stored for one Raft group, except its events."""
+
     __slots__ = ("base_index", "cut_from", "entries", "hard_state", "payload", "snapshot")
 
     def __init__(self) -> None:
@@ -35,17 +41,21 @@ class _StoredGroup:
         self.entries: list[Entry] = []
         self.snapshot: SnapshotMeta | None = None
         self.payload = b""  # the snapshot's payload
-        self.cut_from = (0, 0)  # see RecoveredGroup
+        # The (term, index) at which the log ended, if `open` has discarded it for a snapshot with a lower one. `open`
+        # reports this until the group's next write. (0, 0) means that there is nothing to report.
+        self.cut_from = (0, 0)
 
 
 class _Writer:
+    """A `SnapshotWriter` that collects the payload, and installs the snapshot unless a newer one exists by then."""
+
     __slots__ = ("_group", "_meta", "_parts", "_storage")
 
     def __init__(self, storage: MemoryStorage, group: int, meta: SnapshotMeta) -> None:
         self._storage = storage
         self._group = group
         self._meta = meta
-        self._parts: list[bytes] | None = []
+        self._parts: list[bytes] | None = []  # None once the snapshot is finished or aborted
 
     def write(self, data: bytes) -> None:
         self._storage._check()
@@ -68,6 +78,8 @@ class _Writer:
 
 
 class _Reader:
+    """A `SnapshotReader` for a payload in memory."""
+
     __slots__ = ("_payload", "meta", "size")
 
     def __init__(self, meta: SnapshotMeta, payload: bytes) -> None:
@@ -86,12 +98,15 @@ class MemoryEvents:
     """An implementation of `EventStorage` that keeps events in a list in memory."""
 
     def __init__(self) -> None:
-        self.first = 1
-        self._dropped = 1  # the cluster has dropped all events before this position
+        self.first = 1  # the position of `_events[0]`
+        # The position to which `append` last skipped ahead. The events before it were discarded on purpose, so `resume`
+        # must not report them as missing.
+        self._dropped = 1
         self._events: list[bytes] = []
-        self._offsets = array("Q", [0])  # the total size before each event, and after the last one
+        # Running totals of the sizes: `_events[i]` has `_offsets[i + 1] - _offsets[i]` bytes. Only differences matter.
+        self._offsets = array("Q", [0])
         self.free_bytes = UNLIMITED_BYTES
-        self.damage: dict[int, str] = {}
+        self.damage: dict[int, str] = {}  # always empty
 
     @property
     def next(self) -> int:
@@ -100,7 +115,7 @@ class MemoryEvents:
     def resume(self, first: int, next: int) -> None:
         first = max(first, self._dropped)
         next = max(next, self._dropped)
-        if first == next:
+        if first == next:  # no events are wanted
             self.first = next
             self._events = []
         elif not self.first <= first < next <= self.next:
@@ -110,7 +125,7 @@ class MemoryEvents:
         del self._offsets[count + 1 :]
 
     def append(self, position: int, events: Sequence[bytes]) -> None:
-        if position > self.next:
+        if position > self.next:  # the cluster has dropped the events in between, so discard the older ones too
             self.first = position
             self._dropped = position
             self._events = []
@@ -132,9 +147,11 @@ class MemoryEvents:
         return self._events[start : min(start + count_max, stop)]
 
     def end_of(self, position: int) -> int:
+        """Return `next`, as if all events were in one file."""
         return self.next
 
     def repair(self, file: int, position: int = 0, events: Sequence[bytes] = ()) -> int:
+        """Return 0, which means that no event has to be fetched from another member."""
         return 0
 
     def cancel_repair(self) -> None:
@@ -190,9 +207,10 @@ class MemoryStorage:
             return
         index = state.snapshot.index
         term = state.snapshot.term
-        position = index - state.base_index
+        position = index - state.base_index  # the number of entries that the snapshot covers
         if position == 0:
             return
+        # The log matches the snapshot if both have the same term at the snapshot's index.
         if 0 < position <= len(state.entries) and state.entries[position - 1].term == term:
             del state.entries[:position]
         else:
@@ -216,7 +234,7 @@ class MemoryStorage:
             if state is None:
                 state = self._groups[group] = _StoredGroup()
             state.cut_from = (0, 0)
-            if restored is not None:
+            if restored is not None:  # a snapshot from the leader replaces the whole log
                 is_durable = state.snapshot is not None and restored.index <= state.snapshot.index
                 invariant(is_durable, "group %d: snapshot %d is not durable", group, restored.index)
                 state.base_index = restored.index
@@ -227,10 +245,11 @@ class MemoryStorage:
                 stored = state.entries
                 first = entries[0].index
                 last = entries[-1].index
-                position = first - state.base_index - 1
+                position = first - state.base_index - 1  # where the first new entry belongs in `stored`
                 if position > len(stored) or first <= 0 or last - first != len(entries) - 1:
                     invariant(False, "group %d: entries %d to %d leave a gap", group, first, last)
-                if position < 0:
+                # The new entries replace all stored ones that have the same or a higher index.
+                if position < 0:  # they even begin before the oldest stored entry
                     state.base_index = first - 1
                     stored.clear()
                 elif position < len(stored):
@@ -258,8 +277,8 @@ class MemoryStorage:
             index,
         )
         assert state is not None
+        # Keep the last entry, because `_adopt_snapshot` uses its term to tell whether the log matches the snapshot.
         count = min(index - state.base_index, len(state.entries) - 1)
-        # Keep the last entry, because its term shows whether the log matches the snapshot.
         if count > 0:
             del state.entries[:count]
             state.base_index += count

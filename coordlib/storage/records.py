@@ -1,7 +1,13 @@
 """
 Byte layout of the log: segments, batches and records. Pure functions over bytes, without file access.
 
+A member's log is a series of numbered files, the *segments*. A segment holds *batches*, each of which is written with
+one write and one fsync. A batch holds *records*, such as the entries and votes of Raft groups. segments.py writes the
+log with these functions, and recovery.py reads it after a restart.
+
 This is version 1 of the disk format. All integers are little-endian. docs/internals/formats-disk.md gives the reasons.
+The columns below are the offset, the field and its size in bytes. A crc32 that is "started with" a value uses that as
+its initial value. The *disk id* is a random id that is the same in all files of one data directory.
 
 ::
 
@@ -34,10 +40,11 @@ This is version 1 of the disk format. All integers are little-endian. docs/inter
               28  payload
     body     = records, then 0 to 7 zeros and a byte 1
 
-The last byte of a batch is not zero, so a batch is complete even if a copy of the file has holes for zeros.
+The last byte of a batch is never zero. Recovery does not read a hole at the end of a sparse file, and a tool that
+copies the file may turn any block of zeros into a hole. Without that last byte, a batch could then appear incomplete.
 
-A batch becomes durable as a whole, so it has one checksum. The chain of checksums detects stale bytes of
-earlier batches and of other files.
+A batch becomes durable as a whole, so its records need no checksums of their own. Each batch's checksums depend on the
+previous batch and on the segment's seed, so stale bytes of an earlier batch or of another file do not pass as valid.
 """
 
 from __future__ import annotations
@@ -77,17 +84,20 @@ _SEGMENT_HEADER = struct.Struct("<8sII16sQ")
 _BATCH_MAGIC = b"\xc5BAT"
 _BATCH_HEADER = struct.Struct("<4sIQII")
 _CHECKSUM = struct.Struct("<I")
-_PADDINGS = [bytes(7 - over) + b"\1" for over in range(8)]  # indexed by the size of the records modulo 8
+# The zeros and the final byte 1 that make a body a multiple of 8 bytes, indexed by the size of its records modulo 8.
+_PADDINGS = [bytes(7 - over) + b"\1" for over in range(8)]
 
 RECORD = struct.Struct("<BBHIQQI")  # a record without its payload
 
 # The kinds of records. Some of them use the fields `term` and `index` for other things.
-ENTRY = 1
-HARD_STATE = 2  # term; payload: vote in UTF-8
+ENTRY = 1  # an entry of a group's log; the payload is its data
+HARD_STATE = 2  # a group's current term; the payload is the member's vote in that term, in UTF-8
 RESTORED = 3  # the group's log restarts after the snapshot at this term and index
-# First record of a segment. term: number of the previous segment, index: its end, payload: its last checksum.
+# The first record of a segment, which describes the previous segment. `term` is that segment's number, `index` is the
+# offset at which its batches end, and the payload is the header checksum of its last batch.
 LINK = 4
-# After LINK, one for each group. term: current term, index: last index, payload: last entry's term (8 bytes), vote.
+# One of these follows LINK for each group, with its state when the segment began. `term` is the current term, `index`
+# is that of the last entry, and the payload is the term of that entry (8 bytes), followed by the vote.
 CHECKPOINT = 5
 CLOSED = 6  # written at an orderly shutdown; proves that the previous batch was durable
 
@@ -102,6 +112,10 @@ def seal_batch(parts: list[bytes], sequence: int, previous: int, seed: int) -> t
     """
     Join the headers and payloads of records into one batch, ready to be written.
 
+    Args:
+        sequence, previous: The header fields of the same names (see the module docstring).
+        seed: The crc32 of the header of the segment to which the batch will be written.
+
     Returns:
         The encoded batch and its header checksum. Pass that checksum as `previous` for the next batch.
     """
@@ -111,12 +125,13 @@ def seal_batch(parts: list[bytes], sequence: int, previous: int, seed: int) -> t
         invariant(False, "a batch of %d bytes is too large", len(body))
     header = _BATCH_HEADER.pack(_BATCH_MAGIC, len(body), sequence, previous, crc32(body, previous))
     checksum = crc32(header, seed)
+    # Writing the checksum as 8 bytes also produces the 4 zeros that end the header.
     return header + checksum.to_bytes(8, "little") + body, checksum
 
 
 class RecordBatch(NamedTuple):
     offset: int  # the offset of the batch's header in the segment
-    end: int
+    end: int  # the offset just after its body
     sequence: int
     checksum: int  # the checksum of the batch's header
 
@@ -126,7 +141,7 @@ class SegmentScan(NamedTuple):
 
     batches: list[RecordBatch]
     end: int  # the offset at which the next batch would be written
-    damage: str  # "" if only zeros follow
+    damage: str  # a description of what is wrong at `end`, or "" if only zeros follow
     is_proven: bool  # data follows the damaged batch, which proves that it was once durable
 
 
@@ -135,7 +150,9 @@ def check_segment_header(data: bytes, file_size: int, disk_id: bytes, number: in
     Verify the header block of a segment, and return it.
 
     Args:
-        file_size: The current size of the file. `data` may be shorter if the rest of the file is all zeros.
+        data: The start of the file. Zeros at its end may be left out.
+        file_size: The current size of the file.
+        disk_id, number: The values that the header must have.
 
     Raises:
         StartError: The segment was written by a newer version of coordlib.
@@ -146,7 +163,7 @@ def check_segment_header(data: bytes, file_size: int, disk_id: bytes, number: in
     (checksum,) = _CHECKSUM.unpack_from(header, _SEGMENT_HEADER.size)
     padding = header[_SEGMENT_HEADER.size + _CHECKSUM.size :]
     is_intact = magic == _SEGMENT_MAGIC and checksum == crc32(header[: _SEGMENT_HEADER.size])
-    if is_intact:
+    if is_intact:  # check the version before the padding, which a newer format may use
         check_format(path, version)
     if not is_intact or padding.strip(b"\0"):
         raise StorageCorrupt(f"{path}: its header is damaged; {CORRUPT_REMEDY}", path=path)
@@ -170,10 +187,11 @@ def scan_segment(data: bytes, seed: int, sequence: int | None) -> SegmentScan:
     Read the batches of a segment, stopping at the first one that is missing or damaged.
 
     A batch is written only after the previous one has been fsynced. Data after a damaged batch therefore proves that
-    the batch was once durable, and that the disk damaged it. If no data follows, the batch was either never
-    acknowledged, or the last one to be acknowledged.
+    the batch was once durable, and that the disk damaged it. If no data follows, a crash may have interrupted the
+    write. The caller decides what to do in each case.
 
     Args:
+        seed: The crc32 of the segment's header.
         sequence: The expected sequence number of the first batch, or None to accept any.
     """
     batches: list[RecordBatch] = []
@@ -202,6 +220,7 @@ def scan_segment(data: bytes, seed: int, sequence: int | None) -> SegmentScan:
     # There is no valid header at `position`, which is normal if only zeros follow.
     if not data[position:].lstrip(b"\0"):
         return SegmentScan(batches, position, damage="", is_proven=False)
+    # The size of the damaged batch is unknown, so non-zero bytes may be its own. Only a later header is proof.
     is_proven = _has_batch_after(data, position, seed, sequence or 0)
     return SegmentScan(batches, position, "unreadable data", is_proven)
 
@@ -210,7 +229,8 @@ def _has_batch_after(data: bytes, position: int, seed: int, sequence: int) -> bo
     """
     Return True if a valid batch header with a sequence number above `sequence` occurs after `position`.
 
-    A payload cannot cause a false match, because it can only contain copies of older batches.
+    An entry's payload may contain a copy of a batch, for example if an application stores a log file as a value. That
+    causes no false match, because the copied batch is older, and so has a lower sequence number.
     """
     while True:
         position = data.find(_BATCH_MAGIC, position + 1)
@@ -242,9 +262,10 @@ def iterate_records(data: bytes, batch: RecordBatch) -> Iterator[tuple[int, int,
     while end - position >= header_size:
         kind, entry_kind, _zeros, group, term, index, size = unpack(data, position)
         position += header_size
-        if size > end - position or not kind:
+        if size > end - position or not kind:  # no record has the kind 0
             raise StorageCorrupt(f"batch {batch.sequence}: a record is longer than its batch")
         yield kind, entry_kind, group, term, index, data[position : position + size]
         position += size
+    # Only the padding may follow the last record.
     if data[position:end].lstrip(b"\0") != b"\1":
         raise StorageCorrupt(f"batch {batch.sequence}: data after the last record")

@@ -1,20 +1,30 @@
 """
-Recovery: read the segments of a directory and rebuild each group's log.
+Recovery after a restart: read the files of a member's log, and rebuild the log of each Raft group from them.
 
-This module never modifies a file. It returns the repairs that are needed, and the storage carries them out.
+`SegmentStorage.open` calls `replay`. This module never modifies a file. It returns the repairs that are needed, and the
+storage carries them out.
 
-Four rules distinguish a crash from a faulty disk:
+The log is a series of numbered files, the *segments*. A segment holds *batches*, each of which was written and fsynced
+as a whole, and a batch holds *records*, such as log entries and votes (records.py has the byte layout). Writing takes
+place in the second-to-last segment, the *active* one. Old segments are removed once snapshots cover their entries.
+
+A crash can leave the last batch half written, or *torn*. That is harmless, because the member *acknowledges* a batch to
+others only after the fsync. A faulty disk can also damage acknowledged data, and the member must then refuse to start.
+Four rules distinguish the two cases:
 
 1. A batch is written only after the previous one has been fsynced. Anything after a damaged batch (a later batch, a
-   later segment, a non-zero byte) proves that the batch was once durable, so recovery raises StorageCorrupt.
-2. A damaged batch with nothing after it is truncated. It was either never acknowledged or the last one to be
-   acknowledged, and the disk alone cannot show which. This is why the members remember each other's acknowledgements.
-   An orderly shutdown writes one extra batch, which removes the ambiguity.
-3. Every segment begins with a checkpoint of all groups. The checkpoint shows what the earlier segments held even after
-   they are gone, so any missing part of the log is detected.
-4. A segment gets its final name only once its file has reached its full size on disk, and the next segment is created
-   before the first batch is written to it. A file that is too short, or a last segment that contains batches, therefore
-   means that data was lost.
+   later segment with batches, a non-zero byte) proves that the batch was once durable, so recovery raises
+   StorageCorrupt.
+2. A damaged batch with nothing after it is cut off. It was either never acknowledged or the last one to be
+   acknowledged, and the disk alone cannot show which. The other members cover the second case: they remember what this
+   member has acknowledged, and notice if it comes back with less. An orderly shutdown writes one extra batch, so that
+   rule 1 applies to the last real one.
+3. Every segment begins with a *link*, which says where the previous segment ended, and a *checkpoint*, which gives each
+   group's term, vote and last index at that point. They show what the earlier segments held even after those are gone,
+   so any missing part of the log is detected.
+4. A segment gets its final name only once its file has reached its full size on disk, and segment N + 1 is created
+   before any batch is written to segment N. A file that is too short, or a last segment that contains batches,
+   therefore means that data was lost.
 """
 
 from __future__ import annotations
@@ -52,9 +62,9 @@ __all__ = [
     "segment_name",
 ]
 
-LAST_TERM = struct.Struct("<Q")
-LINK_CHECKSUM = struct.Struct("<I")
-_NO_STATE = HardState(0, "")
+LAST_TERM = struct.Struct("<Q")  # the start of a CHECKPOINT record's payload; the vote follows
+LINK_CHECKSUM = struct.Struct("<I")  # the payload of a LINK record
+_NO_STATE = HardState(0, "")  # term 0, and no vote
 _UNKNOWN_TERM = -1
 
 
@@ -63,6 +73,7 @@ def segment_name(number: int) -> str:
 
 
 def parse_segment_name(name: str) -> int | None:
+    """Return the number in a name such as "000000000000002a.log", or None if `name` is not that of a segment."""
     if len(name) != 20 or not name.endswith(".log"):
         return None
     try:
@@ -77,7 +88,7 @@ class GroupLog:
     __slots__ = ("base_index", "base_term", "entries", "hard_state")
 
     def __init__(self, base_index: int = 0, base_term: int = 0, hard_state: HardState = _NO_STATE) -> None:
-        self.base_index = base_index  # last index before the entries that the segments still hold
+        self.base_index = base_index  # the index just before the oldest entry that the segments still hold
         self.base_term = base_term  # the term at base_index, or `_UNKNOWN_TERM`
         self.hard_state = hard_state
         self.entries: list[Entry] = []
@@ -91,6 +102,7 @@ class GroupLog:
         return self.entries[-1].term if self.entries else self.base_term
 
     def append(self, entry: Entry) -> None:
+        """Add `entry`. As in Raft, it replaces any entries that have the same or a higher index."""
         position = entry.index - self.base_index - 1
         count = len(self.entries)
         if position == count:
@@ -99,7 +111,8 @@ class GroupLog:
             del self.entries[position:]
             self.entries.append(entry)
         elif position < 0 < entry.index:
-            # It replaces entries whose segments were removed.
+            # The entry replaces one whose segment has been removed, and with it everything that we have read so far.
+            # The term of the entry before it was also in a removed segment.
             self.entries = [entry]
             self.base_index = entry.index - 1
             self.base_term = _UNKNOWN_TERM
@@ -107,6 +120,7 @@ class GroupLog:
             raise StorageCorrupt(f"entry {entry.index} follows entry {self.last_index}; {CORRUPT_REMEDY}")
 
     def restart(self, index: int, term: int) -> None:
+        """Discard all entries, so that the log continues after the snapshot at `index` and `term`."""
         self.entries.clear()
         self.base_index = index
         self.base_term = term
@@ -114,6 +128,8 @@ class GroupLog:
     def adopt_snapshot(self, group: int, snapshot: SnapshotMeta | None) -> bool:
         """
         Drop the entries that the newest durable snapshot covers.
+
+        Call this last, because only `entries` and `hard_state` are meaningful afterwards.
 
         Returns:
             True if the log does not match the snapshot, in which case the storage must restart the log after the
@@ -130,17 +146,18 @@ class GroupLog:
                 group=group,
                 index=index + 1,
             )
+        # The log matches the snapshot if both have the same term at the snapshot's index.
         position = index - self.base_index  # the list index of the first entry after the snapshot
         if position > len(self.entries):
-            own_term = None
+            own_term = None  # the log ends before that index
         elif position == 0:
             own_term = self.base_term
         else:
             own_term = self.entries[position - 1].term
         if own_term not in (term, _UNKNOWN_TERM):
-            # The snapshot was received and made durable, but the node crashed before `Persist.restored` was written.
-            # A leader's snapshot holds committed entries, so any of ours that contradict it were never committed.
-            # Raft §7
+            # The member received this snapshot from a leader and made it durable, but crashed before it wrote the
+            # RESTORED record that restarts the log. A snapshot holds only committed entries, so any of ours that
+            # contradict it were never committed, and can be discarded (Raft §7).
             self.restart(index, term)
             return True
         del self.entries[:position]
@@ -152,7 +169,7 @@ class RecoveredSegment(NamedTuple):
 
     number: int
     end: int  # the offset that follows its last valid batch
-    checksum: int  # `previous` of the next batch
+    checksum: int  # the header checksum of its last valid batch, or the segment's seed if it has no batch
     highest: dict[int, int]  # group -> highest index of its entries in this segment
 
 
@@ -163,16 +180,17 @@ class Replay(NamedTuple):
     # These are consecutive. Writing continues in the second-to-last segment, and the last one is empty.
     segments: list[RecoveredSegment]
     sequence: int  # the sequence number of the next batch
-    # The active segment's last batch, padded with zeros over whatever follows; must be rewritten and fsynced.
+    # The active segment's last valid batch, followed by zeros in place of any torn one. The storage must write this at
+    # `tail_offset` and fsync it, because the previous process may have died before that batch was durable.
     tail: bytes
     tail_offset: int
     obsolete: list[str]  # names of files to remove
-    notes: list[str]
+    notes: list[str]  # descriptions of the repairs, for the operator
 
 
 def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> Replay:
     """
-    Read all segments in `directory`, and rebuild the log of each group.
+    Read the segments among `names`, the files in `directory`, and rebuild the log of each group.
 
     Raises:
         StartError: A segment was written by a newer version of coordlib.
@@ -180,13 +198,13 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
         OSError: A file could not be read.
     """
     numbers, obsolete = _find_segments(names)
-    if len(numbers) < 2:
+    if len(numbers) < 2:  # there is always an active segment, and an empty one after it (rule 4)
         raise StorageCorrupt(f"{directory} lacks files of its log; {CORRUPT_REMEDY}", path=directory)
 
     groups: dict[int, GroupLog] = {}
     segments: list[RecoveredSegment] = []
     notes: list[str] = []
-    sequence: int | None = None
+    sequence: int | None = None  # the sequence number that the next batch must have, once a batch has been read
     tail = b""
     tail_offset = SEGMENT_HEADER_SIZE
     for number in numbers:
@@ -195,6 +213,7 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
         data, seed = _read_segment(fs, path, disk_id, number)
         scan = scan_segment(data, seed, sequence)
         if scan.damage:
+            # Only the last batch of the active segment can be torn (rule 2). Other damage is the disk's fault (rule 1).
             if scan.is_proven or not is_active:
                 raise StorageCorrupt(
                     f"{path}: {scan.damage} at byte {scan.end}, although this data had been acknowledged: "
@@ -207,15 +226,18 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
                 f"segment {number}: cut a torn tail of {torn_size} bytes at byte {scan.end} ({scan.damage}); "
                 "it was never acknowledged, unless the disk has damaged the last write"
             )
+
         if number == numbers[-1]:
-            if scan.batches:
+            if scan.batches:  # then a later segment once existed (rule 4)
                 raise StorageCorrupt(
                     f"{directory} has lost the newest file of its log, {segment_name(number + 1)}; {CORRUPT_REMEDY}",
                     path=directory,
                 )
         elif not scan.batches and not is_active:
+            # Writing moves on only from a segment that has batches, so this segment has lost them.
             raise StorageCorrupt(f"{path}: empty, but later segments have data; {CORRUPT_REMEDY}", path=path)
         elif not scan.batches and not segments and number != 1:
+            # The active segment has no checkpoint yet that could stand in for the earlier segments (rule 3).
             raise StorageCorrupt(f"{path}: the segments before it are missing; {CORRUPT_REMEDY}", path=path)
 
         previous = segments[-1] if segments else None
@@ -235,6 +257,7 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
                 tail_offset = scan.batches[-1].offset
             # Do this even without damage: an earlier start may have zeroed a torn write, but failed to fsync the zeros.
             tail = data[tail_offset : scan.end].ljust(len(data) - tail_offset, b"\0")
+    # If the log has no batch yet, the first one gets the sequence number 1.
     return Replay(groups, segments, sequence or 1, tail, tail_offset, obsolete, notes)
 
 
@@ -243,7 +266,8 @@ def _find_segments(names: list[str]) -> tuple[list[int], list[str]]:
     Return the numbers of the segments that form the log, in order, and the names of any obsolete segments.
 
     Old segments are removed without a sync of the directory, so a crash can bring any of them back. Only the
-    consecutive ones at the end count. If a needed one is missing, the next one's checkpoint shows it.
+    consecutive numbers at the end count: of 3, 6, 7 and 8, segment 3 is obsolete. If segment 5 was in fact still
+    needed, the checkpoint in segment 6 reveals that entries are missing (see `GroupLog.adopt_snapshot`).
     """
     numbers = sorted(number for number in map(parse_segment_name, names) if number is not None)
     start = max(len(numbers) - 1, 0)
@@ -254,7 +278,7 @@ def _find_segments(names: list[str]) -> tuple[list[int], list[str]]:
 
 
 def _read_segment(fs: FileSystem, path: str, disk_id: bytes, number: int) -> tuple[bytes, int]:
-    """Read a segment and verify its header. Return its content and the seed of its checksums."""
+    """Read a segment and verify its header. Return its content, and its *seed*: the start value of its checksums."""
     file = fs.open(path)
     try:
         data = file.pread(file.data_size(), 0)
@@ -295,8 +319,10 @@ def _apply(
         elif kind == LINK and is_first_batch:
             is_linked = True
             if previous is not None:
+                # A LINK record reuses the fields `term` and `index` for the previous segment's number and end.
                 _check_link(previous, number=term, end=index, checksum=payload)
         elif kind == CHECKPOINT and is_first_batch:
+            # Here `term` is the group's current term, and `index` is that of its last entry.
             state = HardState(term, vote=payload[LAST_TERM.size :].decode())
             (last_term,) = LAST_TERM.unpack_from(payload)
             log = groups.setdefault(group, GroupLog())
@@ -304,7 +330,7 @@ def _apply(
                 groups[group] = GroupLog(index, last_term, state)
             elif (log.hard_state, log.last_index) != (state, index):
                 raise StorageCorrupt(f"group {group}: its checkpoint contradicts the log; {CORRUPT_REMEDY}")
-        elif kind != CLOSED:
+        elif kind != CLOSED:  # a CLOSED record only marks an orderly shutdown
             raise StorageCorrupt(f"record of unknown kind {kind}; {CORRUPT_REMEDY}")
     if is_first_batch and not is_linked:
         raise StorageCorrupt(f"the segment has no link to the previous one; {CORRUPT_REMEDY}")

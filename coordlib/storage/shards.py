@@ -1,11 +1,15 @@
 """
 Detection of shard directories that a member has lost.
 
-If a lost shard restarted empty alongside the others, it would issue old fencing tokens again.
+A cluster can be split into *shards*, which are separate Raft groups. A member keeps each shard in a subdirectory of its
+`data_dir`, named `shard-<index>-of-<count>`, which may be a mount point. If one of those is deleted or not mounted, it
+looks like a new shard. If it then started empty alongside the others, its locks could issue old fencing tokens again.
 
-Before a shard starts serving, it leaves an empty *marker* file, `shard-<index>-of-<count>.<disk id>`, in two places
-outside its own directory: in `data_dir`, and in the directory of the next shard. A loss is therefore detected as long
-as `data_dir` or any shard survives.
+So before a shard starts serving, `mark_shard` leaves an empty *marker* file, `shard-<index>-of-<count>.<disk id>`, in
+two places outside the shard's own directory: in `data_dir`, and in the directory of the next shard. The *disk id* is
+the random id that the shard's directory got when it was first used. Before a member starts, `check_shards` verifies
+that every marker still has a directory with that id. A loss is therefore detected as long as `data_dir` or any shard
+survives.
 """
 
 from __future__ import annotations
@@ -26,7 +30,8 @@ def mark_shard(path: str, group: int, disk_id: bytes) -> None:
     """
     Durably record that the shard stored at `path` has the given `disk_id`.
 
-    Raise OSError if a marker cannot be written.
+    `group` is the shard's Raft group number, which encodes its index and the number of shards. Do nothing in a cluster
+    without shards. Raise OSError if a marker cannot be written.
     """
     index, count = place_of(group)
     if count == 1:
@@ -35,7 +40,8 @@ def mark_shard(path: str, group: int, disk_id: bytes) -> None:
     data_dir, name = os.path.split(path)
     next_shard = directory_of(data_dir, (index + 1) % count, count)
     for place in (data_dir, next_shard):
-        if os.access(place, os.W_OK):  # `data_dir` may only hold mount points, and the next shard may be lost
+        # `data_dir` may be read-only if it only holds mount points, and the next shard's directory may be missing.
+        if os.access(place, os.W_OK):
             with suppress(FileExistsError):
                 fs.open(f"{place}/{name}.{disk_id.hex()}", create=True).close()
             fs.sync_directory(place)
@@ -63,6 +69,8 @@ def check_shards(directory: str, count: int) -> None:
             "cluster, empty the directory",
             path=directory,
         )
+
+    # Collect the markers from the shards' directories too, and check the shard that each one names.
     for index in range(count):
         with suppress(FileNotFoundError):
             names += os.listdir(directory_of(directory, index, count))
@@ -73,6 +81,7 @@ def check_shards(directory: str, count: int) -> None:
 
 
 def _check_shard(path: str, disk_id: bytes) -> None:
+    """Raise StartError unless the directory at `path` still has the disk id that a marker has recorded for it."""
     with suppress(FileNotFoundError):
         if read_identity(PosixFileSystem(), path).disk_id == disk_id:
             return

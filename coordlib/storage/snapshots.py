@@ -1,9 +1,14 @@
 """
-Snapshot files: written under a temporary name, synced in slices, and renamed when complete.
+The writer and the reader of snapshot files.
 
-Deciding which snapshot is the newest, and when to remove one, is left to the storage.
+A snapshot holds a Raft group's state as of one log index, so that the log up to there can be removed. To this module,
+that state is an opaque *payload*. The payload is split into *blocks* with a checksum each, so that any part of it can
+be read and verified without the rest. The *meta* is the snapshot's index and term, and the group's members.
 
-The file format is::
+`SegmentStorage` creates the writers and readers. It opens the files, renames a finished one from its temporary name,
+and decides which snapshot is the newest and when to remove one.
+
+The file format is (offset, field, size in bytes; "started with" gives the initial value of a crc32)::
 
     snapshot = header, blocks, footer
     header   = 0  magic         8   "coordsnp"
@@ -13,6 +18,7 @@ The file format is::
               20  disk id      16
               36  checksum      4   crc32 of bytes 0..36 and the meta
               40  meta              CBOR [index, term, [voters, learners, outgoing]]
+                                    outgoing = the old voters, while the membership is changing
     block    = checksum (4), payload (65536; the last one 1 to 65536)
                checksum = crc32 of the payload, started with header checksum + block number
     footer   = 0  magic         8   "coordend"
@@ -43,7 +49,7 @@ SYNC_SIZE = 1 << 20
 """
 The number of bytes written between fdatasync calls.
 
-Each takes about 0.5 ms, which avoids one long stall in `finish`.
+Each of those calls takes about 0.5 ms. A single one in `finish` would stall the member for much longer.
 """
 
 _STRIDE = BLOCK_SIZE + 4  # the size of a full block in the file, with its checksum
@@ -54,7 +60,7 @@ _FOOTER = struct.Struct("<8sQ")
 _CHECKSUM = struct.Struct("<I")
 _META_OFFSET = _HEADER.size + _CHECKSUM.size
 _FOOTER_SIZE = _FOOTER.size + _CHECKSUM.size
-_META_SIZE_MAX = 1 << 24
+_META_SIZE_MAX = 1 << 24  # bounds the read of the meta, whose size is used before the checksum can be verified
 
 
 def snapshot_name(group: int, index: int) -> str:
@@ -73,6 +79,7 @@ def parse_snapshot_name(name: str) -> tuple[int, int] | None:
 
 
 def _block_seed(seed: int, number: int) -> int:
+    """Return the initial value for a block's checksum. It differs for each block, so a misplaced block is detected."""
     return (seed + number) & 0xFFFFFFFF
 
 
@@ -113,14 +120,14 @@ class SnapshotFileWriter:
         on_abort: Callable[[], None],
         on_error: Callable[[OSError], NoReturn],
     ) -> None:
-        self._file: File | None = file
+        self._file: File | None = file  # None once the snapshot is finished or aborted
         self._check = check
         self._on_finish = on_finish
         self._on_abort = on_abort
         self._on_error = on_error
         body = cbor.encode([meta.index, meta.term, [list(names) for names in meta.configuration]])
         fields = _HEADER.pack(_MAGIC, FORMAT_VERSION, len(body), group, disk_id)
-        self._seed = crc32(body, crc32(fields))
+        self._seed = crc32(body, crc32(fields))  # the header's checksum, from which all the others start
         self._buffer = bytearray()  # payload that does not fill a block yet
         self._number = 0  # of the next block
         self._size = 0  # of the payload so far
@@ -129,6 +136,7 @@ class SnapshotFileWriter:
         self._append(fields + _CHECKSUM.pack(self._seed) + body)
 
     def _append(self, data: bytes | bytearray) -> None:
+        """Write `data` at the end of the file, and sync if `SYNC_SIZE` bytes have been written since the last sync."""
         file = self._file
         assert file is not None
         try:
@@ -149,7 +157,7 @@ class SnapshotFileWriter:
         self._size += len(data)
         if len(buffer) < BLOCK_SIZE:
             return
-        whole = len(buffer) - len(buffer) % BLOCK_SIZE
+        whole = len(buffer) - len(buffer) % BLOCK_SIZE  # the number of bytes that fill whole blocks
         # Write several blocks with one system call, but at most SYNC_SIZE at once.
         for start in range(0, whole, SYNC_SIZE):
             parts: list[bytes | memoryview] = []
@@ -161,6 +169,7 @@ class SnapshotFileWriter:
         del buffer[:whole]
 
     def _next_checksum(self, block: bytes | bytearray) -> bytes:
+        """Return the packed checksum of `block` as the next block of the file, and count that block."""
         checksum = _CHECKSUM.pack(crc32(block, _block_seed(self._seed, self._number)))
         self._number += 1
         return checksum
@@ -170,7 +179,7 @@ class SnapshotFileWriter:
         file = self._file
         if file is None:
             raise ValueError("this snapshot was finished or aborted")
-        tail = b""
+        tail = b""  # the last, shorter block, if there is one
         if self._buffer:
             tail = self._next_checksum(self._buffer) + bytes(self._buffer)
             self._buffer.clear()
@@ -199,7 +208,8 @@ class SnapshotFileReader:
     """
     An implementation of `SnapshotReader` that reads a snapshot file.
 
-    The constructor verifies the header and the footer, and `read` verifies each block that it returns.
+    The constructor verifies the header and the footer, and `read` verifies each block that it returns. `close`
+    closes `file`, and then calls `on_close`.
     """
 
     __slots__ = ("_blocks_offset", "_file", "_on_close", "_path", "_seed", "group", "meta", "size")
@@ -255,6 +265,7 @@ class SnapshotFileReader:
         # Only whole blocks can be verified, so read the blocks `first` to `last`, and cut the result out of them.
         first = offset // BLOCK_SIZE
         last = (end - 1) // BLOCK_SIZE
+        # These are relative to the file's first block, and include the checksums. The file's last block may be short.
         stored_start = first * _STRIDE
         stored_end = min((last + 1) * BLOCK_SIZE, self.size) + _CHECKSUM.size * (last + 1)
         try:

@@ -2,8 +2,16 @@
 All code that depends on the operating system. The rest of coordlib uses this package instead of checking the platform.
 
 It can be imported on any system. A feature that the system lacks raises an error only when it is used.
-`fork` resets coordlib's state in a forked child, and `ownership` checks who owns a path. `shutdown`, `threads` and
-`uwsgi` adapt coordlib to application servers. The other modules wrap system calls, and are exported here.
+
+The modules that wrap system calls are exported here, so callers write `system.sync(...)`. These others are imported by
+their own names:
+
+* `fork` resets coordlib's state in a forked child.
+* `ownership` checks that other users of the host cannot interfere with a path.
+* `shutdown` lets cluster objects finish their work before the process exits.
+* `threads` has the classes of coordlib's background threads.
+* `triggers` runs set-up code for a library once the application has imported that library.
+* `uwsgi` decides when it is safe to start threads under uWSGI.
 """
 
 from coordlib.system.clocks import CLOCK, monotonic_ms, nanosecond_clock

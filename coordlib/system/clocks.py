@@ -11,7 +11,8 @@ CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTON
 """
 The id of a monotonic clock that keeps running while the machine is suspended, so that leases still expire.
 
-This is CLOCK_BOOTTIME on Linux and CLOCK_MONOTONIC on macOS. It is -1 on Windows, where `time.monotonic` keeps running.
+This is CLOCK_BOOTTIME on Linux and CLOCK_MONOTONIC on macOS. Windows has no clock ids, so the value is -1 there, and
+the functions below use `time.monotonic_ns`, which on Windows also keeps running.
 """
 
 
@@ -29,6 +30,6 @@ def nanosecond_clock() -> Callable[[], int]:
     """
     Return a callable that reads the monotonic clock in nanoseconds.
 
-    It is twice as fast as a Python wrapper function.
+    This is for hot paths. The result is implemented in C, and is twice as fast as a Python function that does the same.
     """
     return time.monotonic_ns if CLOCK < 0 else functools.partial(time.clock_gettime_ns, CLOCK)

@@ -1,9 +1,13 @@
 """
-The limit on open file descriptors.
+The limit on open file descriptors, and a reserve of descriptors for a member's storage.
 
-Unwanted connections must not use up the file descriptors that the log needs. A member therefore raises its soft limit
-of open files to just below the hard limit. If no descriptor is free, the log briefly raises it to the hard limit
-while it opens a file. Connections are accepted on another thread, and can take only a few in that time.
+Anyone who can reach a member's port can open connections to it. If those used up all file descriptors, the member could
+not create the next file of its log, and would fail. Two functions prevent that:
+
+* `raise_limit` is called when the member starts listening. It raises the soft limit on open files, but keeps it below
+  the hard limit. The gap between the two is the *reserve*.
+* `with_reserve` wraps the opening of an important file. If no descriptor is free, it raises the soft limit into the
+  reserve just for that call. Connections are accepted on another thread, and can take only a few in that time.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ _DESCRIPTORS_WANTED: Final = 65_536
 _DESCRIPTORS_OF_MACOS: Final = 10_240
 _DESCRIPTORS_RESERVED: Final = 32
 
-_limit_lock: Final = fork.PerProcess(threading.RLock)  # held while the limit is raised
+_limit_lock: Final = fork.PerProcess(threading.RLock)  # held while the soft limit is changed
 
 
 def open_files_max() -> int:
@@ -38,7 +42,7 @@ def open_files_max() -> int:
     if resource is None:
         return sys.maxsize
     _soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return sys.maxsize if hard < 0 else hard
+    return sys.maxsize if hard < 0 else hard  # on Linux, RLIM_INFINITY is -1
 
 
 def raise_limit() -> int:
@@ -47,7 +51,7 @@ def raise_limit() -> int:
         return _DESCRIPTORS_WANTED
     with _limit_lock.get():
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        for wanted in (_DESCRIPTORS_WANTED, _DESCRIPTORS_OF_MACOS):
+        for wanted in (_DESCRIPTORS_WANTED, _DESCRIPTORS_OF_MACOS):  # try the second only if the first is refused
             limit = min(max(soft, wanted), open_files_max() - _DESCRIPTORS_RESERVED)
             with suppress(OSError, ValueError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))

@@ -1,4 +1,4 @@
-"""Flushing, preallocating and locking files."""
+"""Flushing, preallocating and locking files, which take different system calls on each operating system."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ try:
 except ImportError:  # Windows
     fcntl = None  # type: ignore[assignment]
 
+# The characters of a path that have a special meaning in an SQLite URI.
 _URI_ESCAPES: Final = str.maketrans({"%": "%25", "?": "%3f", "#": "%23"})
 
 
@@ -43,7 +44,8 @@ def sync_data(descriptor: int) -> None:
 def start_writeback(descriptor: int, offset: int, size: int) -> None:
     """Start writing a range of a file to disk, so that a later sync is short. Only Linux does so without waiting."""
     if sys.platform == "linux":
-        # This starts the writeback of dirty pages, and evicts only clean ones.
+        # Python has no sync_file_range(2), but this advice also makes Linux start writing the range's modified pages.
+        # It evicts only the pages that are already on disk, so no data is lost.
         os.posix_fadvise(descriptor, offset, size, os.POSIX_FADV_DONTNEED)
     else:
         sync(descriptor)
@@ -71,7 +73,7 @@ def allocate(descriptor: int, size: int) -> None:
             return
         except OSError as exc:
             if exc.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
-                raise  # reserving space is supported, but the disk is full
+                raise  # a real error, such as a full disk; those two codes only mean that reserving is unsupported
     os.ftruncate(descriptor, max(size, os.fstat(descriptor).st_size))
 
 
@@ -124,23 +126,26 @@ class SqliteLock:
     """
     An exclusive lock on an SQLite file, which keeps other connections out until `close` is called.
 
-    Connect to the `uri` attribute with locking_mode=EXCLUSIVE. This lock replaces SQLite's own locks, which SQLite
-    tracks in memory, so that a forked child would never be able to open the file.
+    Connect to the `uri` attribute with locking_mode=EXCLUSIVE. That turns off SQLite's own locks, which this one
+    replaces. SQLite tracks its locks in the memory of the process. A forked child would inherit that record, and would
+    find the file locked for ever, even after the parent has closed it.
 
     Raises:
         OSError: The file cannot be created, or is already locked (`BlockingIOError`).
     """
 
     def __init__(self, path: str) -> None:
-        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)  # SQLite would let every user read it
+        # Create the file here, because SQLite would make it readable by every user.
+        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         self.uri = "file:" + os.path.abspath(path).translate(_URI_ESCAPES)
         fork.register(self, is_kept=False)
         if fcntl is None:
-            return  # Windows, which cannot fork either
+            return  # Windows cannot fork, so SQLite's own locks are good enough there
         self.uri += "?vfs=unix-none"  # this turns SQLite's own locking off
         try:
-            # On Linux, the sqlite3 shell would ignore flock(2), so use an open file description lock. macOS has that
-            # constant too, but lays out `struct flock` differently.
+            # The lock must also keep out other programs, such as the sqlite3 shell. Those take fcntl(2) locks, which on
+            # Linux do not conflict with flock(2), so use an open file description (OFD) lock there. macOS also has
+            # F_OFD_SETLK, but lays out `struct flock` differently.
             if sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK"):
                 whole_file = struct.pack("h62x", fcntl.F_WRLCK)  # a `struct flock` whose start and length are 0
                 fcntl.fcntl(self._descriptor, fcntl.F_OFD_SETLK, whole_file)
@@ -156,4 +161,4 @@ class SqliteLock:
         if descriptor >= 0:
             os.close(descriptor)
 
-    after_fork_in_child = close
+    after_fork_in_child = close  # otherwise a child would keep the file locked after its parent has closed it

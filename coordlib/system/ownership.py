@@ -1,9 +1,14 @@
 """
 File ownership checks that stop the users of a host from interfering with each other.
 
-Root can write anywhere, so a command that it runs in a service's directory could leave files that the service cannot
-access. In a directory such as /tmp, any user can claim a name first, or make it a link to somewhere else. On Windows
-these checks do nothing.
+coordlib runs them before it uses a path for data, secrets or backups. They guard against two problems:
+
+* Root can write anywhere, so a command that root runs in a service's directory could leave files that the service
+  cannot access.
+* In a world-writable directory such as /tmp, another user can *plant* a path: create it first, and so control its
+  content, or make it a link to somewhere else.
+
+On Windows these checks do nothing.
 """
 
 from __future__ import annotations
@@ -32,7 +37,7 @@ __all__ = [
     "private_directory",
 ]
 
-ROOT: Final = 0
+ROOT: Final = 0  # root's user id
 
 
 def is_root() -> bool:
@@ -52,6 +57,7 @@ def chown_advice(error: OSError, directory: str) -> str:
     """
     if error.errno != errno.EACCES or not HAS_USER_IDS:
         return ""
+    # Find the file that was refused, or, if it could not be created, its nearest ancestor that exists.
     path = os.path.abspath(error.filename or directory)
     while not os.path.lexists(path):
         path = os.path.dirname(path)
@@ -59,7 +65,8 @@ def chown_advice(error: OSError, directory: str) -> str:
     user = os.geteuid()
     if owner == user:
         return ""
-    # Never suggest giving away a parent such as /var/lib.
+    # `path` may be an ancestor such as /var/lib, whose owner must not change. So the advice is always about
+    # `directory`, which may have to be created first.
     create = "" if os.path.lexists(directory) else f"`mkdir -p {shlex.quote(directory)}` and "
     return f". {path} belongs to the user {describe_user(owner)}: as root, run {create}{chown_command(directory, user)}"
 
@@ -82,6 +89,7 @@ def check_directory(path: str) -> None:
     existing = nearest_directory(path)
     status = os.stat(existing)
     is_world_writable = status.st_mode & stat.S_IWOTH
+    # The owner of a world-writable directory is only one of its users, so that case is left to `check_not_planted`.
     if is_root() and status.st_uid != ROOT and not is_world_writable:
         remedy = chown_command(path, ROOT) if os.path.isdir(path) else f"`mkdir -p {shlex.quote(path)}`"
         raise PermissionError(
@@ -116,11 +124,16 @@ def check_links(path: str) -> None:
 
 
 def _foreign_parts(path: str, links_left: int = 8) -> Iterator[tuple[Path, os.stat_result]]:
-    """Yield the existing components of `path` and of its link targets that are owned by neither this user nor root."""
+    """
+    Yield the existing components of `path` and of its link targets that are owned by neither this user nor root.
+
+    The components of /a/b are /, /a and /a/b. `links_left` limits how deeply links are followed, as they may form a
+    cycle.
+    """
     if not HAS_USER_IDS:
         return
     whole = Path(path).absolute()
-    # In a user namespace, root's files have another id.
+    # The owner of / also counts as root, because inside a user namespace, the files of the host's root have another id.
     trusted = {os.geteuid(), ROOT, os.stat("/").st_uid}
     for part in (*reversed(whole.parents), whole):
         try:

@@ -1,4 +1,4 @@
-"""Waiting for sockets, and waking the thread that waits."""
+"""Waiting for sockets on systems with or without poll(2) and epoll(7), and waking the thread that waits."""
 
 from __future__ import annotations
 
@@ -40,9 +40,9 @@ class _PollBySelect:
     """
 
     def __init__(self) -> None:
-        self._events: dict[int, int] = {}
-        self.register = self._events.__setitem__
-        self.unregister = self._events.__delitem__
+        self._events: dict[int, int] = {}  # descriptor -> the mask of events to wait for
+        self.register = self._events.__setitem__  # register(descriptor, events)
+        self.unregister = self._events.__delitem__  # unregister(descriptor)
 
     def poll(self, timeout_ms: float | None) -> list[tuple[int, int]]:
         readers = [file for file, events in self._events.items() if events & POLLIN]
@@ -72,11 +72,12 @@ class Waker:
     An object that lets other threads interrupt a poll. Repeated wake-ups are coalesced into one system call.
 
     Its file descriptor is readable from `wake` until `clear`. The descriptor is closed only when the object is garbage
-    collected, so that a thread that calls `wake` while the transport is closing cannot write to a reused descriptor.
+    collected, because another thread may call `wake` while the owner is shutting down. If the descriptor were closed by
+    then, its number could have been reused, and `wake` would write to an unrelated file.
     """
 
     def __init__(self) -> None:
-        self._is_pending = False
+        self._is_pending = False  # True from `wake` until `clear`
         self._write: Callable[[], object]
         self._read: Callable[[], object]
         closing = ExitStack()
@@ -84,8 +85,8 @@ class Waker:
             self.fileno = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
             closing.callback(os.close, self.fileno)
             self._write = functools.partial(os.eventfd_write, self.fileno, 1)
-            self._read = functools.partial(os.read, self.fileno, 8)
-        else:  # not a pipe: Windows can wait only for sockets
+            self._read = functools.partial(os.read, self.fileno, 8)  # reading the 8-byte counter resets it
+        else:  # use sockets instead of a pipe, because Windows can wait only for sockets
             reader, writer = socket.socketpair()
             closing.enter_context(reader)
             closing.enter_context(writer)
@@ -93,7 +94,7 @@ class Waker:
                 end.setblocking(False)
             self.fileno = reader.fileno()
             self._write = functools.partial(writer.send, b"\1")
-            self._read = functools.partial(reader.recv, 64)
+            self._read = functools.partial(reader.recv, 64)  # racing threads may have written several bytes
         finalizer = weakref.finalize(self, closing.close)
         finalizer.atexit = False  # other threads may still call `wake` while the interpreter exits
 
@@ -108,10 +109,11 @@ class Waker:
         """
         Consume pending wake-ups, so that the descriptor is no longer readable.
 
-        Only the polling thread may call this.
+        Only the polling thread may call this, and it must check for queued work afterwards.
         """
-        # Reset the flag last. A wake-up before that point writes nothing, which is safe because its caller has already
-        # queued its work, and the polling thread is about to check the queue.
+        # Reset the flag after the read. Otherwise the read could consume a new wake-up and leave the flag set, so that
+        # no later `wake` would write. In this order, a `wake` just before the reset writes nothing. That is safe,
+        # because its caller has already queued its work, and the polling thread is about to check the queue.
         try:
             self._read()
         except BlockingIOError:

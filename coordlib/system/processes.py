@@ -1,4 +1,14 @@
-"""Identifying, watching and signalling processes."""
+"""
+Identifying, watching and signalling processes.
+
+This module has three main parts:
+
+* `is_member_supported` says whether this system can run a *member*, the process that keeps a copy of the Raft log.
+* `identify_process` and `ProcessWatcher` let a member notice at once that an application on its host has exited. They
+  use an *identity* instead of a bare process id, which can be reused, and means nothing on another host.
+* `stop_and_user_signals`, `dying_with_this_process` and `process_tree` let `coordlib locks run` stop the command that
+  it runs under a lock.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +30,8 @@ except ImportError:  # Windows
     fcntl = None  # type: ignore[assignment]
 
 
-_PR_SET_PDEATHSIG: Final = 1
-_START_TIME_FIELD: Final = 19  # of /proc/PID/stat, counted from the field after the command
+_PR_SET_PDEATHSIG: Final = 1  # from <linux/prctl.h>
+_START_TIME_FIELD: Final = 19  # the index of the start time among the fields that `_stat_after_command` returns
 
 
 def is_member_supported() -> bool:
@@ -50,7 +60,7 @@ def identify_process(pid: int) -> str:
         if sys.platform == "darwin":
             os.kill(pid, 0)  # this raises if there is no such process
             return f"{pid} {boot_id()}"
-        # If these differ, /proc shows another pid namespace.
+        # If these paths differ, /proc belongs to another pid namespace, and /proc/PID would be an unrelated process.
         if os.path.samefile("/proc/self", f"/proc/{os.getpid()}"):
             start_time = int(_stat_after_command(pid).split()[_START_TIME_FIELD])
             return f"{pid} {boot_id()} {os.readlink('/proc/self/ns/pid')} {start_time}"
@@ -87,15 +97,19 @@ class ProcessWatcher:
 
     Invariant: `ended` reports only processes that were running with exactly the given identity when `watch` was called,
     and have exited since. A reused process id can hide an exit, but can never cause a false report.
+
+    Where possible it uses a *pidfd*, a Linux file descriptor that refers to one process and becomes readable when that
+    process exits. Otherwise it checks whether the process id still exists.
     """
 
     def __init__(self) -> None:
         self._by_descriptor: dict[int, str] = {}  # pidfd -> identity
-        self._by_pid: dict[int, str] = {}  # where there are no pidfds
-        self._watched: set[str] = set()
+        self._by_pid: dict[int, str] = {}  # pid -> identity, for the processes that have no pidfd
+        self._watched: set[str] = set()  # the identities in both dicts
         self._poll = select.poll() if hasattr(os, "pidfd_open") else None
 
     def __bool__(self) -> bool:
+        """Return True if any process is being watched."""
         return bool(self._watched)
 
     def watch(self, identity: str) -> bool:
@@ -115,7 +129,8 @@ class ProcessWatcher:
         if self._poll is not None:
             with suppress(OSError):  # an old kernel, a sandbox, or no such process
                 descriptor = os.pidfd_open(pid)
-        if identify_process(pid) != identity:  # checked after opening, so the pidfd is for this process
+        # Compare only after opening the pidfd. Otherwise the id could be reused in between, by another process.
+        if identify_process(pid) != identity:
             if descriptor is not None:
                 os.close(descriptor)
             return False
@@ -134,7 +149,8 @@ class ProcessWatcher:
             for descriptor, events in self._poll.poll(0):
                 self._poll.unregister(descriptor)
                 identity = self._by_descriptor.pop(descriptor)
-                if not events & select.POLLNVAL:  # a descriptor that other code has closed proves nothing
+                # POLLNVAL means that other code has closed our descriptor, which says nothing about the process.
+                if not events & select.POLLNVAL:
                     os.close(descriptor)
                     exited.append(identity)
         self._watched.difference_update(exited)
@@ -170,7 +186,7 @@ def dying_with_this_process() -> Callable[[], None] | None:
 
 def _die_with_parent(prctl: Callable[..., int], parent_pid: int) -> None:
     prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
-    if os.getppid() != parent_pid:  # it died before the call
+    if os.getppid() != parent_pid:  # the parent died before `prctl` took effect, so no signal will come
         os._exit(1)
 
 
@@ -178,7 +194,7 @@ def seed_c_random() -> None:
     """
     Seed the C library's `rand()`, which otherwise returns the same numbers in every process.
 
-    Do nothing on Windows.
+    ZeroMQ numbers its connections with it. Do nothing on Windows.
     """
     if sys.platform != "win32":
         ctypes.CDLL(None).srand(ctypes.c_uint(int.from_bytes(os.urandom(4))))
@@ -190,8 +206,10 @@ def process_tree(root: int | None, earlier: set[int], *, include_daemons: bool) 
 
     Args:
         root: The id of the process, or None if it has exited.
-        earlier: A previous result. Its processes are still included after their parent has exited.
-        include_daemons: Whether that also applies to processes that have left our session.
+        earlier: The result of the previous call. A process whose parent has exited can no longer be found from `root`,
+            so the search also starts from each of these that is still running.
+        include_daemons: If False, do not start from those in `earlier` that have left our session (see setsid(2)), as
+            a daemon does.
     """
     if sys.platform != "linux":
         return set() if root is None else {root}
@@ -213,7 +231,11 @@ def process_tree(root: int | None, earlier: set[int], *, include_daemons: bool) 
 
 
 def _stat_after_command(pid: int) -> bytes:
-    """Return the end of /proc/PID/stat, from the space before the state. The command may contain any character."""
+    """
+    Return the fields of /proc/PID/stat that follow the command's name, beginning with a space and the process's state.
+
+    The file reads like `42 (name) S 1 ...`. The name may contain spaces and parentheses, so split at the last ")".
+    """
     _, _, fields = _read_proc(f"{pid}/stat").rpartition(b")")
     return fields
 

@@ -1,5 +1,13 @@
 """
-Letting registered objects finish their work before the process exits.
+Letting cluster objects finish their work before the process exits.
+
+Each cluster object is registered here when it starts, and is closed when the process exits. The integrations with
+servers and task queues can also call one of three functions earlier, which act on all registered objects. From the
+mildest to the strictest, they are `wait_for_outcomes`, `stop_handlers` and `close_all`.
+
+A process *joins* a transaction when it serves a call within another application's transaction. That application decides
+the *outcome*, commit or abort, only after the call has returned. The process should stay alive until then, in order to
+run its *hooks*, the `on_commit` and `on_abort` functions.
 
 `atexit` alone is not enough, for these reasons:
 
@@ -24,7 +32,7 @@ from coordlib.system import fork, triggers
 __all__ = ["close_all", "is_multiprocessing_child", "register", "stop_handlers", "wait_for_outcomes"]
 
 QUIET_SECONDS: Final = 1.0
-"""How long a process that is stopping waits for something before it logs what that is."""
+"""How long a stopping process waits silently. If a wait takes longer, it logs what it is waiting for."""
 
 
 class Stoppable(Protocol):
@@ -36,7 +44,8 @@ class Stoppable(Protocol):
     def stop_handlers(self) -> None:
         """Stop hosted services, consumers and watches, and wait for their work and for joined transactions."""
 
-    def close_at_exit(self) -> None: ...
+    def close_at_exit(self) -> None:
+        """Wait for the work in progress, and close the object for good."""
 
 
 _registered: Final = fork.PerProcess[set[Stoppable]](set)
@@ -49,7 +58,7 @@ def register(owner: Stoppable) -> Callable[[], object]:
     undo.callback(_registered.get().discard, owner)
     _registered.get().add(owner)
     _watch_interpreter()
-    triggers.START.fire()
+    triggers.START.fire()  # lets `coordlib.integrations` hook into the shutdown of Celery's workers
     return undo.close
 
 
@@ -61,7 +70,8 @@ def is_multiprocessing_child() -> bool:
 @cache
 def _watch_interpreter() -> None:
     """Arrange, only once, for `wait_for_outcomes` to run at exit while thread pools still accept work."""
-    # These hooks run in reverse order, so ours precedes the one that was registered by importing ThreadPoolExecutor.
+    # The exit functions of `threading` run before those of `atexit`, and in reverse order. Ours therefore precedes the
+    # one that stops the thread pools, which was registered when `concurrent.futures.thread` was imported above.
     with suppress(RuntimeError):  # the interpreter is already shutting down
         threading._register_atexit(wait_for_outcomes)  # type: ignore[attr-defined]
 
@@ -89,8 +99,10 @@ def _call_at_exit(function: Callable[[], None]) -> Callable[[], object]:
     from multiprocessing.util import Finalize  # children of multiprocessing skip `atexit`
 
     def call_after_threads() -> None:
-        # Older versions of Python join the application's threads only after the finalizers, with this same call.
+        # Wait for the application's threads first, because they may still use the cluster. `multiprocessing` makes this
+        # same call, but in older versions of Python only after it has run the finalizers.
         threading._shutdown()  # type: ignore[attr-defined]
         function()
 
+    # A negative priority runs last, after `multiprocessing` has waited for this process's own children.
     return Finalize(None, call_after_threads, exitpriority=-1).cancel

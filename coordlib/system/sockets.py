@@ -1,4 +1,9 @@
-"""The addresses, identities and traffic counters of sockets."""
+"""
+The addresses, identities and traffic counters of sockets.
+
+Several of these functions inspect a socket that belongs to a library, such as ZeroMQ or a database driver, and of which
+coordlib only knows the file descriptor.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ CAN_SHARE_PORTS: Final = sys.platform == "linux"
 """True if the kernel can distribute the connections to a TCP port among several listeners (SO_REUSEPORT)."""
 
 _SOCKET_PATH_SIZE_MAX: Final = 103  # Linux allows 107 bytes, macOS 103
-# The fields tcpi_bytes_acked and tcpi_bytes_received, which exist since Linux 4.1.
+# The fields tcpi_bytes_acked and tcpi_bytes_received, at offset 120 of `struct tcp_info`. They exist since Linux 4.1.
 _TCP_INFO_TRAFFIC: Final = struct.Struct("=120xQQ")
 _FIONREAD: Final = 0x541B  # Linux's ioctl for the number of bytes that have arrived but have not been read
 _HOST_NAME_LENGTH_MAX: Final = 50
@@ -48,7 +53,8 @@ def short_socket_path(path: str, cleanup: ExitStack) -> str:
     os.stat(folder)  # this raises if the directory does not exist
     link = f"/tmp/coordlib-{os.urandom(8).hex()}"
     os.symlink(folder, link)
-    cleanup.push(suppress(FileNotFoundError))  # for the `unlink` below, in case the system has cleaned /tmp
+    # The stack unwinds in reverse, so this ignores a failure of the `unlink` below if the system has cleaned /tmp.
+    cleanup.push(suppress(FileNotFoundError))
     cleanup.callback(os.unlink, link)
     return f"{link}/{name}"
 
@@ -71,7 +77,8 @@ def host_name() -> str:
 def is_own_host(host: str) -> bool:
     """Return True if `host` resolves to an address that this process can bind to. This may block on a DNS lookup."""
     with suppress(OSError):
-        # Pass the host as bytes, because a str would make Python import a codec in this thread.
+        # Pass the host as bytes. For a str, Python would import the idna codec here, and a child that another thread
+        # forks during that import would inherit a half-imported module.
         candidates = socket.getaddrinfo(host.encode(), 0, type=socket.SOCK_STREAM)
         for family, kind, _protocol, _canonical_name, address in candidates:
             with suppress(OSError), socket.socket(family, kind) as probe:
@@ -110,7 +117,9 @@ def identify_socket(descriptor: int) -> int:
         if inode:
             return inode
     with ExitStack() as restore:
-        if sys.platform != "win32":  # with a default timeout, a new socket object makes the descriptor non-blocking
+        # Reading the addresses needs a temporary socket object. If the application has set a default timeout, creating
+        # that object makes the descriptor non-blocking, so restore the mode afterwards.
+        if sys.platform != "win32":
             restore.callback(os.set_blocking, descriptor, os.get_blocking(descriptor))
         view = socket.socket(fileno=descriptor)
         restore.callback(view.detach)  # otherwise the object would close the descriptor

@@ -1,10 +1,14 @@
 """
 The threads that coordlib starts in an application's process.
 
+Background threads are `DaemonThread`s. A few are `CriticalThread`s, which requests to the cluster need in order to
+complete. If such a thread waited for a request itself, it would deadlock.
+
 Invariant: no call waits for the cluster on a `CriticalThread`. Such a thread never calls the application, but Python
 runs finalisers on whichever thread happens to collect the garbage, and they can call anything: a `__del__` method, or
-the `with` and `finally` blocks of an abandoned generator. A call that gives something up, such as a release or a
-rollback, then continues in the background. Any other call is refused.
+the `with` and `finally` blocks of an abandoned generator. Calls therefore check which thread they are on. One that
+gives something up, such as a release or a rollback, asks `may_wait`, and if necessary continues in the background. Any
+other call is refused by `check_may_wait`.
 """
 
 from __future__ import annotations
@@ -24,8 +28,8 @@ class DaemonThread(threading.Thread):
     A daemon thread that leaves uWSGI's stop signals to the main thread.
 
     The kernel may deliver a signal to any thread that has not blocked it. uWSGI's handlers shut Python down on that
-    thread, which hangs unless it is the main one. Other programs' signals are not blocked, because a child process
-    inherits the signal mask.
+    thread, which hangs unless it is the main one. So the thread blocks those signals. Outside uWSGI it blocks none,
+    because a subprocess that the thread starts would inherit the mask, and would not react to them either.
     """
 
     def __init__(self, target: Callable[..., object], *args: object, name: str) -> None:
@@ -44,7 +48,7 @@ class DaemonThread(threading.Thread):
 
 
 class CriticalThread(DaemonThread):
-    """A thread that requests need in order to complete, and which must therefore never wait for one."""
+    """A thread without which requests to the cluster cannot complete. It must therefore never wait for a request."""
 
 
 def may_wait() -> bool:

@@ -3,6 +3,9 @@ The moments at which coordlib adapts itself to the libraries that the applicatio
 
 The core fires the triggers, and `coordlib.integrations` says what happens then. That keeps the core from depending on
 any framework, and keeps coordlib from importing a library that the application does not use.
+
+For example, `coordlib.integrations` adds a set-up function for the module "flask" to `TRANSACTION`. That trigger fires
+whenever a transaction begins. The first time that it does so with Flask imported, the function patches Flask.
 """
 
 from __future__ import annotations
@@ -22,10 +25,14 @@ class Trigger:
     """A list of set-up functions, each of which waits for one module to be imported."""
 
     def __init__(self) -> None:
-        self._waiting: list[tuple[str, Callable[[], object]]] = []
+        self._waiting: list[tuple[str, Callable[[], object]]] = []  # (module name, set-up function)
 
     def add(self, module: str, set_up: Callable[[], object]) -> None:
-        """Call `set_up` the first time that this fires after `module` was imported, and again if it returns False."""
+        """
+        Call `set_up` the first time that this trigger fires after `module` was imported.
+
+        If `set_up` returns False or raises, it is called again the next time. Any other result, even None, means done.
+        """
         self._waiting.append((module, set_up))
 
     def fire(self) -> None:
@@ -37,7 +44,7 @@ class Trigger:
             module, set_up = entry
             if sys.modules.get(module) is None or not _finish_import(module):
                 continue
-            with fork.importing:
+            with fork.importing:  # set-up functions import modules; this lock also lets only one thread run them
                 if entry not in self._waiting:
                     continue  # it has run since the list was copied
                 is_done = set_up() is not False
@@ -47,13 +54,14 @@ class Trigger:
 
 def _finish_import(name: str) -> bool:
     """
-    Wait for any other thread that is importing the module `name`. Return False if this thread is importing it.
+    Wait for any other thread that is importing the module `name`, and return True if the module is then complete.
 
-    That happens when a framework imports the application's code, as REST framework does with authentication classes.
-    The module's later names do not exist yet, so the patches for them would appear not to fit.
+    It is incomplete if this thread is itself in the middle of importing it. That happens when a framework's module
+    imports application code that fires a trigger, as REST framework does with authentication classes. The rest of the
+    module does not exist yet, so a set-up function would wrongly conclude that this version is not supported.
     """
-    spec = getattr(import_module(name), "__spec__", None)  # a mock has none
-    return not getattr(spec, "_initializing", False)  # importlib only sets it while it loads
+    spec = getattr(import_module(name), "__spec__", None)  # a test's mock of a module has no spec
+    return not getattr(spec, "_initializing", False)  # importlib sets this while the module's code runs
 
 
 CREATION: Final = Trigger()
@@ -66,10 +74,14 @@ TRANSACTION: Final = Trigger()
 """A middleware is being set up, or a transaction is about to be begun or joined."""
 
 VIEW_BATCH: Final = Trigger()
-"""A projection is about to apply a batch of events to a database."""
+"""A projection (a consumer that builds a view of event streams) is about to apply a batch of events to a database."""
 
 MAY_BE_CALLEE: Final = Trigger()
-"""There is a sign that this process may become a callee, such as a middleware, a service or a resource."""
+"""
+This process may become a *callee*, which serves calls within other applications' transactions.
+
+The signs are that it sets up a middleware, hosts a service, or declares a resource such as a database.
+"""
 
 SERVING_CALL: Final = Trigger()
 """This process is serving a call in another process's transaction."""

@@ -1,8 +1,10 @@
 """
 The rules for starting threads under uWSGI, which embeds Python and forks its workers from C.
 
-By default, the master loads the application, releases the interpreter lock and forks. If another thread holds that lock
-at the time, the worker waits for it for ever. So coordlib starts no thread in such a master.
+By default, uWSGI's *master* process loads the application, releases the interpreter lock and forks the *workers*, which
+serve the requests. If another thread holds that lock at the time, the worker waits for it for ever. So coordlib starts
+no thread in such a master. A call that need not wait, such as `start(wait=False)`, is postponed until the fork by
+`defer_to_workers`. Any other call that needs a thread is refused by `check_threads_are_safe`.
 
 Source: `uwsgi_python_master_fixup` in plugins/python/python_plugin.c of uWSGI 2.0.
 """
@@ -24,7 +26,8 @@ __all__ = ["check_threads_are_safe", "defer_to_workers", "is_running", "warn_of_
 
 log = logging.getLogger("coordlib")
 
-_deferred: Final[dict[Callable[[], object], None]] = {}  # an ordered set, which the workers inherit
+# The functions that each worker calls after the fork. The dict serves as an ordered set, and the workers inherit it.
+_deferred: Final[dict[Callable[[], object], None]] = {}
 
 
 def is_running() -> bool:
@@ -37,6 +40,7 @@ def check_threads_are_safe() -> None:
     uwsgi = _api()
     if uwsgi is None or not _is_master(uwsgi):
         return
+    # With this option, uWSGI forks as `os.fork` does, so threads in the master are safe.
     if not _is_enabled(uwsgi.opt.get("py-call-uwsgi-fork-hooks")):
         raise ConfigError(
             "the cluster cannot be used before uWSGI forks, because its threads could freeze the workers. Run uWSGI "
@@ -85,13 +89,16 @@ def _api() -> Any:
 
 
 def _is_master(uwsgi: Any) -> bool:
-    if master_pid := uwsgi.masterpid():
+    """Return True if this is the process that forks the workers."""
+    if master_pid := uwsgi.masterpid():  # this is 0 without --master
         return bool(master_pid == fork.process().pid)
-    # Without --master, the first process forks the other workers, and then becomes a worker itself.
+    # Without --master, the first process forks the other workers, and then becomes a worker itself. Its worker
+    # id is 0 until then.
     return bool(uwsgi.worker_id() == 0 and uwsgi.numproc > 1)
 
 
 def _is_enabled(flag: bool | bytes | list[Any] | None) -> bool:
+    """Return True if `flag`, a value in `uwsgi.opt`, turns its option on."""
     if isinstance(flag, list):  # the option was given several times
         return _is_enabled(flag[-1])
     if isinstance(flag, bytes):
@@ -101,8 +108,9 @@ def _is_enabled(flag: bool | bytes | list[Any] | None) -> bool:
 
 def _install_hook(uwsgi: Any) -> None:
     """Make each worker call the deferred functions after the fork, once the existing post-fork hooks have run."""
-    # uWSGI has only one post-fork hook, and importing uwsgidecorators replaces it. So import that now, before the
-    # application does, and keep any hooks that the application has set.
+    # uWSGI has only one post-fork hook, the attribute `post_fork_hook`. Importing uwsgidecorators overwrites it, so our
+    # hook would be lost if the application imported that module later. We therefore import it now, and our hook calls
+    # both the one that the application may have set before, and the one that uwsgidecorators sets.
     attributes_before = vars(uwsgi).copy()
     if uwsgi.masterpid():  # uwsgidecorators needs a master
         with suppress(ImportError):
@@ -110,14 +118,14 @@ def _install_hook(uwsgi: Any) -> None:
     hook_before = attributes_before.get("post_fork_hook")
     hook_after = vars(uwsgi).get("post_fork_hook")
     hooks = dict.fromkeys((hook_before, hook_after))  # they may be the same, and either may be None
-    vars(uwsgi).update(attributes_before)
+    vars(uwsgi).update(attributes_before)  # the import may also have overwritten other hooks of the application
 
     def after_fork() -> None:
         try:
             for hook in filter(None, hooks):
                 hook()
         finally:
-            if uwsgi.worker_id():  # not in a mule or a spooler
+            if uwsgi.worker_id():  # the id is 0 in uWSGI's helper processes (mules and spoolers)
                 for function in _deferred:
                     function()
 

@@ -27,6 +27,7 @@ __all__ = [
 ]
 
 # These names are imported lazily, because pytest imports this package on every run in order to load the plugin.
+# Each submodule is listed with the names that it provides, separated by spaces.
 _MODULES = {
     "aggregates": "given stored",
     "effects": "report_effects",
@@ -35,12 +36,12 @@ _MODULES = {
     "simulation.threads": "NotSimulated",
 }
 
-if not TYPE_CHECKING:  # a type checker would accept any name
+if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name, even a misspelt one
 
     def __getattr__(name: str) -> object:
         for module, names in _MODULES.items():
             if name in names.split():
-                with fork.importing:
+                with fork.importing:  # a forked child must not inherit a half-imported module
                     return getattr(import_module(f"{__name__}.{module}"), name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 

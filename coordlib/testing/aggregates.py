@@ -1,4 +1,10 @@
-"""Helpers for testing aggregates in the given/when/then style, without a cluster."""
+"""
+Helpers for testing aggregates in the given/when/then style, without a cluster.
+
+An *aggregate* is an application object whose state is derived from its events. Loading it *replays* its stored events,
+and calling one of its event methods *records* a new event. A test gives the past events, runs a command, and checks the
+events that the command has recorded.
+"""
 
 from __future__ import annotations
 
@@ -69,9 +75,12 @@ class given(Generic[A]):
         """
         aggregate = self.aggregate
         kind = type(self.aggregate)
+        # `_caused` has the new events in their stored form, so decode each with the event type that its name refers to.
         followed = [methods_of(kind)[event.type].type.decode(event) for event in aggregate._caused]
         assert followed == list(events), f"the aggregate recorded different events: {followed}"
+        # Encode the state as a snapshot would, only to raise if a field has the wrong type.
         TypedCodec(kind).encode(aggregate)
+        # If the command has changed the state other than through an event, a later load would lose that change.
         loaded = replay(kind(), self._events + aggregate._caused)
         assert loaded == aggregate, (
             f"the aggregate is {aggregate}, but would be loaded as {loaded}: only events may change it"
