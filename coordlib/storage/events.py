@@ -84,7 +84,7 @@ _MAGIC = b"coordevt"
 _HEADER = struct.Struct("<8sII16sQI")
 _CHECKSUM = struct.Struct("<I")
 _OFFSET = struct.Struct("<I")
-_INDEX = _HEADER.size + _CHECKSUM.size  # the offset at which a file's index begins
+_INDEX_OFFSET = _HEADER.size + _CHECKSUM.size  # the offset at which a file's index begins
 
 
 def parse_events_name(name: str) -> tuple[int, int, str] | None:
@@ -148,13 +148,13 @@ class EventFiles:
         self._on_error = on_error
         self._is_copy = is_copy
         # The files:
-        self._firsts: list[int] = []  # the start of each file, ascending
-        self._files: dict[int, _OpenFile] = {}  # by start, in the order in which they were opened
+        self._file_starts: list[int] = []  # the start of each file, ascending
+        self._open_files: dict[int, _OpenFile] = {}  # by start, in the order in which they were opened
         self._is_directory_synced = True
         # Appending:
         self.next = 1  # the position of the next event
         self._last: _OpenFile | None = None  # the file being appended to; None to start a new one
-        self._end = 0  # the end offset of the last file, including buffered events
+        self._end_offset = 0  # the end offset of the last file, including buffered events
         self._buffer: list[bytes] = []  # the checksums and events that have not been written yet
         self._offsets: list[int] = []  # the end offsets of the buffered events
         self._buffered_size = 0
@@ -162,7 +162,7 @@ class EventFiles:
         # Repairing:
         self.damage: dict[int, str] = {}  # the start of each damaged file -> a description of the damage
         self._copy: EventFiles | None = None  # the replacement for the file being repaired
-        self._needed = 1  # a repair skips the events before this position, because they have been dropped
+        self._first_needed = 1  # a repair skips the events before this position, because they have been dropped
 
     # -- life cycle --------------------------------------------------------------------------------
 
@@ -182,7 +182,7 @@ class EventFiles:
             self._keep_only(files, first, next)
             self._last = None
             self.next = next
-            self._needed = first
+            self._first_needed = first
             if first != next:  # otherwise there are no events
                 self._reopen(first, next)
         except OSError as exc:
@@ -205,14 +205,14 @@ class EventFiles:
         # If `first == next`, no events are wanted, and both lists are empty.
         earlier = [file for file in files if file <= first < next]
         later = [file for file in files if first < file < next]
-        self._firsts = earlier[-1:] + later  # of the earlier files, only the last can hold the event at `first`
+        self._file_starts = earlier[-1:] + later  # of the earlier files, only the last can hold the event at `first`
         for file in files:
-            if file not in self._firsts:
+            if file not in self._file_starts:
                 self._unlink(file)
                 # The deletion must be durable by the next snapshot. If a crash brought back a file that starts at or
                 # after `next`, reads would look there for the events that we append from now on.
                 self._is_directory_synced = False
-        self.damage = {file: text for file, text in self.damage.items() if file in self._firsts}
+        self.damage = {file: text for file, text in self.damage.items() if file in self._file_starts}
 
     def _reopen(self, first: int, next: int) -> None:
         """
@@ -223,23 +223,23 @@ class EventFiles:
         """
         if self.first > first:
             # The oldest file is lost. List it anyway, so that the read below records it as damaged, for a repair.
-            self._firsts.insert(0, first)
+            self._file_starts.insert(0, first)
         # Each file must reach up to the start of the next. If a file was truncated, or the one after it is lost, then
         # reading the event just before that start fails. The other events are checked whenever they are read.
-        last_events = [end - 1 for end in (*self._firsts[1:], next)]
+        last_events = [end - 1 for end in (*self._file_starts[1:], next)]
         errors = []
         for position in (first, *last_events):
             try:
                 self.read(position, count_max=1, size_bytes_max=0)
             except StorageCorrupt as error:
                 errors.append(error)
-        if self._firsts[-1] not in self.damage:
-            self._last = self._open(self._firsts[-1])
-            (self._end,) = self._read_offsets(self._last, next, count=1)
+        if self._file_starts[-1] not in self.damage:
+            self._last = self._open(self._file_starts[-1])
+            (self._end_offset,) = self._read_offsets(self._last, next, count=1)
         if errors:
             raise errors[0]
 
-    def _begin_at(self, position: int) -> None:
+    def _skip_to(self, position: int) -> None:
         """
         Discard all events, and continue at `position`.
 
@@ -249,8 +249,8 @@ class EventFiles:
         self._sync_last()
         self._fs.open(self._path(position, DROPPED), create=True).close()
         self._fs.sync_directory(self._directory)
-        while self._firsts:
-            self._unlink(self._firsts.pop())
+        while self._file_starts:
+            self._unlink(self._file_starts.pop())
         self._last = None
         self.next = position
 
@@ -258,7 +258,7 @@ class EventFiles:
         """Close all files without syncing, so unsynced events may be lost. Never raises."""
         if self._copy is not None:
             self._copy.close()
-        files, self._files = self._files, {}
+        files, self._open_files = self._open_files, {}
         for opened in files.values():
             try:
                 opened.file.close()
@@ -267,7 +267,7 @@ class EventFiles:
 
     @property
     def first(self) -> int:
-        return self._firsts[0] if self._firsts else self.next
+        return self._file_starts[0] if self._file_starts else self.next
 
     @property
     def free_bytes(self) -> int:
@@ -279,11 +279,11 @@ class EventFiles:
         self._check()
         try:
             if position > self.next:
-                self._begin_at(position)
+                self._skip_to(position)
             # Each pass fills one file, and advances `self.next`.
             while unstored := events[self.next - position :]:
                 last = self._last
-                if last is None or self._end >= self._last_size_max or self.next - last.first >= last.slots:
+                if last is None or self._end_offset >= self._last_size_max or self.next - last.first >= last.slots:
                     last = self._start_file()
                     self._last = last
                 self._fill(last, unstored)
@@ -296,7 +296,7 @@ class EventFiles:
     def _last_size_max(self) -> int:
         """The size at which the file that is being appended to counts as full. See `GROWTH_STEPS`."""
         # A copy may reach the full size at once, because the file that it replaces may have that size.
-        steps = GROWTH_STEPS if self._is_copy else min(len(self._firsts), GROWTH_STEPS)
+        steps = GROWTH_STEPS if self._is_copy else min(len(self._file_starts), GROWTH_STEPS)
         return self._file_size * steps // GROWTH_STEPS
 
     def _fill(self, last: _OpenFile, events: Sequence[bytes]) -> None:
@@ -304,7 +304,7 @@ class EventFiles:
         buffer = self._buffer
         offsets = self._offsets
         pack = _CHECKSUM.pack
-        end = self._end
+        end = self._end_offset
         seed = last.seed + self.next
         size_max = self._last_size_max
         free_slots = last.first + last.slots - self.next
@@ -315,8 +315,8 @@ class EventFiles:
             offsets.append(end)
             if end >= size_max:
                 break
-        self._buffered_size += end - self._end
-        self._end = end
+        self._buffered_size += end - self._end_offset
+        self._end_offset = end
         self.next = seed - last.seed  # the seed has advanced by one for each event
 
     def sync(self) -> None:
@@ -336,11 +336,11 @@ class EventFiles:
         slots = self._slots
         header = _HEADER.pack(_MAGIC, FORMAT_VERSION, self._group, self._disk_id, first, slots)
         seed = crc32(header)
-        self._end = _INDEX + _OFFSET.size * (slots + 1)  # the first event follows the index
+        self._end_offset = _INDEX_OFFSET + _OFFSET.size * (slots + 1)  # the first event follows the index
         file = self._fs.open(self._path(first), create=True)
         self._is_directory_synced = False
-        self._firsts.append(first)
-        file.pwrite(header + _CHECKSUM.pack(seed) + _OFFSET.pack(self._end), 0)
+        self._file_starts.append(first)
+        file.pwrite(header + _CHECKSUM.pack(seed) + _OFFSET.pack(self._end_offset), 0)
         return self._keep_open(_OpenFile(file, first, slots, seed))
 
     def _flush(self) -> None:
@@ -349,16 +349,16 @@ class EventFiles:
         offsets = self._offsets
         if last is None or not offsets:
             return
-        buffer_offset = self._end - self._buffered_size
+        buffer_offset = self._end_offset - self._buffered_size
         last.file.pwrite(b"".join(self._buffer), buffer_offset)
         # This is the index slot of the first buffered event. It already has the offset at which that event begins, so
         # the end offsets go into the slots after it.
         slot = self.next - len(offsets) - last.first
-        last.file.pwrite(struct.pack(f"<{len(offsets)}I", *offsets), _INDEX + _OFFSET.size * (slot + 1))
+        last.file.pwrite(struct.pack(f"<{len(offsets)}I", *offsets), _INDEX_OFFSET + _OFFSET.size * (slot + 1))
         self._unsynced_size += self._buffered_size
         # Start the writeback of each stretch of `WRITEBACK_SIZE` bytes that this write has completed.
         start = buffer_offset // WRITEBACK_SIZE * WRITEBACK_SIZE
-        stop = self._end // WRITEBACK_SIZE * WRITEBACK_SIZE
+        stop = self._end_offset // WRITEBACK_SIZE * WRITEBACK_SIZE
         self._buffer = []
         self._offsets = []
         self._buffered_size = 0
@@ -374,38 +374,38 @@ class EventFiles:
 
     def drop(self, position: int) -> None:
         self._check()
-        self._needed = max(self._needed, position)
+        self._first_needed = max(self._first_needed, position)
         try:
             for _ in range(REMOVALS_MAX):
-                if self._firsts and self.end_of(self.first) <= position:  # the whole oldest file is dropped
-                    if len(self._firsts) == 1:
-                        self._end_last()
+                if self._file_starts and self.end_of(self.first) <= position:  # the whole oldest file is dropped
+                    if len(self._file_starts) == 1:
+                        self._finish_last()
                     # No sync is needed: if a crash brings the file back, its events are never requested.
-                    self._unlink(self._firsts.pop(0))
+                    self._unlink(self._file_starts.pop(0))
         except OSError as exc:
             self._on_error(exc)
 
-    def _end_last(self) -> None:
+    def _finish_last(self) -> None:
         """Sync the current file and stop appending to it, so that the next event starts a new file."""
         self._sync_last()
         self._last = None
 
     def end_of(self, position: int) -> int:
-        following = bisect_right(self._firsts, position)
-        return self._firsts[following] if following < len(self._firsts) else self.next
+        following = bisect_right(self._file_starts, position)
+        return self._file_starts[following] if following < len(self._file_starts) else self.next
 
-    def _unlink(self, first: int) -> None:
+    def _unlink(self, file_start: int) -> None:
         """Delete a file, and cancel any repair if it is damaged. The caller updates the list of files."""
-        if first in self.damage:
+        if file_start in self.damage:
             self.cancel_repair()
-        self._forget(first)
+        self._forget(file_start)
         with suppress(FileNotFoundError):
-            self._fs.unlink(self._path(first))
+            self._fs.unlink(self._path(file_start))
 
-    def _forget(self, first: int) -> None:
+    def _forget(self, file_start: int) -> None:
         """Close a file if it is open, and clear its record of damage."""
-        self.damage.pop(first, None)
-        opened = self._files.pop(first, None)
+        self.damage.pop(file_start, None)
+        opened = self._open_files.pop(file_start, None)
         if opened is not None:
             opened.file.close()
 
@@ -414,11 +414,11 @@ class EventFiles:
     def repair(self, file: int, position: int = 0, events: Sequence[bytes] = ()) -> int:
         self._check()
         # The repair copies the events from `first` up to `end`. Returning 0 means that no event has to be fetched.
-        first = max(file, self._needed)
+        first = max(file, self._first_needed)
         end = self.end_of(file)
         try:
-            if file == self._firsts[-1]:
-                self._end_last()  # new events go to a new file, so that `end` stays fixed during the repair
+            if file == self._file_starts[-1]:
+                self._finish_last()  # new events go to a new file, so that `end` stays fixed during the repair
             if first >= end:  # none of the file's events is needed any more
                 self.drop(first)
                 return 0
@@ -470,19 +470,19 @@ class EventFiles:
         self._forget(file)
         # Rename the copy's first file last, because it may overwrite the damaged file. If we crash before then, the
         # damaged file still has its intact events.
-        for first in reversed(copy._firsts):
-            self._fs.rename(copy._path(first), self._path(first))
+        for file_start in reversed(copy._file_starts):
+            self._fs.rename(copy._path(file_start), self._path(file_start))
             self._fs.sync_directory(self._directory)
         if copy.first != file:  # the copy leaves out dropped events, so its name differs and nothing was overwritten
             self._unlink(file)
-        place = self._firsts.index(file)
-        self._firsts[place : place + 1] = copy._firsts
+        place = self._file_starts.index(file)
+        self._file_starts[place : place + 1] = copy._file_starts
 
     def cancel_repair(self) -> None:
         copy, self._copy = self._copy, None
         try:
-            while copy is not None and copy._firsts:
-                copy._unlink(copy._firsts.pop())
+            while copy is not None and copy._file_starts:
+                copy._unlink(copy._file_starts.pop())
         except OSError as exc:
             self._on_error(exc)
 
@@ -490,25 +490,26 @@ class EventFiles:
 
     def read(self, position: int, count_max: int, size_bytes_max: int) -> list[bytes]:
         self._check()
-        firsts = self._firsts
-        following = bisect_right(firsts, position)  # the index of the file after the one that has `position`
+        file_starts = self._file_starts
+        following = bisect_right(file_starts, position)  # the index of the file after the one that has `position`
         if not following or position >= self.next:
             raise StorageCorrupt(f"{self._directory}: no file has the event at position {position}")
-        end = firsts[following] if following < len(firsts) else self.next
-        count = min(count_max, end - position, READ_EVENTS_MAX)
+        end_position = file_starts[following] if following < len(file_starts) else self.next
+        count = min(count_max, end_position - position, READ_EVENTS_MAX)
         try:
             self._flush()
         except OSError as exc:
             self._on_error(exc)
         try:
-            opened = self._open(firsts[following - 1])
+            opened = self._open(file_starts[following - 1])
             offsets = self._read_offsets(opened, position, count + 1)
-            start = offsets[0]
-            count = max(1, bisect_right(offsets, start + size_bytes_max) - 1)  # as many as fit, but at least one
+            start_offset = offsets[0]
+            # Read as many events as fit in `size_bytes_max`, but at least one.
+            count = max(1, bisect_right(offsets, start_offset + size_bytes_max) - 1)
             # The index has no checksum, because a wrong offset makes the event fail its own checksum.
             # A wrong offset may be huge or out of order, though, so keep the read within the file.
-            stop = min(max(offsets[1], offsets[count]), opened.file.size())
-            data = opened.file.pread(max(0, stop - start), start)
+            stop_offset = min(max(offsets[1], offsets[count]), opened.file.size())
+            data = opened.file.pread(max(0, stop_offset - start_offset), start_offset)
         except OSError as exc:
             # An unreadable or missing file can be repaired. Any other error makes the whole storage fail.
             if exc.errno not in (errno.EIO, errno.ENOENT):
@@ -519,7 +520,7 @@ class EventFiles:
         events: list[bytes] = []
         begin = 0
         for seed, end_in_file in enumerate(offsets[1 : count + 1], start=opened.seed + position):
-            end = end_in_file - start
+            end = end_in_file - start_offset
             event = data[begin + 4 : end]
             checksum = crc32(event, seed)
             if data[begin : begin + 4] != _CHECKSUM.pack(checksum):
@@ -535,39 +536,39 @@ class EventFiles:
         """Return the file offsets of `count` events starting at `position`, with 0 for any that the file lacks."""
         slot = position - opened.first
         size = _OFFSET.size * max(0, min(count, opened.slots + 1 - slot))
-        data = opened.file.pread(size, _INDEX + _OFFSET.size * slot)
+        data = opened.file.pread(size, _INDEX_OFFSET + _OFFSET.size * slot)
         return struct.unpack(f"<{count}I", data.ljust(_OFFSET.size * count, b"\0"))
 
-    def _open(self, first: int) -> _OpenFile:
+    def _open(self, file_start: int) -> _OpenFile:
         """Return the file with the given start. If it is not open yet, open it and verify its header."""
-        opened = self._files.get(first)
+        opened = self._open_files.get(file_start)
         if opened is not None:
             return opened
-        path = self._path(first)
+        path = self._path(file_start)
         file = self._fs.open(path)
         try:
-            data = file.pread(_INDEX, 0)
+            data = file.pread(_INDEX_OFFSET, 0)
             header = data[: _HEADER.size]
             checksum = data[_HEADER.size :]
             if checksum != _CHECKSUM.pack(crc32(header)):
-                raise self._damaged(first, "the header of its file is wrong")
-            _magic, version, group, disk_id, stored_first, slots = _HEADER.unpack(header)
+                raise self._damaged(file_start, "the header of its file is wrong")
+            _magic, version, group, disk_id, stored_start, slots = _HEADER.unpack(header)
             check_format(path, version)
-            if (group, disk_id, stored_first) != (self._group, self._disk_id, first):
-                raise self._damaged(first, "its file is of another disk or was renamed")
+            if (group, disk_id, stored_start) != (self._group, self._disk_id, file_start):
+                raise self._damaged(file_start, "its file is of another disk or was renamed")
         except BaseException:
             file.close()
             raise
-        return self._keep_open(_OpenFile(file, first, slots, crc32(header)))
+        return self._keep_open(_OpenFile(file, file_start, slots, crc32(header)))
 
     def _keep_open(self, opened: _OpenFile) -> _OpenFile:
         """Add a file to the open ones. To make room, close the oldest, except the one that is being appended to."""
         # These are all but the newest `OPEN_FILES_MAX - 1`, which leaves room for the new one.
-        oldest = list(self._files)[: -(OPEN_FILES_MAX - 1)]
-        for first in oldest:
-            if self._files[first] is not self._last:
-                self._files.pop(first).file.close()
-        self._files[opened.first] = opened
+        oldest = list(self._open_files)[: -(OPEN_FILES_MAX - 1)]
+        for file_start in oldest:
+            if self._open_files[file_start] is not self._last:
+                self._open_files.pop(file_start).file.close()
+        self._open_files[opened.first] = opened
         return opened
 
     def _path(self, position: int, kind: str = EVENTS) -> str:
@@ -576,7 +577,7 @@ class EventFiles:
 
     def _damaged(self, position: int, problem: str) -> StorageCorrupt:
         """Record that the event at `position` is damaged, and return the error to raise."""
-        file = self._firsts[bisect_right(self._firsts, position) - 1]
+        file = self._file_starts[bisect_right(self._file_starts, position) - 1]
         text = f"{self._path(file)}: event number {position} is damaged: {problem}"
         self.damage.setdefault(file, text)
         return StorageCorrupt(f"{text}; {CORRUPT_REMEDY}", path=self._directory, position=position, file=file)

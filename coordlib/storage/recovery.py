@@ -103,14 +103,14 @@ class GroupLog:
 
     def append(self, entry: Entry) -> None:
         """Add `entry`. As in Raft, it replaces any entries that have the same or a higher index."""
-        position = entry.index - self.base_index - 1
+        position = entry.index - self.base_index - 1  # where the entry belongs in `entries`
         count = len(self.entries)
         if position == count:
             self.entries.append(entry)
         elif 0 <= position < count:
             del self.entries[position:]
             self.entries.append(entry)
-        elif position < 0 < entry.index:
+        elif 0 < entry.index <= self.base_index:
             # The entry replaces one whose segment has been removed, and with it everything that we have read so far.
             # The term of the entry before it was also in a removed segment.
             self.entries = [entry]

@@ -95,16 +95,16 @@ class SnapshotFileWriter:
     """
 
     __slots__ = (
+        "_block_count",
         "_buffer",
         "_check",
         "_file",
-        "_number",
         "_on_abort",
         "_on_error",
         "_on_finish",
+        "_payload_size",
         "_position",
         "_seed",
-        "_size",
         "_synced",
     )
 
@@ -129,8 +129,8 @@ class SnapshotFileWriter:
         fields = _HEADER.pack(_MAGIC, FORMAT_VERSION, len(body), group, disk_id)
         self._seed = crc32(body, crc32(fields))  # the header's checksum, from which all the others start
         self._buffer = bytearray()  # payload that does not fill a block yet
-        self._number = 0  # of the next block
-        self._size = 0  # of the payload so far
+        self._block_count = 0  # the blocks so far, and thus the number of the next one
+        self._payload_size = 0  # the bytes passed to `write` so far
         self._position = 0  # the offset of the next write
         self._synced = 0  # the offset up to which the file has been synced
         self._append(fields + _CHECKSUM.pack(self._seed) + body)
@@ -154,7 +154,7 @@ class SnapshotFileWriter:
             raise ValueError("this snapshot was finished or aborted")
         buffer = self._buffer
         buffer += data
-        self._size += len(data)
+        self._payload_size += len(data)
         if len(buffer) < BLOCK_SIZE:
             return
         whole = len(buffer) - len(buffer) % BLOCK_SIZE  # the number of bytes that fill whole blocks
@@ -170,8 +170,8 @@ class SnapshotFileWriter:
 
     def _next_checksum(self, block: bytes | bytearray) -> bytes:
         """Return the packed checksum of `block` as the next block of the file, and count that block."""
-        checksum = _CHECKSUM.pack(crc32(block, _block_seed(self._seed, self._number)))
-        self._number += 1
+        checksum = _CHECKSUM.pack(crc32(block, _block_seed(self._seed, self._block_count)))
+        self._block_count += 1
         return checksum
 
     def finish(self) -> None:
@@ -183,7 +183,7 @@ class SnapshotFileWriter:
         if self._buffer:
             tail = self._next_checksum(self._buffer) + bytes(self._buffer)
             self._buffer.clear()
-        fields = _FOOTER.pack(_FOOTER_MAGIC, self._size)
+        fields = _FOOTER.pack(_FOOTER_MAGIC, self._payload_size)
         self._append(tail + fields + _CHECKSUM.pack(crc32(fields, self._seed)))
         try:
             file.datasync()

@@ -13,7 +13,7 @@ run its *hooks*, the `on_commit` and `on_abort` functions.
 
 * The children of `multiprocessing` exit without calling it.
 * Some servers and task queues stop their workers in other ways. `coordlib.integrations` deals with those.
-* It runs after thread pools have stopped accepting work, and the hooks of a transaction may need one.
+* `atexit` runs after thread pools have stopped accepting work, and the hooks of a transaction may need one.
 """
 
 from __future__ import annotations

@@ -76,8 +76,8 @@ class given(Generic[A]):
         aggregate = self.aggregate
         kind = type(self.aggregate)
         # `_caused` has the new events in their stored form, so decode each with the event type that its name refers to.
-        followed = [methods_of(kind)[event.type].type.decode(event) for event in aggregate._caused]
-        assert followed == list(events), f"the aggregate recorded different events: {followed}"
+        recorded = [methods_of(kind)[event.type].type.decode(event) for event in aggregate._caused]
+        assert recorded == list(events), f"the aggregate recorded different events: {recorded}"
         # Encode the state as a snapshot would, only to raise if a field has the wrong type.
         TypedCodec(kind).encode(aggregate)
         # If the command has changed the state other than through an event, a later load would lose that change.
