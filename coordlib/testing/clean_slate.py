@@ -1,8 +1,14 @@
 """
-The fixture `coordlib_clean_slate`, which removes the data that earlier tests have left in the cluster.
+The work of the fixtures `coordlib_clean_slate` and `coordlib_empty_maps`, which remove the data of earlier tests.
 
-It uses ordinary commands, so that the application's cluster objects, services and workers keep running. Before it
-returns, this process's copies reflect the removals, and its consumers and watches have nothing left to handle.
+With `pytest --coordlib-local`, all tests share one cluster. We remove its data with ordinary commands, so that the
+application's cluster objects, services and workers keep running. Each cluster object has a *node*, which is its
+connection to the cluster. Two things in those nodes have to catch up with the removals before the next test starts:
+
+* Local copies of maps. A *sequential* map is read from a copy that follows the cluster's log. An *eventual* map is read
+  and written in the node's *replica*, which exchanges changes with the members in the background.
+* *Handlers*, which are the application's callbacks for watches and consumers. A *consumer* handles the events of
+  streams, and stores its *position* to remember how far it has got. A projection is one kind of consumer.
 """
 
 from __future__ import annotations
@@ -41,15 +47,22 @@ WAIT_SECONDS_MAX: Final = 30.0
 POLL_SECONDS: Final = 0.01
 
 _DATA_MAPS: Final = (b"coordlib.barrier", b"coordlib.latch", b"coordlib.parked", b"coordlib.tracking")
-"""The internal maps that hold the application's data. The others hold claims and the positions of consumers."""
+"""
+The internal maps that hold the application's data, and are therefore cleared together with its own maps.
+
+The other internal maps hold leases and similar claims, which `isolation` releases, or the positions of consumers.
+"""
 
 _POSITION_MAPS: Final[dict[bytes, Callable[[str], str]]] = {
+    # Each key starts with the consumer's name. A projection appears under "coordlib.projection.NAME".
     b"coordlib.consumers": lambda key: name_in(key).removeprefix("coordlib.projection."),
+    # The keys have the forms "NAME", "NAME@VIEW" and "whole:NAME@MAP".
     b"coordlib.projections": lambda key: key.removeprefix("whole:").partition("@")[0],
 }
 """The maps that hold the positions of consumers, each with a function that returns the consumer's name for a key."""
 
-_NOWHERE: Final = Place(0, 0)  # the source of changes that no replica has sent
+_NOWHERE: Final = Place(0, 0)
+"""The sender that we name to `Replica.merge`, which needs one, when we insert changes directly."""
 
 
 class CleanSlate:
@@ -60,7 +73,9 @@ class CleanSlate:
         self._imported_names: dict[ClusterNode, frozenset[NameUse]] = {}
 
     def pytest_collection_finish(self) -> None:
-        # The classes that the application uses on import are kept, so that a test still reveals a clash with them.
+        # A node remembers which class uses each name of an event type or a category, and objects to a second class with
+        # the same name. `clean` makes it forget the classes of earlier tests. It keeps those that were used while the
+        # application was imported, so that a test still reveals a clash with them.
         self._imported_names = {node: node.stored_names.uses() for node in existing_nodes()}
 
     def clean(self) -> None:
@@ -69,9 +84,11 @@ class CleanSlate:
             node.stored_names.reset(self._imported_names.get(node, ()))
         if not self._client.is_in_use():
             return
-        # A handler may be working on the last test's data, and a watch may react to the removals with new writes.
+        # Let the handlers finish with the last test's data first, because they may write more. Deleting the streams
+        # beforehand spares the consumers any events that they have not fetched yet.
         self._delete_streams()
         self._wait_for_handlers()
+        # A watch may react to the removals with new writes, so repeat until a round finds nothing to remove.
         for _ in range(ROUNDS_MAX):
             removed = self._delete_streams()
             removed += self._clear_maps(_DATA_MAPS)
@@ -102,6 +119,7 @@ class CleanSlate:
         return len(streams)
 
     def _clear_maps(self, internal_maps: Collection[bytes]) -> int:
+        """Clear the application's own maps, and those of coordlib's maps that are listed in `internal_maps`."""
         maps = []
         for shard, fields in self._client.rows(Maps.listing.encode):
             row = MapRow.from_fields(fields)
@@ -119,13 +137,17 @@ class CleanSlate:
         return len(counters)
 
     def _clear_eventual_maps(self) -> int:
-        """Remove every live key through the plugin's own replica, and copy the removals to this process's replicas."""
+        """Remove every key of the eventual maps through the plugin's replica, and update the application's replicas."""
+        # Send the application's latest writes to the member, so that `_eventual_rows` includes them.
         nodes = self._running_nodes()
         for node in nodes:
             node.run(_flush_gen(node))
+
+        # Load the keys into the plugin's replica, and remove them there.
         plugin_node = self._client.connect()._node
         replica = plugin_node.driver.replica
-        # The first byte of a map's id identifies its strategy.
+        # A removed key still has a state. The map's merge strategy, which the first byte of the map's id identifies,
+        # can tell whether a state is that of an existing (live) key.
         live = [row for row in self._eventual_rows() if STRATEGIES[row.map[0]].is_live(row.state)]
         replica.merge(live, _NOWHERE)
         deletions = []
@@ -135,13 +157,20 @@ class CleanSlate:
             removed_state, _ = contents.entries[key]
             deletions.append(KeyChange(map_id, key, removed_state))
         plugin_node.run(_flush_gen(plugin_node))
-        for node in nodes:  # gossip would deliver the same states, but a moment later
+
+        # The application's replicas would receive the removals anyway, but possibly after the next test has started.
+        for node in nodes:
             copy = node.driver.replica
             copy.merge([row for row in deletions if row.map in copy.maps], _NOWHERE)
         return len(live)
 
     def _eventual_rows(self) -> Iterator[KeyChange]:
-        """Yield the keys of all eventual maps. Only a backup lists those that this process has not opened."""
+        """
+        Yield the keys of all eventual maps, with their states.
+
+        We read them from a backup, because no other request lists the maps that this process has not opened. A backup
+        is fetched in numbered pieces. The first reply names the backup, and an empty piece marks the end.
+        """
         ask = partial(self._client.ask, RequestKind.BACKUP, shard=0)
         number = 0
         name, data = ask(encode((number, "")))
@@ -196,12 +225,13 @@ class CleanSlate:
 
 
 def _uses(node: ClusterNode, cluster_uuid: bytes) -> bool:
+    """Return True if `node` belongs to the given cluster and has not failed."""
     return node.driver.cluster_uuid == cluster_uuid and node.driver.fatal is None
 
 
 def _flush_gen(node: ClusterNode) -> OpGen[None]:
     """Wait until the member has the node's writes to eventual maps."""
-    if written := node.driver.replica.written:
+    if written := node.driver.replica.written:  # the number of the latest local write, or 0 if there is none
         yield Request(RequestKind.FLUSH, b"", node.clock() + node.request_timeout_ms, sequence=written)
 
 
@@ -210,6 +240,7 @@ def _workers_of(node: ClusterNode) -> list[WorkerActivity]:
 
 
 def _update_sequential_maps(node: ClusterNode) -> None:
+    """Wait until the node's copies of sequential maps have reached the cluster's current revision."""
     for shard in node.shards:
         if copied := list(shard.maps.wanted):
             revision = shard.run(revision_gen(shard))
@@ -217,13 +248,19 @@ def _update_sequential_maps(node: ClusterNode) -> None:
 
 
 def _unfinished_work(node: ClusterNode) -> Iterator[str]:
-    """Bring the node's sequential maps up to date, and describe the handlers that have work and can do it now."""
+    """
+    Bring the node's sequential maps up to date, and yield the names of the handlers that we must wait for.
+
+    We skip a handler that cannot finish while we wait: one that has failed or is overdue, or one that needs the very
+    thread that is waiting, so that its `runs_in_parallel` is False.
+    """
     _update_sequential_maps(node)
     yield from (repr(watch) for watch in list(node.background) if watch._has_backlog())
     for worker in _workers_of(node):
         if worker.runs_in_parallel and worker.runner.error is None and worker.runner._has_backlog():
             yield worker.name
-    # These come last, because a handler is recorded as running before its work leaves the backlog.
+    # Check the running handlers after the backlogs. A handler is recorded as running before its work leaves the
+    # backlog, so in this order we cannot miss work that moves from one to the other between the two checks.
     for activity in node.activities:
         if activity.kind not in (ActivityKind.HANDLER, ActivityKind.HOOK):
             continue

@@ -67,6 +67,9 @@ _LIBC = ctypes.CDLL(None)
 # This launcher asks Linux to kill it when its parent exits, and then executes the server. A preexec_fn is unsuitable,
 # because Python would run fork hooks, in which an interrupt is lost and may leave `logging` permanently locked.
 # Its arguments are: PARENT_PID [UID GID] -- PROGRAM [ARGUMENT...]
+#
+# It changes the user first, because that would cancel the request to be killed. It then checks that the parent has not
+# already exited. Finally, it restores the two signals that Python ignores, which the server would otherwise ignore too.
 _LAUNCH = f"""
 import ctypes, os, signal, sys
 end = sys.argv.index("--")
@@ -134,9 +137,9 @@ class DatabaseServer(_Temporary):
 
     users: tuple[str, ...] | None = ()
     """
-    The users to try when root starts the server.
+    The names of the system users to try when root starts the server.
 
-    The first that exists is used, or else `nobody`. None means stay root.
+    The server runs as the first of them that exists, or else as `nobody`. If this is None, the server runs as root.
     """
 
     def __init__(self, parent: str | None = None) -> None:
@@ -168,17 +171,24 @@ class DatabaseServer(_Temporary):
         """True if the server process is alive."""
         return self._process is not None and self._process.poll() is None
 
+    # -- the steps that each kind of server implements
+
     def _create(self) -> None:
+        """Create an empty database in `directory`."""
         raise NotImplementedError
 
     def _command(self) -> list[str]:
+        """Return the command that runs the server in the foreground."""
         raise NotImplementedError
 
     def _is_ready(self) -> bool:
+        """Return True if the server that has just been started accepts connections."""
         raise NotImplementedError
 
     def _clean_up(self) -> None:
         """Free any resources that a killed server leaves outside its directory."""
+
+    # -- starting and stopping
 
     def start(self) -> None:
         """
@@ -207,6 +217,7 @@ class DatabaseServer(_Temporary):
             time.sleep(0.01)  # the interval between attempts
 
     def _log_end(self) -> str:
+        """Return the end of the server's log, for an error message."""
         return self._log.read_text(errors="replace")[-4000:]
 
     def kill(self) -> None:
@@ -215,7 +226,7 @@ class DatabaseServer(_Temporary):
         if process is None:
             return
         family: list[int] = []
-        if process.poll() is None:  # otherwise its id may have been reused
+        if process.poll() is None:  # if it has exited, its id may now belong to an unrelated process
             os.kill(process.pid, signal.SIGSTOP)  # prevent it from starting more children
             family = [*_descendants(process.pid), process.pid]
             for pid in family:
@@ -243,6 +254,7 @@ class DatabaseServer(_Temporary):
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def _spawn(self, command: list[str], output: int) -> subprocess.Popen[bytes]:
+        """Start `command` through the launcher, and send everything that it prints to the descriptor `output`."""
         user = self._user
         ids = [] if user is None else [user.pw_uid, user.pw_gid]
         arguments = [os.getpid(), *ids, "--", *command]
@@ -256,6 +268,7 @@ class DatabaseServer(_Temporary):
         )
 
     def _run(self, command: list[str]) -> None:
+        """Run a set-up program such as initdb until it exits, and raise `StartError` if it fails."""
         with self._log.open("ab") as log:
             self._process = self._spawn(command, log.fileno())
         try:
@@ -318,20 +331,22 @@ class PostgreSQLServer(DatabaseServer):
 
     def _clean_up(self) -> None:
         with contextlib.suppress(OSError, IndexError):
-            # The file remains only after a kill. Its line about the shared memory holds a key and then an id.
+            # A killed server leaves its shared memory segment behind, together with postmaster.pid. One line of that
+            # file holds the segment's key and then its id.
             lines = (self.directory / "data" / "postmaster.pid").read_text().splitlines()
             segment_id = int(lines[_SHARED_MEMORY_LINE].split()[1])
             _LIBC.shmctl(segment_id, _IPC_RMID, None)
 
     def _is_ready(self) -> bool:
-        # Read the status as pg_ctl does.
-        # That needs no driver, and installing psycopg 3 would make Django stop using psycopg2.
+        # Read the status from postmaster.pid, as pg_ctl does, so that we need no driver. Requiring psycopg 3 would
+        # affect the application, because Django prefers it to psycopg2 once it is installed.
         try:
             lines = (self.directory / "data" / "postmaster.pid").read_text().splitlines()
         except FileNotFoundError:
             return False
         if len(lines) <= _STATUS_LINE:
             return False
+        # Compare the process id too, because the file may be left over from a server that was killed.
         return lines[_PID_LINE] == str(self.pid) and lines[_STATUS_LINE].strip() == "ready"
 
     def dsn(self, database: str = "postgres", user: str = "coordlib") -> str:
@@ -354,7 +369,8 @@ class _MySQLFamilyServer(DatabaseServer):
         super().__init__()
 
     def _directory_options(self) -> list[str]:
-        # On startup, a server removes all temporary tables in its tmpdir, including those of other servers.
+        # Each server needs its own tmpdir, because on startup it removes all temporary tables there, including those of
+        # other servers.
         return [f"--datadir={self.directory / 'data'}", f"--tmpdir={self.directory}"]
 
     def _command(self) -> list[str]:
@@ -427,7 +443,8 @@ class MariaDBServer(_MySQLFamilyServer):
     .. versionadded:: 0.1
     """
 
-    _FAST = ("--innodb-log-file-size=8M",)  # creating the default of 96 MiB would take most of the time
+    # Creating a redo log of the default size, 96 MiB, would take most of the set-up time.
+    _FAST = ("--innodb-log-file-size=8M",)
 
     def __init__(self, *options: str) -> None:
         program = _binary("mariadbd", package="mariadb-server")
@@ -458,7 +475,7 @@ class MySQLServer(_MySQLFamilyServer):
     .. versionadded:: 0.3
     """
 
-    # A server ignores a "loose" option that it does not have.
+    # These options shorten the set-up. The prefix "loose" makes a version of MySQL that lacks the option ignore it.
     _FAST = (
         "--loose-innodb-redo-log-capacity=16M",
         "--innodb-doublewrite=OFF",
@@ -512,6 +529,7 @@ def _installed(name: str) -> Iterator[str]:
 
 
 def _binary(name: str, *, package: str) -> str:
+    """Return the path of the program `name`, or raise `ServerMissing` with the advice to install `package`."""
     if path := next(_installed(name), None):
         return path
     if sys.platform == "darwin":
@@ -538,6 +556,7 @@ def _postgresql_binaries() -> Path:
     candidates: list[Path] = []
     for folder in _POSTGRESQL_FOLDERS:
         candidates += map(Path, glob.glob(f"{folder}/initdb"))
+    # Also consider the version on the PATH. If there is no candidate so far, `_binary` finds one or raises the error.
     if not candidates or shutil.which("initdb"):
         candidates.append(Path(_binary("initdb", package="postgresql")).resolve())
     newest = max(candidates, key=version) if len(candidates) > 1 else candidates[0]
@@ -548,7 +567,7 @@ def _descendants(pid: int) -> Iterator[int]:
     """Yield all descendants of a process. The process must be stopped, so that it cannot start new children."""
     parents = _live_processes()
     family = [pid]
-    for parent in family:
+    for parent in family:  # the loop also visits the children that it appends
         family += [child for child, its_parent in parents.items() if its_parent == parent]
     yield from family[1:]
 
@@ -566,6 +585,7 @@ def _live_processes() -> dict[int, int]:
     else:
         command = ["/bin/ps", "-A", "-o", "pid=", "-o", "state=", "-o", "ppid="]
         rows = [line.split() for line in subprocess.check_output(command, text=True).splitlines()]
+    # The states "Z" (zombie) and "X" (dead) mean that the process has exited.
     return {int(pid): int(parent) for pid, state, parent in rows if state[0] not in "ZX"}
 
 

@@ -8,10 +8,11 @@ independently.
 This module has no randomness of its own. `crash` uses the generator that it is given, and faults occur only where a
 test injects them, so the same seed reproduces the same run.
 
-::
+Readers see every change at once, but a change is *pending* until it has been synced. Only then is it *durable*, which
+means that it is certain to survive a crash. The content of a file and its name are synced separately::
 
-    write / allocate  --datasync-->  durable content        (one list of pending changes per file)
-    create / rename / unlink  --sync_directory-->  durable names   (one list per directory)
+    write, allocate          become durable with `datasync` on the file
+    create, rename, unlink   become durable with `sync_directory` on the directory
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from coordlib.storage.files import Buffer, DirectoryLocked
 
 __all__ = ["CrashNow", "PendingChange", "RandomSource", "SimulatedFile", "SimulatedFileSystem"]
 
-_SECTOR_SIZES = (512, 4096)
+_SECTOR_SIZES = (512, 4096)  # in bytes
 
 
 class CrashNow(BaseException):
@@ -49,6 +50,8 @@ class PendingChange(NamedTuple):
 
 
 class _Inode:
+    """The content of one file, whatever its name is."""
+
     __slots__ = ("buffered", "durable", "pending")
 
     def __init__(self) -> None:
@@ -97,10 +100,11 @@ class SimulatedFile:
         self._fs = fs
         self._path = path
         self._inode = inode
-        self._generation = fs.generation
+        self._generation = fs.generation  # the file is open for as long as these two are equal
         fs.open_files += 1
 
     def _enter(self, operation: str) -> _Inode:
+        """Return the inode for `operation`, after raising any error or crash that should prevent the operation."""
         fs = self._fs
         if self._generation != fs.generation:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF), self._path)
@@ -122,6 +126,7 @@ class SimulatedFile:
             raise
         content = bytes(data)
         if fs.capacity is not None:
+            # Overwriting bytes that the file already has takes no new space.
             room = fs.capacity - fs.used() + max(0, len(inode.buffered) - offset)
             if len(content) > room:
                 self._put(inode, content[: max(room, 0)], offset)
@@ -130,6 +135,7 @@ class SimulatedFile:
 
     @staticmethod
     def _put(inode: _Inode, data: bytes, offset: int) -> None:
+        """Make a write visible to readers, and record it as pending."""
         if data:
             change = PendingChange(offset, data)
             _apply(inode.buffered, change)
@@ -167,6 +173,7 @@ class SimulatedFile:
         return len(self._inode.buffered)
 
     def data_size(self) -> int:
+        """Return the size without the zeros at the end, which stand for space that was allocated but never written."""
         return max(len(content.rstrip(b"\0")) for content in (self._inode.buffered, self._inode.durable))
 
     def close(self) -> None:
@@ -176,6 +183,8 @@ class SimulatedFile:
 
 
 class _SimulatedLock:
+    """The lock on a data directory. Like an open file, it is lost in a crash or a kill."""
+
     __slots__ = ("_fs", "_generation", "_path")
 
     def __init__(self, fs: SimulatedFileSystem, path: str) -> None:
@@ -193,15 +202,24 @@ class SimulatedFileSystem:
     """
     An in-memory `FileSystem` that supports fault injection and simulated crashes.
 
+    A test can cause three kinds of trouble:
+
+    * Failed calls. `fail` makes an operation raise an `OSError`, and `capacity` makes the disk fill up.
+    * Sudden stops. `kill` simulates the death of the process, which loses no data. `crash` and `crash_with` simulate a
+      power failure, which may lose pending changes. To stop the code at a particular operation, set `crash_at`, catch
+      `CrashNow`, and then call one of these methods.
+    * Corruption. `flip_bit` and `overwrite` change a file permanently, whereas `repair` can undo `damage`.
+
     Args:
         capacity: The maximum total size of all files in bytes, or None for no limit. Tests may change it at any time.
 
     Attributes:
-        size_bytes: The volume size from which `free_bytes` is calculated. Like a quota, `capacity` is not reflected
-            there.
+        size_bytes: The volume size from which `free_bytes` is calculated. That calculation ignores `capacity`, so a
+            write can fail although there seems to be room, as it can under a real quota.
         counts: The number of calls to each operation.
         modifications: The number of modifying operations that have been started.
-        crash_at: The number of the modifying operation before which `CrashNow` is raised, or None to never raise it.
+        crash_at: The value of `modifications` at which the next modifying operation raises `CrashNow` instead of
+            running, or None to never raise it.
         on_sync: Called after each sync of a file or a directory, so that a simulation can let time pass.
         open_files: The number of open files.
     """
@@ -215,15 +233,23 @@ class SimulatedFileSystem:
         self.on_sync: Callable[[], None] = lambda: None
         self.open_files = 0
         self.generation = 0  # increases with each crash or kill, which invalidates open files and locks
+
+        # The files by path as readers see them, the same as of the last syncs, and the changes between the two.
         self._names: dict[str, _Inode] = {}
         self._durable_names: dict[str, _Inode] = {}
         self._pending_names: list[_NameChange] = []
         self._directories: set[str] = {"/", "."}
+
+        # The state that a crash or a kill clears.
         self._locks: set[str] = set()
-        self._failed_directories: dict[str, str] = {}
-        self._faults: dict[str, _Fault] = {}
-        self._before_damage: dict[_Inode, tuple[str, bytes, bytes]] = {}  # (path, buffered, durable)
-        # A stand-in for the SQLite file where a member saves eventual maps: (map, key) -> (number, state), plus notes.
+        self._failed_directories: dict[str, str] = {}  # the reason that was given to `mark_failed`, by directory
+        self._faults: dict[str, _Fault] = {}  # by the name of the operation
+
+        # What `repair` restores: the path, the buffered content and the durable content of each damaged file.
+        self._before_damage: dict[_Inode, tuple[str, bytes, bytes]] = {}
+
+        # A stand-in for the SQLite file in which a member saves its eventual maps. `simulation.processes` fills it.
+        # It maps (map id, key) to (change number, state). The notes are the other data that is saved with the maps.
         self.maps: dict[tuple[bytes, bytes], tuple[int, bytes]] = {}
         self.map_notes = b""
 
@@ -296,7 +322,8 @@ class SimulatedFileSystem:
 
     def _make_name_durable(self, change: _NameChange) -> None:
         names = self._durable_names
-        # The name may belong to another file by now, after a lost create or a kept rename.
+        # A crash keeps some changes and loses others, so the durable name may refer to a different file than the one
+        # that this change removed. That file must keep the name.
         if change.removed and names.get(change.removed) is change.inode:
             del names[change.removed]
         if change.added:
@@ -400,7 +427,7 @@ class SimulatedFileSystem:
                 inode.pending.clear()
                 inode.buffered = bytearray(inode.durable)
             elif inode.buffered != inode.durable:
-                inode.buffered = bytearray(inode.durable)  # a failed datasync has lost changes
+                inode.buffered = bytearray(inode.durable)  # drop the changes that a failed datasync never wrote
         self._names = dict(self._durable_names)
 
     def flip_bit(self, path: str, offset: int, bit: int = 0) -> None:
@@ -429,7 +456,7 @@ class SimulatedFileSystem:
         """
         Restore the files changed by `damage`, as if from a mirror. They must not have been written to in the meantime.
 
-        A damaged file that was removed because it appeared incomplete is recreated.
+        If the storage code has removed a damaged file because it appeared incomplete, the file is recreated.
         """
         for inode, (path, buffered, durable) in self._before_damage.items():
             inode.buffered[:] = buffered
@@ -464,6 +491,7 @@ class SimulatedFileSystem:
 
     def clone(self) -> SimulatedFileSystem:
         """Return an independent copy of the file system, without its open files, locks or injected faults."""
+        # Each inode is copied only once, because the names, the durable names and the pending changes share inodes.
         copies: dict[int, _Inode] = {}
 
         def copy(inode: _Inode) -> _Inode:
@@ -500,6 +528,7 @@ class SimulatedFileSystem:
 
 
 def _shuffle(changes: list[PendingChange], rng: RandomSource) -> None:
+    """Shuffle `changes` in place with the Fisher-Yates algorithm, because a `RandomSource` has no `shuffle`."""
     for position in range(len(changes) - 1, 0, -1):
         other = rng.randrange(position + 1)
         changes[position], changes[other] = changes[other], changes[position]

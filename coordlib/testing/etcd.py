@@ -31,7 +31,13 @@ def free_ports(count: int) -> list[int]:
 
 def etcd_command(number: int, directory: str, peer_ports: Sequence[int], client_url: str) -> list[str]:
     """
-    Return the command that starts one server.
+    Return the command that starts one server of a cluster.
+
+    Args:
+        number: The index of this server in `peer_ports`.
+        directory: Where the server stores its data.
+        peer_ports: The ports on which the servers of the cluster listen for each other.
+        client_url: The URL on which this server listens for clients.
 
     Raises:
         ServerMissing: etcd is not installed.
@@ -53,7 +59,7 @@ def etcd_command(number: int, directory: str, peer_ports: Sequence[int], client_
 class EtcdServer(DatabaseServer):
     """One server in an `EtcdCluster`. Its `start` returns immediately; use `EtcdCluster.start` to wait for a leader."""
 
-    users = None
+    users = None  # etcd does not refuse to run as root, so it needs no other user
 
     def __init__(self, command: list[str], address: str, metrics_port: int, parent: str | None) -> None:
         self._arguments = [*command, f"--listen-metrics-urls=http://127.0.0.1:{metrics_port}"]
@@ -68,6 +74,7 @@ class EtcdServer(DatabaseServer):
         return self._arguments
 
     def _is_ready(self) -> bool:
+        """Return True at once, because a server cannot serve clients until a majority has been started."""
         return True
 
     def reports(self, metric: str) -> bool:
@@ -114,6 +121,7 @@ class EtcdCluster(_Temporary):
         self.servers: list[EtcdServer] = []
         for number in range(count):
             address = f"127.0.0.1:{client_ports[number]}"
+            # The relative path "data" differs for each server, because each one runs in its own directory.
             command = etcd_command(number, "data", peer_ports, f"http{secure}://{address}")
             self.servers.append(EtcdServer([*command, *options], address, metrics_ports[number], directory))
         self.url = f"etcd{secure}://{','.join(server.address for server in self.servers)}"
@@ -122,7 +130,7 @@ class EtcdCluster(_Temporary):
         """Start any servers that are not running, and wait until every server reports that the cluster has a leader."""
         for server in self.servers:
             if not server.is_running:
-                server.restart()
+                server.restart()  # unlike `start`, this also accepts a server that has exited unexpectedly
         for server in self.servers:
             _wait_for("etcd_server_has_leader", [server])
 

@@ -1,10 +1,13 @@
 """
 The part of `pytest --coordlib-local` that releases what a test has left held.
 
-A *claim* is a held lock, a lease, a `once_per` period or a membership of a group. Claims that appear during collection,
-or during the set-up of a fixture that outlives a test, are kept as long as their owner exists. All others are released
-after each test. The application's cluster objects are never closed, because that would stop its services and wait for
-its threads.
+All tests share one cluster, so a lock that one test forgets to release would block the following tests. Closing the
+application's cluster objects would release it, but would also stop the application's services and wait for its threads.
+Instead, `LeftoverReleaser` finds and releases such things through a separate connection, `PluginClient`.
+
+A *claim* is a held lock, a lease, a `once_per` period or a membership of a group. A claim that appears during the
+collection of the tests is kept for the whole session. One that appears during the set-up of a fixture that outlives a
+test is kept until that fixture is torn down. All others are *leftovers*, and are released after each test.
 """
 
 from __future__ import annotations
@@ -35,15 +38,18 @@ __all__ = ["LeftoverReleaser", "PluginClient"]
 CONFIRM_SECONDS: Final = 1.0
 """How long a holder has to confirm that its lock is broken, before the lock is taken by force."""
 
-_INTERNAL: Final = "coordlib."
-_ELECTION: Final = "coordlib.election."
+_INTERNAL: Final = "coordlib."  # the prefix of coordlib's own locks
+_ELECTION: Final = "coordlib.election."  # an election is a lock whose name has this prefix
+# The internal maps in which each key is a claim.
 _GROUPS: Final = b"coordlib.group"
 _CLAIM_MAPS: Final = (b"coordlib.lease", b"coordlib.once_per", _GROUPS)
 
 
 class _HeldLock(NamedTuple):
+    """A lock that the cluster lists as held, by any process."""
+
     name: str
-    token: int  # of the oldest holder
+    token: int  # the oldest holder's fencing token, which makes a later acquisition of the lock a different claim
 
 
 class _Entry(NamedTuple):
@@ -56,6 +62,7 @@ class _Entry(NamedTuple):
 
 
 _Claim = _HeldLock | _Entry | Hold
+"""A `Hold` is this process's own record of an acquired lock, so such a lock appears as a `_HeldLock` as well."""
 
 
 class PluginClient:
@@ -68,7 +75,7 @@ class PluginClient:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_collection_finish(self) -> None:
-        # By now, conftest.py has made its settings, and no test has patched them yet.
+        # Save the environment for `connect`. By now, conftest.py has set its variables, and no test has patched them.
         self._environment = {**os.environ, variable_of("local_dir"): self._directory}
 
     def close(self) -> None:
@@ -76,7 +83,12 @@ class PluginClient:
             self._cluster.close()
 
     def is_in_use(self) -> bool:
-        """Return False until some process has started the member, so that tests without a cluster start none."""
+        """
+        Return True if the cluster's member has been started, so that there may be something to clean up.
+
+        Check this before `connect`, which would start a member even if no test needs one. A member creates the `data`
+        directory, except on Windows, where the plugin starts a member in memory at the beginning of the session.
+        """
         return os.path.exists(f"{self._directory}/data") or not is_member_supported()
 
     def connect(self) -> Cluster:
@@ -86,11 +98,16 @@ class PluginClient:
         return self._cluster
 
     def ask(self, kind: RequestKind, body: bytes, shard: int) -> list[Any]:
+        """Send an encoded command or query to one shard, and return the fields of the reply."""
         node = self.connect()._node
         return node.run(ask_gen(node, kind, body, to=shard))
 
     def rows(self, listing: Callable[[bytes | None], bytes]) -> Iterator[tuple[int, Any]]:
-        """Yield each row of a paginated listing, with the index of its shard."""
+        """
+        Yield (index of the shard, row) for each row of a paginated listing, on all shards.
+
+        `listing` encodes the query for the page that follows a given name, or for the first page if it is given None.
+        """
         for shard in range(len(self.connect()._node.shards)):
             after = None
             is_more = True
@@ -121,8 +138,9 @@ class LeftoverReleaser:
     def __init__(self, client: PluginClient, patterns: Sequence[str]) -> None:
         self._client = client
         self._patterns = patterns
-        self._kept: dict[object, set[_Claim]] = {}  # by fixture, or by session for those from the collection
-        self._released: set[str] = set()  # since the last report
+        # The claims that are not leftovers. The key is the fixture that made them, or the session for the collection.
+        self._kept: dict[object, set[_Claim]] = {}
+        self._released: set[str] = set()  # the names of the claims that were released since the last test report
 
     # -- hooks
 
@@ -139,7 +157,8 @@ class LeftoverReleaser:
         return value
 
     def pytest_fixture_post_finalizer(self, fixturedef: pytest.FixtureDef[Any]) -> None:
-        # A parametrised fixture is set up again before the next test's teardown, so this cannot wait until then.
+        # Release the fixture's remaining claims now, and not at the next teardown of a test. A parametrised fixture is
+        # set up again before then, and would be blocked by the claims from its previous set-up.
         if claims := self._kept.pop(fixturedef, None):
             self._release(claims & self._claims())
 
@@ -148,7 +167,8 @@ class LeftoverReleaser:
         try:
             return (yield)
         finally:
-            # A released lock passes to its next waiter. The rounds are limited, because a worker may queue again.
+            # A released lock passes to its next waiter, so we release once for the holder and once for each waiter.
+            # We cannot loop until nothing is left, because a running worker may ask for the lock again every time.
             if leftovers := self._leftovers():
                 longest_queue = max((lock.waiters for lock in self._held_locks()), default=0)
                 for _ in range(1 + longest_queue):
@@ -180,19 +200,21 @@ class LeftoverReleaser:
         return self._claims().difference(*self._kept.values())
 
     def _claims(self) -> set[_Claim]:
-        """Return the claims in the cluster and the holds of the tests' own thread, except those that must stay."""
+        """Return the claims in the cluster and the caller's holds, except those whose names are never released."""
         if "*" in self._patterns or not self._client.is_in_use():
             return set()
         claims: set[_Claim] = {hold for hold in context_holds() if hold.is_open}
         claims |= {_HeldLock(lock.name.decode(), lock.token) for lock in self._held_locks()}
         claims.update(self._client.entries(_CLAIM_MAPS))
-        # coordlib's own locks, such as those of projections, belong to workers that are still running.
+        # coordlib's own locks, such as those of projections, belong to workers that are still running. Elections do not
+        # match this pattern, because `_name_of` removes their prefix.
         patterns = [f"{_INTERNAL}*", *self._patterns]
         return {claim for claim in claims if not _matches_any(_name_of(claim), patterns)}
 
     def _release(self, claims: set[_Claim]) -> None:
         self._released.update(map(_name_of, claims))
-        # Holds come first. If one were only broken, its rlock and this thread's next transaction would raise LockLost.
+        # End the holds first, so that this process gives up its own locks. If we only broke them in the cluster, the
+        # next use of such a reentrant lock, and this thread's next transaction, would raise LockLost.
         for claim in sorted(claims, key=lambda claim: not isinstance(claim, Hold)):
             if isinstance(claim, Hold):
                 claim.abandon()
@@ -214,6 +236,7 @@ def _name_of(claim: _Claim) -> str:
     """Return the name that the application uses for a claim."""
     if isinstance(claim, _Entry):
         key = str(decode_key(claim.key))
+        # The key of a group's member contains the group's name. The key of a lease or a `once_per` is the name itself.
         return name_in(key) if claim.map == _GROUPS else key
     lock_name = claim.acquisition.name if isinstance(claim, Hold) else claim.name
     return lock_name.removeprefix(_ELECTION)

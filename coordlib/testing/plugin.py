@@ -2,7 +2,13 @@
 The pytest plugin: its fixtures, the `coordlib` marker, and the options.
 
 pytest loads this module in every project that has coordlib installed. It must therefore be cheap to import, do nothing
-until a test uses a fixture, and prefix every name that it adds.
+until a test uses a fixture or an option, and prefix every name that it adds. It offers three kinds of cluster:
+
+* With `--coordlib-local`, the application's own cluster objects use a temporary cluster for the whole session. This
+  registers two further plugins: `isolation` releases the locks that a test leaves held, and `clean_slate` removes data
+  for the fixtures `coordlib_clean_slate` and `coordlib_empty_maps`.
+* The fixture `coordlib_cluster` is a new in-process cluster for one test.
+* The fixture `coordlib_sim` is a simulated cluster. The test runs once for each seed that its marker asks for.
 """
 
 from __future__ import annotations
@@ -28,9 +34,9 @@ MARKER: Final = (
     "the number of seeds to run the test with, and arguments for coordlib.testing.Simulation"
 )
 _CLEAN_SLATE_PLUGIN: Final = "coordlib-clean-slate"
-_SIMULATION: Final = pytest.StashKey["Simulation"]()
-_DIRECTORY: Final = pytest.StashKey[str]()
-_FAILURE: Final = pytest.StashKey[BaseException]()
+_DIRECTORY: Final = pytest.StashKey[str]()  # on the config: the temporary directory, only with --coordlib-local
+_SIMULATION: Final = pytest.StashKey["Simulation"]()  # on a test: its `coordlib_sim`
+_FAILURE: Final = pytest.StashKey[BaseException]()  # on such a test: the exception with which it failed
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -58,17 +64,20 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(wrapper=True)  # run before plugins such as pytest-django import the application
 def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, None, None]:
+    """With --coordlib-local, replace the cluster that the environment configures with one in a temporary directory."""
     if early_config.known_args_namespace.coordlib_local:
         from coordlib.config.sources import NOT_WITH_LOCAL_DIR, variable_of
 
         patch = pytest.MonkeyPatch()
         early_config.add_cleanup(patch.undo)
+        # Empty the settings that conflict with `local_dir`. If we deleted them, a .env file could set them again.
         for name in NOT_WITH_LOCAL_DIR:
-            patch.setenv(variable_of(name), "")  # if deleted, a .env file could set it again
+            patch.setenv(variable_of(name), "")
         directory = tempfile.mkdtemp(prefix="coordlib-")
         patch.setenv(variable_of("local_dir"), directory)
-        atexit.register(_remove, directory, fork.process())  # runs after the cluster objects have closed
-        if not is_member_supported():
+        # Exit handlers run in reverse order, so this one runs after those that close the application's cluster objects.
+        atexit.register(_remove, directory, fork.process())
+        if not is_member_supported():  # on Windows, a member cannot run with a data directory
             from coordlib.api.cluster.base import start_member_in_memory
 
             start_member_in_memory(directory)
@@ -77,7 +86,8 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None
 
 
 def _remove(directory: str, owner: object) -> None:
-    if fork.process() is owner:  # not in a forked child
+    """Remove `directory` if this is the process that created it. A forked child inherits the exit handler too."""
+    if fork.process() is owner:
         shutil.rmtree(directory, ignore_errors=True)
 
 
@@ -95,6 +105,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Parametrise a test that uses `coordlib_sim` if its marker asks for more than one seed."""
     if "_coordlib_seed" not in metafunc.fixturenames:
         return
     definition = metafunc.definition
@@ -109,6 +120,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def _options(item: Any) -> dict[str, Any]:
+    """Return the merged arguments of the `coordlib` markers on a test, its class and its module."""
     options: dict[str, Any] = {}
     for marker in reversed(list(item.iter_markers("coordlib"))):  # the nearest marker wins
         if marker.args:
@@ -127,6 +139,7 @@ def _first_seed(item: Any) -> int:
 
 @pytest.fixture
 def _coordlib_seed(request: pytest.FixtureRequest) -> int:
+    """Provide the seed of a test that has only one. For several, `pytest_generate_tests` overrides this fixture."""
     given: int | None = request.config.getoption("coordlib_seed")
     return _first_seed(request.node) if given is None else given
 
@@ -142,6 +155,8 @@ def coordlib_sim(request: pytest.FixtureRequest, _coordlib_seed: int) -> Iterato
     simulation = Simulation(_coordlib_seed, **options)
     simulation.repeat_with = f"pytest '{item.nodeid}' --coordlib-seed={_coordlib_seed}"
     item.stash[_SIMULATION] = simulation
+    # pytest does not raise a test's exception inside its fixtures, so a `with` block would always see a success.
+    # Instead, `pytest_runtest_makereport` saves the exception, and we pass it to `__exit__` ourselves.
     simulation.__enter__()
     try:
         yield simulation
@@ -187,6 +202,7 @@ def _clean_slate_of(request: pytest.FixtureRequest) -> CleanSlate:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """If a test with a simulation has failed, save its exception for `coordlib_sim`, and report the seed."""
     report = yield
     simulation = item.stash.get(_SIMULATION, None)
     if simulation is not None and call.excinfo is not None and report.failed:

@@ -45,10 +45,12 @@ def _reserve(port: int) -> None:
     """
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", port))
+        # Linux lets a server reuse the port only if the closed connection had this option too. We set it after `bind`,
+        # which must still fail if the port is already reserved.
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.listen()
         with socket.create_connection(("127.0.0.1", port)):
-            listener.accept()[0].close()  # the side that closes first keeps its port
+            listener.accept()[0].close()  # only the side that closes first enters TIME_WAIT
 
 
 def free_endpoints(names: Sequence[str], shards: int = 1) -> dict[str, str]:

@@ -5,11 +5,12 @@ A request is *joined* if it runs in its caller's transaction. A *side effect* is
 transaction cannot undo, such as writing a file or sending mail. The check works in these steps:
 
 1. A middleware calls `EffectCheck` when a request joins.
-2. `marks` records which code belongs to that request, and `handovers` carries the mark into other threads.
-3. `sources` notices each effect. `catalogue` declares the patches that this and the previous step need.
-4. `stacks` finds the application's line, and `reports` decides whether to log it.
+2. `marks` labels the request's code with a context variable, and `handovers` carries that label into other threads.
+3. `sources` notices each effect, through audit events and patches of libraries.
+4. `stacks` finds the application's line that caused the effect, and `reports` decides whether to log it.
 
-To report another kind of effect, add a source, and keep its state in `CheckedRequest`.
+`catalogue` declares the patches for steps 2 and 3. To report another kind of effect, add a function to `sources`, and
+keep any state that it needs in `CheckedRequest`.
 
 A second check, in `unlocked`, looks for lost updates in the SQL statements of every request, joined or not. `accesses`
 interprets the text of those statements.
@@ -92,9 +93,10 @@ class EffectCheck:
 
 def _find_handlers(app: object, request: Any) -> list[object]:
     """
-    Return functions or module names that show which packages belong to the application. Some of them may be None.
+    Return the request's view and the application's main module, which show which packages are the application's own.
 
-    Call this as late as possible, because a framework adds some of them to `request` while it routes that.
+    Each item is a callable, the name of a module, or None if it is not known. Call this as late as possible, because a
+    framework only records the view in `request` once it has routed the request.
     """
     if isinstance(request, Mapping):  # an ASGI scope or a WSGI environ, and not a request of Django
         flask_app = getattr(app, "__self__", app)  # with Flask, `app` is the bound method `wsgi_app`

@@ -1,8 +1,16 @@
 """
 Working out from a statement's text how it reads or writes the locked tables, for the check in `unlocked`.
 
-This is a heuristic that works on tokens, and not a parser. `split_queries` provides the tokens of the outer statement,
-followed by those of each SELECT in it. The argument `keys` gives the unique keys of each locked table.
+That check looks for *lost updates*, in which a request reads a row without a lock and then overwrites a change that
+another request has made in the meantime. It only watches the *locked tables*, which are those that the application has
+asked coordlib to protect. Everywhere in this module, `keys` maps the name of each locked table to its unique keys, with
+the primary key first.
+
+This is a heuristic that works on tokens, and not a parser. It relies on these functions of `coordlib.sql.keys`:
+
+* `split_queries` returns lists of tokens: first those outside any SELECT, and then one list for each SELECT.
+* `find_sources` finds the *sources* in such a list, which are the tables that it names, with their aliases.
+* `find_lookups` finds a statement's *lookups*, which select rows by a unique key, as in `WHERE id = 7`.
 """
 
 from __future__ import annotations
@@ -29,13 +37,13 @@ from coordlib.sql.vocabulary import KEYWORDS
 __all__ = ["Access", "Rows", "TableRead", "find_reading_write", "find_reads", "find_rows", "find_writes"]
 
 Rows = frozenset[tuple[str, str]]
-"""The columns and values of the keys by which a statement selects rows."""
+"""Rows of one table, identified by the (column, value) pairs of their keys, such as {("id", "7"), ("id", "8")}."""
 
 # These patterns match tokens that are separated by single spaces.
 _ASSIGNMENT: Final = re.compile(r"(?:^| , )(\S+) = ")  # a column in a SET clause
 _VALUE: Final = re.compile(r"(?:^| )(?:[$%'?\d]|(?:null|true|false)\b)")  # a parameter or a constant
 _LOCKING_CLAUSE: Final = re.compile(" (for update|for no key update|for share|lock in share mode)")
-_TIMESTAMP: Final = re.compile("updated|modified")  # in the name of a column that is harmless to overwrite
+_TIMESTAMP: Final = re.compile("updated|modified")  # a column such as updated_at is harmless to overwrite
 
 
 class Access(Enum):
@@ -57,7 +65,7 @@ class TableRead(NamedTuple):
 
 
 def find_reads(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[TableRead]:
-    """Yield each use of a locked table by the query `sql` or its subqueries. A SELECT EXISTS has none."""
+    """Yield each use of a locked table by the query `sql` or its subqueries. A SELECT EXISTS is ignored."""
     keyed_aliases = {lookup.source.alias for lookup in find_lookups(sql, dialect, keys)}
     _, *selects = split_queries(sql, dialect)
     opening = selects[0][:3] if selects else []
@@ -92,7 +100,12 @@ def _locks_table(tokens: list[str], alias: str) -> bool:
 
 
 def _selected(tokens: list[str], alias: str, *, is_only_table: bool, primary_key: tuple[str, ...]) -> Access | None:
-    """Return how a SELECT reads the table `alias`, or None if it selects nothing from it but its primary key."""
+    """
+    Return how a SELECT reads the table `alias`, or None if it selects nothing from it but its primary key.
+
+    The primary key alone is harmless, because it is not a value that the application would change and write back.
+    """
+    # Take the select list. The final "" gives its last token a successor, so that the loop visits that token too.
     words = [*takewhile(lambda token: token != "from", tokens), ""]
     access = None
     for before, word, after in zip(words, words[1:], words[2:], strict=False):
@@ -130,7 +143,7 @@ def find_writes(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[tuple[s
         return
     if "into" in tokens and "update" in tokens:  # an upsert
         yield table, Access.OVERWRITE
-    elif "into" in tokens or "set" not in tokens:
+    elif "into" in tokens or "set" not in tokens:  # INSERT INTO, or else DELETE
         yield table, Access.INSERT_OR_DELETE
     elif _can_lose_a_change(tokens):
         yield table, Access.OVERWRITE
@@ -161,9 +174,14 @@ def _without_returning(clause: str) -> str:
 
 def find_reading_write(sql: str, dialect: Dialect, keys: TableKeys) -> str:
     """
-    Return the table that a statement writes to, if the result depends on other rows that it does not lock, or else "".
+    Return the locked table that a statement writes to if it is a *reading write*, and otherwise "".
 
-    Without a key, only a subquery for the new values counts, because ORMs use subqueries for many ordinary filters.
+    A reading write depends on other rows, which it reads without a locking clause. We recognise two forms:
+
+    * An UPDATE that computes its new values in a subquery, as in `SET total = (SELECT sum(price) ...)`.
+    * A write that selects its rows by key, and also has a subquery or a join.
+
+    Other writes with a subquery do not count, because ORMs use subqueries for many ordinary filters.
     """
     tokens, *subqueries = split_queries(sql, dialect)
     target = next(find_sources(tokens), None)
@@ -182,7 +200,7 @@ def _assignments(sql: str, dialect: Dialect) -> Iterator[str]:
 
 
 def find_rows(sql: str, dialect: Dialect, keys: TableKeys, table: str, parameters: Any) -> Rows:
-    """Return the rows of `table` that a statement selects by key, or none if they are not known."""
+    """Return the rows of `table` that a statement selects by key, or an empty set if they are not known."""
     parameter_sets = parameters if _is_for_executemany(parameters) else [parameters]
     rows = set()
     try:

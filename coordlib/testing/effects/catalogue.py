@@ -1,4 +1,9 @@
-"""The declarations of the patches that only the check for side effects installs. See `coordlib.patches`."""
+"""
+The declarations of the patches that only the check for side effects installs.
+
+A `Patch` (see `coordlib.patches`) names a function of another library and the reason for replacing it. The replacements
+are in `handovers` and `sources`. A `Library` has a name and the versions with which its patches have been tested.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,8 @@ PIKA: Final = Library("pika", "1.5")
 REDIS: Final = Library("redis", "8.2")
 UVLOOP: Final = Library("uvloop", "0.24")
 
-# Each of these declares a `Patch` from a library, a module and a target. None is essential, so a misfit is only logged.
+# Each of these shorthands takes a library, a module and the name of a function, and returns a `Patch`. No patch is
+# essential: if it does not fit the installed version of its library, that is logged instead of raised.
 _check: Final = partial(Patch, when=When.CHECK, is_essential=False)
 _check_thread: Final = partial(_check, reason="Follows a request into another thread.")
 _check_task: Final = partial(_check, reason="Remembers which line created a task.")

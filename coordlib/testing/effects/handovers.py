@@ -1,8 +1,14 @@
 """
 Following a checked request into the threads and tasks to which it hands work.
 
-We patch the functions that start such work, so that it carries the request's mark (see `marks`). We also remember the
-stack that the work came from, because a job like `to_thread(os.remove, path)` has no frame of the application.
+A *checked request* is one whose side effects `report_effects` logs. Its code is recognised by a context variable, the
+*mark* (see `marks`), which another thread does not normally inherit. So we patch the functions that start threads and
+submit jobs, and make them carry the mark over. A task inherits the mark without our help.
+
+For jobs, threads and tasks alike, we also save the stack that the work came from, which is its *origin*. Otherwise, a
+report about a job like `to_thread(os.remove, path)` could not name any line of the application.
+
+Each `_wrap_*` function takes the original function of a library, and returns its replacement.
 """
 
 from __future__ import annotations
@@ -50,12 +56,16 @@ def follow_handovers() -> None:
 
 
 def _is_checking_writes() -> bool:
-    """Return True if the check for unlocked writes sees the caller's statements, and so needs their stacks."""
+    """
+    Return True if the check for unlocked writes (see `unlocked`) sees the caller's SQL statements.
+
+    That check also covers requests that have no mark, and its reports need the origin too.
+    """
     return LockedTables.exist and bool(statement_observers) and current_block.get() is not None
 
 
 def _carry(function: Function) -> Function:
-    """Return a version of `function` that counts as part of the current request on any thread."""
+    """Return a version of `function` that has the caller's mark and origin on whichever thread it runs."""
     request = marked_request()
     if request is None and not _is_checking_writes():
         return function
@@ -75,8 +85,10 @@ def _wrap_start(start: Function) -> Function:
         if request is not None:
             _, libraries = request.split(current_stack())
             if not passes_through(libraries, *_POOLS):
+                # This replaces `thread.run` with `_carry(thread.run)`, for this thread only.
                 catalogue.THREAD_RUN.wrap(thread, _carry)
-        with marked(None):  # since Python 3.14, a thread may inherit the context
+        # Since Python 3.14, a thread may inherit our context. Only `_carry` must give it the mark.
+        with marked(None):
             return start(thread, *arguments, **options)
 
     return start_thread
@@ -85,8 +97,9 @@ def _wrap_start(start: Function) -> Function:
 def _wrap_get(get: Function) -> Function:
     def get_item(source: object, /, *arguments: Any, **options: Any) -> Any:
         item = get(source, *arguments, **options)
-        # A thread that takes an item after its request has finished is a worker, which now serves other requests. That
-        # does not follow for a `LifoQueue`, which is usually a pool of connections.
+        # A request may start a long-lived worker thread, which then has that request's mark. If a thread takes an item
+        # from a queue after its request has finished, we assume that it now serves other requests, and remove its mark.
+        # A `LifoQueue` is an exception, because it usually holds a pool of connections rather than jobs.
         request = marked_request()
         if request is not None and not request.scope.is_open and not isinstance(source, queue.LifoQueue):
             mark_context(None)
@@ -97,7 +110,7 @@ def _wrap_get(get: Function) -> Function:
 
 def _wrap_submit(submit: Function) -> Function:
     def submit_job(pool: object, function: Function, /, *arguments: Any, **options: Any) -> Any:
-        if pool not in independent_executors:
+        if pool not in independent_executors:  # the pools that the application has passed to `coordlib.independent`
             function = _carry(function)
         return submit(pool, function, *arguments, **options)
 

@@ -1,9 +1,15 @@
 """
 Keeping track of which code belongs to a checked request, in a context variable that we call the *mark*.
 
-The mark on the request's own context is never removed. It lapses when that context leaves the transaction, so it does
-not apply to the hooks that run after the outcome, or to a later request that inherits the context. A thread to which
-the request hands work is not in the transaction, so its mark lasts until that work is done.
+A *checked request* is an HTTP request that runs in its caller's transaction while `report_effects` is on. Whenever
+`sources` notices a side effect, it asks `marked_request` which request, if any, is responsible. There are two ways to
+set the mark:
+
+* `mark_context` marks the request's own context. That mark is not removed when the request ends. It stops counting
+  when the context leaves the transaction, so it does not apply to the hooks that run after the commit or abort, or to a
+  later request that inherits the context.
+* `marked` marks work that the request has handed over to another thread. That thread may not be in the transaction
+  at all, so its mark counts until the work is done.
 """
 
 from __future__ import annotations
@@ -33,12 +39,13 @@ _mark: Final[ContextVar[_Mark]] = ContextVar("coordlib_checked_request", default
 def marked_request() -> CheckedRequest | None:
     """Return the request whose effects the caller would cause, if that request is being checked."""
     request, is_handed_over = _mark.get()
-    if request is None or request.scope.is_inherited:
+    if request is None or request.scope.is_inherited:  # a forked child is not part of its parent's request
         return None
     scope = request.scope
     if is_handed_over or scope.is_open:
         return request
-    # A streamed body and a task that outlives the handler are still in the transaction after its vote.
+    # The scope, which is the transaction's state in this process, has closed. Two kinds of code are still inside the
+    # transaction: a response body that is being streamed, and a task that has outlived the request's handler.
     if scope.is_current_request or live_scope(scope.node) is scope:
         return request
     return None
@@ -64,7 +71,9 @@ def ignore_independent_blocks() -> None:
     """
     Make `with coordlib.independent():` suspend the mark.
 
-    We have to wrap the block, because it changes nothing that we could see in a thread that has no transaction.
+    The effects in such a block are meant to be outside the transaction, so they need no report. We patch the block's
+    class, because in a thread that has no transaction the block changes nothing that `marked_request` could test.
+    `cache` ensures that the class is only patched once.
     """
     block_class: Any = IndependentBlock
     enter = block_class.__enter__

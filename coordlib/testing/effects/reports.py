@@ -1,9 +1,14 @@
 """
 Deciding which side effects and unlocked writes to log, and wording the reports.
 
+`sources` calls `Reporter.report` for each *side effect*, which is something that aborting the request's transaction
+cannot undo. `unlocked` calls the other two methods for each *unlocked write*, which is an SQL statement that depends on
+rows that were read without a lock.
+
 A report names a *place*, which is the innermost frame of the application's own code. Nothing is reported for a place
-that the application has accepted. To avoid repeating itself, the reporter also remembers each *route* that it has
-reported, which is the sequence of the application's frames that led to the place.
+that the application has *accepted*, by listing it in `report_effects(accepted=...)`. To avoid repeating itself, the
+reporter also remembers each *route* that it has reported, which is the sequence of the application's frames that led to
+the place. Every `Stack` here starts with the innermost frame.
 """
 
 from __future__ import annotations
@@ -25,9 +30,9 @@ __all__ = ["CheckedRequest", "Reporter", "SideEffect"]
 
 log = logging.getLogger("coordlib")
 
-_ROUTES_MAX: Final = 10_000  # at this number we forget them all, so reports may repeat
-_FILES_PER_LINE_MAX: Final = 20  # further files are not named
-_PLACE: Final = re.compile(r".+\.py(:\S+)?")
+_ROUTES_MAX: Final = 10_000  # once this many routes are remembered, all are forgotten, so reports may repeat
+_FILES_PER_LINE_MAX: Final = 20  # the most reports that one request gets for the files that one place changes
+_PLACE: Final = re.compile(r".+\.py(:\S+)?")  # a file, optionally followed by a function or a line number
 
 # The effects of these modules are never reported, because they are not the request's work.
 _HOUSEKEEPING: Final = (
@@ -62,9 +67,12 @@ class CheckedRequest:
     A joined request whose effects are reported.
 
     Attributes:
-        find_handlers: Returns the `handlers` for `application_frames`.
+        scope: The state of the caller's transaction, which the request has joined.
+        find_handlers: Returns the request's view and the application's main module, from which `application_frames`
+            learns which packages are the application's own.
         scratch_paths: The temporary files and directories that the request has created, which it may change freely.
-        named_files: For each place and kind of effect, the `SideEffect.files` that have been reported.
+        named_files: The `SideEffect.files` that have been reported, by (place, remedy). The remedy serves to tell
+            the kinds of effect apart.
     """
 
     reporter: Reporter
@@ -76,10 +84,15 @@ class CheckedRequest:
     named_files: dict[object, set[tuple[str, ...]]] = field(default_factory=dict)
 
     def is_scratch(self, file: str) -> bool:
+        """Return True if `file` is one of the `scratch_paths`, or is inside one."""
         return not self.scratch_paths.isdisjoint([file, *map(str, Path(file).parents)])
 
     def split(self, stack: Stack) -> tuple[Stack, Stack]:
-        """Return the application's frames, and the frames of the libraries that the innermost one has called."""
+        """
+        Return the application's frames, and the frames of the libraries that the innermost one has called.
+
+        If no frame belongs to the application, the whole stack stands in for both.
+        """
         own = application_frames(stack, self.find_handlers())
         if not own:
             return stack, stack
@@ -99,8 +112,9 @@ class Reporter:
             raise ConfigError(
                 f"an accepted effect is a place like 'shop/views.py:upload' or 'shop/views.py:42'; got {places!r}"
             )
+        # The leading slash keeps "shop/views.py" from matching the end of "workshop/views.py".
         self._accepted = tuple("/" + place.lstrip("/") for place in places)
-        # The routes that have been reported. See `_is_first_on_route` for the values.
+        # The routes that have been reported, each with the token of its first taker (see `_is_first_on_route`).
         self._routes: dict[object, object] = {}
 
     def report(self, request: CheckedRequest, effect: SideEffect) -> None:
@@ -114,13 +128,19 @@ class Reporter:
         place = own[0]
         if passes_through(libraries, *effect.unless_by) or self._is_accepted((*libraries, place)):
             return
+
+        # The effect may be a task queue or a mail backend sending a message, which coordlib can hold back until the
+        # commit. A library "has a choice" once the application has either deferred it or marked it as independent.
         for name, module in _DEFERRABLE.items():
             if not passes_through(libraries, module):
                 continue
             if not has_choice(name) or not is_deferring():
-                effect = _undeferred_message(name)  # this gives better advice than the underlying write or connection
+                # The application has made no choice, or this thread is outside the transaction. Advice about that is
+                # more useful than a report of the underlying write or connection.
+                effect = _undeferred_message(name)
             elif not is_deferred(name) or passes_through(libraries, "coordlib.integrations"):
                 return  # the library is independent, or its adapter has dealt with the message
+
         if self._is_new(request, own, effect):
             log.warning(
                 '%s %s at %s:%s, which an abort cannot undo. %s. If it is harmless, add "%s" to the accepted effects',
@@ -134,17 +154,22 @@ class Reporter:
             )
 
     def report_reading_write(self, request: str, table: str, statement: Stack) -> None:
-        """Log a write that reads other rows itself, and was not preceded by a lock."""
+        """Log a write that reads other rows itself, as in a subquery, and was not preceded by a lock."""
         self.report_write(request, table, read=statement, write=statement, remedy=_ATOMIC_REMEDY)
 
     def report_write(self, request: str, table: str, read: Stack, write: Stack, remedy: str = _LOCK_REMEDY) -> None:
-        """Log a write that follows an unlocked read. Many handlers may share one commit, so the read counts too."""
+        """
+        Log a write to `table` that follows an unlocked read, given the stacks of those two statements.
+
+        The route includes the read's frames, because the writes of many handlers may come from one shared commit.
+        """
         readers, read_libraries = _split_query(read)
         writers, write_libraries = _split_query(write)
         reader = readers[0]
         writer = writers[0]
         if self._is_accepted((*read_libraries, reader, *write_libraries, writer)):
             return
+        # A new token matches no earlier one, so each route is reported exactly once.
         if self._is_first_on_route((table, readers, writers), token=object()):
             log.warning(
                 "%s wrote to %s at %s:%s after reading it without a lock at %s:%s. %s. "
@@ -176,6 +201,7 @@ class Reporter:
         """
         place = own[0]
         named_files = request.named_files.setdefault((place, effect.remedy), set())
+        # Each request has its own `named_files` set, so that object serves as the token that identifies the request.
         if not self._is_first_on_route((request.method, own, effect.remedy), token=named_files):
             return False
         if effect.files in named_files or len(named_files) >= _FILES_PER_LINE_MAX:
@@ -184,7 +210,12 @@ class Reporter:
         return True
 
     def _is_first_on_route(self, route: object, token: object) -> bool:
-        """Record that `route` has been taken. Return True if it is new, or if it was first taken with this `token`."""
+        """
+        Record that `route` has been taken, and return True if the caller is the one that took it first.
+
+        `token` is any object that identifies the caller. The first token for a route is stored, so a later call with
+        that same token also returns True.
+        """
         if len(self._routes) >= _ROUTES_MAX:
             self._routes.clear()
         return self._routes.setdefault(route, token) is token  # in one step, because requests run concurrently
@@ -193,12 +224,12 @@ class Reporter:
 def _split_query(stack: Stack) -> tuple[Stack, Stack]:
     """Split the stack of a statement like `CheckedRequest.split`, but without knowing the request's handlers."""
     frames = tuple(frame for frame in stack if frame.package != "sqlalchemy")
-    # Treat the outermost module that is not a framework's as the handler. That way, an installed application is
-    # preferred to the decorators of Django that surround its views.
+    # Treat the outermost module that is not a framework's as the handler. Without a handler, an application that is
+    # installed in site-packages would count as a library, and we would name a Django decorator around its view instead.
     modules = [frame.module for frame in frames if not frame.is_infrastructure]
     own = application_frames(frames, handlers=modules[-1:])
     if not own:
-        # Fall back on the outermost frame that is not ours, or else on the whole stack.
+        # Fall back on the outermost frame that is not coordlib's, or else on the whole stack.
         foreign = tuple(frame for frame in stack if frame.package != "coordlib")
         own = foreign[-1:] or stack
     return own, stack[: stack.index(own[0])]
@@ -211,6 +242,7 @@ def _entry(place: StackFrame) -> str:
 
 
 def _undeferred_message(library: str) -> SideEffect:
+    """Return the effect to report for a message that `library` has sent without waiting for the commit."""
     action = f"sent a message through {library}"
     if has_choice(library):
         return SideEffect(action, "This thread is outside the transaction, so start it in cluster.on_commit()")
@@ -218,4 +250,5 @@ def _undeferred_message(library: str) -> SideEffect:
 
 
 def _printable(text: str) -> str:
+    """Escape any control characters, such as a line break in a request's path, before `text` is logged."""
     return text if text.isprintable() else repr(text)

@@ -1,11 +1,15 @@
 """
 Noticing side effects, through audit events (PEP 578) in the standard library and through patches in other libraries.
 
-A *source* is a function that takes the arguments of an audit event or of a patched call, and yields the side effects
-that this will have. Most functions here are sources. `_EVENTS` and `watch_effects` say what each one is attached to.
+A *side effect* is something that aborting a transaction cannot undo, such as writing a file. `report_effects` calls
+`watch_effects` once. From then on, each effect of a request that runs in its caller's transaction goes to `reports`.
 
-We watch network clients above their sockets, because there we can tell reads from writes. It also works with any event
-loop, and with connections that were opened before the request.
+A *source* is a function that takes the arguments of an audit event or of a patched call, and yields the side effects
+that the call is about to have. The sections on files and the network consist of sources, whose parameters therefore
+mirror those of the event or call. `_EVENTS` and `watch_effects` say what each source is attached to.
+
+We watch the calls of network clients such as httpx and redis, rather than their sockets, because only at that level can
+we tell reads from writes. This also works with any event loop, and with connections that were opened earlier.
 """
 
 from __future__ import annotations
@@ -47,8 +51,8 @@ _REDIS_READS: Final = re.compile(
     r"|XINFO|XREAD|FT\.SEARCH"
 )
 
-# A connection that one of these modules opens is not reported. We watch what a client sends instead, and the use of a
-# database is checked elsewhere.
+# A connection that a module in one of these two lists opens is not reported. For the first list, we report what the
+# client sends instead. For the second, the use of a database in a transaction is checked elsewhere.
 _WATCHED_CLIENTS: Final = (
     *("aiohttp", "http.client", "httpx", "httpx2", "urllib3"),
     *("aiosmtplib", "smtplib"),
@@ -64,7 +68,7 @@ _DATABASE_CLIENTS: Final = (
 
 
 def _changed(verb: str, path: Any, *_: object) -> Iterator[SideEffect]:
-    if not isinstance(path, int):  # a descriptor was reported when it was opened
+    if not isinstance(path, int):  # an int is a descriptor, whose file was reported when it was opened
         file = os.path.abspath(os.fsdecode(path))
         yield SideEffect(f"{verb} {file}", _FILE_REMEDY, files=(file,))
 
@@ -83,8 +87,9 @@ def _created(path: Any, *_: object) -> Iterator[SideEffect]:
 
 
 def _removed(path: Any, directory_fd: int | None) -> Iterator[SideEffect]:
-    if directory_fd not in (None, -1):
-        # The path is relative to an open directory. `shutil.rmtree` does this, but its whole tree has been reported.
+    if directory_fd not in (None, -1):  # depending on the event, either value means that no `dir_fd` was given
+        # The path is relative to an open directory, so we do not know the absolute path. `shutil.rmtree` removes each
+        # file in this way, but needs no report for it, because its own event has already reported the whole tree.
         yield SideEffect(f"removed {os.fsdecode(path)}", _FILE_REMEDY, unless_by=("shutil",))
     elif os.path.lexists(path):
         yield from _changed("removed", path)
@@ -105,9 +110,12 @@ def _linked(source: object, target: Any, *_: object) -> Iterator[SideEffect]:
 
 def _http(method: str, host: str, header: str) -> Iterator[SideEffect]:
     """Report a request that may write, unless its transaction `header` makes it take part in the transaction."""
-    takes_part = header and not header.startswith("joined")  # that prefix marks a copy from the incoming request
+    # Our middleware puts "joined" in front of the header of an incoming request. If an outgoing request has that
+    # prefix, the handler has merely copied its headers, and the next service will refuse to join.
+    takes_part = header and not header.startswith("joined")
     if method not in ("GET", "HEAD", "OPTIONS", "CONNECT") and not takes_part:
-        yield SideEffect(f"sent an HTTP {method} to {host}", _HTTP_REMEDY)  # a webhook's path is often a secret
+        # Leave out the path, because that of a webhook is often a secret.
+        yield SideEffect(f"sent an HTTP {method} to {host}", _HTTP_REMEDY)
 
 
 def _http_bytes(connection: Any, data: object) -> Iterator[SideEffect]:
@@ -123,6 +131,7 @@ def _http_bytes(connection: Any, data: object) -> Iterator[SideEffect]:
 
 
 def _http_request(request: Any, *_: object) -> Iterator[SideEffect]:
+    """Report a request object of aiohttp or httpx, which have the same attributes for what we need."""
     yield from _http(request.method, request.url.host, request.headers.get("Coordlib-Transaction", ""))
 
 
@@ -143,6 +152,7 @@ def _redis_pipeline(connection: object, commands: object) -> Iterator[SideEffect
 
 
 def _smtp(client: object, data: str | bytes) -> Iterator[SideEffect]:
+    """Report a mail when `smtplib` sends the command that begins one."""
     command = "mail from:"
     if os.fsdecode(data[: len(command)]).lower() == command:
         yield SideEffect("sent mail")
@@ -181,7 +191,8 @@ _EVENTS: Final[dict[str, _Source]] = {
 @cache
 def watch_effects() -> None:
     """Start watching. This lasts for the life of the process, because an audit hook cannot be removed."""
-    tempfile.gettempdir()  # its first call writes a file
+    # The first call of this function writes a test file, which must not be blamed on a request.
+    tempfile.gettempdir()
     sys.addaudithook(_audit)
     _watch_huey()
     for source, patches in (
@@ -199,7 +210,8 @@ def watch_effects() -> None:
 
 
 def _watch_huey() -> None:
-    # Importing huey here would cause the warning about a queue that the application has not set up.
+    # Unlike the other libraries, huey is only patched once the application has imported it. Importing it here would
+    # make coordlib warn about a task queue that has been imported but is neither deferred nor independent.
     if "huey.storage" in sys.modules:
         catalogue.HUEY_SEND.install(partial(_watched, _published))
 
@@ -207,7 +219,8 @@ def _watch_huey() -> None:
 def _audit(event: str, arguments: tuple[Any, ...]) -> None:
     if event in _EVENTS:
         _notice(_EVENTS[event], *arguments)
-    elif event == "sqlite3.connect":  # huey may have been imported since, and be opening its storage
+    elif event == "sqlite3.connect":
+        # huey may have been imported after `watch_effects`. If so, we notice it when it opens its SQLite storage.
         _watch_huey()
     elif event in ("tempfile.mkstemp", "tempfile.mkdtemp"):
         _note_temporary_path(arguments[0])

@@ -1,9 +1,9 @@
 """
 Reading a request's stack across threads and tasks, and finding the application's frames in it.
 
-A report has to name the application's line that caused an effect, but the effect may happen in a thread or a task whose
-own stack does not contain that line. So when a request hands work over, `handovers` saves its stack as the *origin* of
-that work, and `current_stack` continues with the origin where the thread's or the task's own frames end.
+A report of `report_effects` names the application's line that caused an effect, but the effect may happen in a thread
+or a task whose own stack does not contain that line. So when a request hands work over, `handovers` saves its stack as
+the *origin* of that work, and `current_stack` continues with the origin where the thread's or task's own frames end.
 """
 
 from __future__ import annotations
@@ -32,11 +32,14 @@ __all__ = [
 ]
 
 _FRAMES_MAX: Final = 500  # outer frames are dropped
+
+# The modules at which `current_stack` stops on its way outwards, because the remaining frames did not cause the effect.
 _MIDDLEWARES: Final = ("coordlib.contrib.web", "coordlib.contrib.django")
-_DJANGO_LAYER: Final = "django.core.handlers.exception"  # the middlewares beyond this only passed the request on
-_DJANGO_APPS: Final = ("django.contrib.", "django.middleware.")
+_DJANGO_LAYER: Final = "django.core.handlers.exception"  # Django calls the view and each middleware through this
+_EVENT_LOOPS: Final = ("asyncio.events", "asyncio.runners")  # these run a task, but did not create it
+
+_DJANGO_APPS: Final = ("django.contrib.", "django.middleware.")  # parts of Django that may act as the application
 _DJANGO_VIEWS: Final = ("django.views.generic.base", "rest_framework.viewsets")  # these define `as_view`
-_EVENT_LOOPS: Final = ("asyncio.events", "asyncio.runners")  # the frames beyond these are not the task's
 _STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
 _FRAMEWORKS: Final = (
     *("anyio", "asgiref", "django", "fastapi", "flask", "ninja", "rest_framework", "starlette", "werkzeug"),
@@ -45,6 +48,8 @@ _FRAMEWORKS: Final = (
 
 
 class StackFrame(NamedTuple):
+    """The location of one call. Unlike a real frame, it can be stored without keeping any variables alive."""
+
     module: str
     file: str
     line: int
@@ -89,10 +94,11 @@ def run_with_origin(origin: Stack, function: Callable[..., object], /, *argument
 
 def current_stack(*, with_views: bool = False) -> Stack:
     """
-    Return the frames between the caller and the middleware, including those that handed the work over.
+    Return the frames from the caller out to the nearest middleware, including those that handed the work over.
 
     Args:
-        with_views: Whether to add a frame for the definition of a class-based view, which may run no code of its own.
+        with_views: Whether to add a frame that points to the definition of a Django class-based view. A view that
+            inherits all of its methods would otherwise not appear in the stack.
     """
     task = asyncio.current_task() if running_loop() else None
     task_origin = None
@@ -107,27 +113,38 @@ def current_stack(*, with_views: bool = False) -> Stack:
         is_our_middleware = module in _MIDDLEWARES and "Middleware." in code.co_qualname
         if is_our_middleware or module == _DJANGO_LAYER:
             break
+        # The task's own frames end here.
         if task_origin is not None and (module in _EVENT_LOOPS or frame is loop_frame):
             frames += task_origin
             break
+        # The frames of the work that was handed to this thread end here.
         if code is run_with_origin.__code__:
             frames += _thread_origins.get(threading.current_thread(), ())
             break
         if not module.startswith("coordlib.testing.effects"):
             frames.append(StackFrame(module, code.co_filename, line, code.co_name))
+        # `as_view` returns a function called `view`, whose variable `cls` is the view's class.
         if with_views and module in _DJANGO_VIEWS and code.co_name == "view":
             frames += _definition_of(frame.f_locals.get("cls"))
     return tuple(frames[:_FRAMES_MAX])
 
 
 def _frame_that_runs(task: Any) -> FrameType | None:
-    """Return the first frame beyond those of `task`. We need it because uvloop has no frames to recognise it by."""
+    """
+    Return the frame that has resumed the coroutine of the running `task`, which is the first that is not the task's.
+
+    `_EVENT_LOOPS` cannot find that boundary under uvloop, which is compiled and so has no frames of its own.
+    """
     coroutine_frame: FrameType | None = getattr(task.get_coro(), "cr_frame", None)
     return None if coroutine_frame is None else coroutine_frame.f_back
 
 
 def _walk_stack() -> Iterator[tuple[FrameType, int]]:
-    """Yield the current frames. SQLAlchemy runs an async query in a greenlet, whose parent has the caller's frames."""
+    """
+    Yield each current frame with its line number, from the innermost outwards.
+
+    SQLAlchemy runs an async query in a greenlet. The application's frames are then in the parent of that greenlet.
+    """
     yield from traceback.walk_stack(inspect.currentframe())
     greenlet_module = sys.modules.get("greenlet")
     if greenlet_module is None:
@@ -158,15 +175,18 @@ def application_frames(stack: Stack, handlers: Iterable[object]) -> Stack:
     """
     Return the frames that belong to the application.
 
-    An installed package counts as a library unless it contains one of `handlers`. If those tell us nothing, we assume
-    that the application is one of Django's own apps, or the first installed package that the framework has called.
+    These are the frames that are neither infrastructure nor part of a library. A package in site-packages counts as a
+    library unless it contains one of `handlers`, which are the request's view and the application's main module.
     """
     packages = _packages_of(handlers)
     candidates = [frame for frame in stack if not frame.is_infrastructure]
     if packages.isdisjoint(frame.package for frame in candidates):
+        # No handler's package is on the stack, so we have to guess. If all the code is in site-packages, one of
+        # Django's own apps, such as the admin, may be serving the request.
         django_apps = tuple(frame for frame in stack if frame.module.startswith(_DJANGO_APPS))
         if django_apps and all(frame.is_installed for frame in candidates):
             return django_apps
+        # Otherwise, assume that the application is the first package that the framework has called.
         outermost = candidates[-1:]
         packages = {frame.package for frame in outermost}
     return tuple(frame for frame in candidates if frame.package in packages or not frame.is_installed)

@@ -8,6 +8,9 @@ change may be lost. So we remember the reads of each request, and at each write 
 A row that is overwritten needs its own lock, because that is the only lock that every other request takes. No row lock
 can protect a count or an insert, so for those we accept any lock, such as that of a parent row. In both cases, the lock
 must last from the read to the write.
+
+The ORM adapters show each statement to `UnlockedWriteCheck`, together with its *block*, which is the request or the
+`locking_rows` block in which it runs. `accesses` interprets the SQL text, and `_find_unprotected` has the rules.
 """
 
 from __future__ import annotations
@@ -39,20 +42,33 @@ log = logging.getLogger("coordlib")
 _READS_MAX: Final = 1000  # for each table in a block; the oldest are forgotten
 
 _sessions: Final[WeakKeyDictionary[object, object]] = WeakKeyDictionary()
-"""The value of `_Read.session` for each transaction of SQLAlchemy."""
+"""
+For each transaction of SQLAlchemy, a marker for the session that it belongs to.
+
+Two transactions have the same marker only if a query in the later one refreshes the objects that the earlier one has
+loaded. For that, they must belong to one session, which must expire its objects when it commits.
+"""
 
 
 class _Statement(NamedTuple):
-    """A statement that is being observed. It refers weakly to its transaction and its locks."""
+    """
+    A statement that is being observed.
+
+    Its transaction and its locks are weak references, which are only ever compared. Comparing them with `is` works,
+    because `ref(x)` returns the existing reference to `x` if there is one.
+    """
 
     sql: str
     dialect: Dialect
     parameters: Any
-    keys: TableKeys  # of the locked tables
-    transaction: object  # what keeps its row locks (see `_lock_owner`), or None outside a database transaction
-    locks: frozenset[object]  # the cluster's locks that are held, and the transaction if that has locked anything
+    keys: TableKeys  # the unique keys of each locked table
+    transaction: object  # the result of `_lock_owner`, or None outside a database transaction
+    # Every lock that is held during the statement. That means each `cluster.lock()` of the caller, and also
+    # `transaction` if it has taken any lock in the database, because we do not track those locks individually.
+    locks: frozenset[object]
 
     def rows_in(self, table: str) -> Rows:
+        """Return the rows of `table` that the statement selects by key, or an empty set if they are not known."""
         return find_rows(self.sql, self.dialect, self.keys, table, self.parameters)
 
 
@@ -64,7 +80,7 @@ class _Read(NamedTuple):
     is_locked: bool  # True if the query has locked every row that it has read
     transaction: object  # as in `_Statement`
     locks: frozenset[object]  # as in `_Statement`
-    session: object  # the same for two transactions only if the second one's queries refresh the first one's objects
+    session: object  # the marker from `_sessions`, or None if there is none, as with Django
     stack: Stack
 
 
@@ -103,10 +119,12 @@ class UnlockedWriteCheck:
         parameters: Any,
         locked: frozenset[str],
     ) -> None:
-        """Check a write or record a read. `locked` names the tables in which coordlib has locked rows for it."""
+        """Check a write or record a read. `locked` names the tables in which coordlib has just locked its rows."""
         history = self._histories.setdefault(block, _History())
         dialect = connection.dialect
         impact = describe(sql, dialect).impact
+
+        # Collect the locks that are held during the statement, including any that it takes itself.
         owner = _lock_owner(connection)
         transaction = None if owner is None else ref(owner)
         if owner is not None and (locked or impact & Impact.LOCKS):
@@ -122,6 +140,7 @@ class UnlockedWriteCheck:
             _record_reads(history, statement, locked, _session_of(connection))
 
     def _check_write(self, request: str, history: _History, statement: _Statement) -> None:
+        """Report each unprotected read that a write may depend on. `request` is the block's name, for the report."""
         for table, access in find_writes(statement.sql, statement.dialect, statement.keys):
             rows = statement.rows_in(table)
             unprotected = _find_unprotected(history.reads[table], statement, access, rows)
@@ -144,6 +163,7 @@ def _record_reads(history: _History, query: _Statement, locked: frozenset[str], 
         read = _Read(
             access=use.access,
             rows=rows,
+            # coordlib only locks the rows that a query selects by key, so any other use of the table is unlocked.
             is_locked=is_locked_by_query or (is_locked_by_coordlib and use.is_by_key),
             transaction=query.transaction,
             locks=query.locks,
@@ -172,7 +192,12 @@ def _watch_sessions() -> None:
 
 
 def _lock_owner(connection: OrmConnection) -> object:
-    """Return what keeps the row locks of `connection`. A distributed transaction keeps them after a session commits."""
+    """
+    Return the object whose end releases the row locks of `connection`, or None outside a database transaction.
+
+    That is normally the ORM's transaction. In a distributed transaction it is that transaction's scope, because the
+    locks then remain after the ORM's session has committed.
+    """
     block = current_context.get().block
     if block is not None and connection.is_distributed:
         return block.scope
@@ -180,7 +205,11 @@ def _lock_owner(connection: OrmConnection) -> object:
 
 
 def _find_unprotected(reads: Iterable[_Read], write: _Statement, access: Access, rows: Rows) -> Iterator[_Read]:
-    """Yield each of the earlier `reads` of a table whose result may be out of date when `write` changes `rows`."""
+    """
+    Yield each of the earlier `reads` of a table whose result may be out of date when `write` changes the table.
+
+    `access` is the kind of write, and `rows` are the rows that it changes, or an empty set if they are not known.
+    """
     reads = list(reads)
     still_locked = [read for read in reads if read.is_locked and read.transaction is write.transaction]
     rows_locked_so_far: set[tuple[str, str]] = set()
@@ -190,13 +219,15 @@ def _find_unprotected(reads: Iterable[_Read], write: _Statement, access: Access,
             rows_locked_so_far |= read.rows
 
         if read.is_locked and is_same_transaction:
-            is_protected = True
+            is_protected = True  # the read's locks are still held
         elif read.is_locked and still_locked:
-            # The read's locks have ended. That is harmless if the writing transaction has read those rows again.
+            # The read's locks ended with an earlier transaction. That is harmless if the writing transaction has locked
+            # and read the same rows again, in a session in which that refreshes the objects from the first read.
             rows_at_risk = read.rows & rows
             is_protected = rows_at_risk <= _rows_read_in(read.session, still_locked)
         elif read.access is Access.LOAD and access is Access.OVERWRITE:
-            # The written rows must have been locked no later than this read.
+            # Values that were loaded may be written back. The writing transaction must therefore have locked all the
+            # written rows no later than this read, which we cannot confirm if we do not know the rows.
             is_protected = bool(rows) and rows <= rows_locked_so_far
         else:
             # For a count, an insert or a deletion, any lock that was held at both the read and the write will do.
@@ -206,6 +237,7 @@ def _find_unprotected(reads: Iterable[_Read], write: _Statement, access: Access,
 
 
 def _rows_read_in(session: object, reads: list[_Read]) -> set[tuple[str, str]]:
+    """Return the rows that were locked by those of `reads` that have the marker `session`."""
     rows: set[tuple[str, str]] = set()
     for read in reads:
         if read.session is session:

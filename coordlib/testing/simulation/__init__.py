@@ -1,1 +1,9 @@
-"""Deterministic simulation of whole clusters, running the production code on a simulated network, disk and clock."""
+"""
+Deterministic simulation of whole clusters, running the production code on a simulated network, disk and clock.
+
+* `application` has `Simulation`, which is what an application's tests use. `threads`, `loop` and `stdlib` make the
+  application's threads, asyncio tasks and calls of the standard library run in simulated time.
+* `world` starts the members and clients that `processes` defines, and `network` provides their time and connections.
+* `surroundings` describes how the network, disks and clocks normally behave, and `faults` injects failures.
+* `choices` derives the random numbers from one seed, so that a run can be repeated exactly.
+"""

@@ -1,9 +1,12 @@
 """
-Recorded random numbers, all derived from a single seed.
+The random numbers of a simulation, all derived from a single seed, so that a run can be repeated exactly.
 
-Each purpose has its own stream, so removing one fault or client does not change the random numbers that the others
-receive. This is what makes it possible to shrink a failing run. A stream depends only on the seed and its own name, not
-on `PYTHONHASHSEED` or on the order in which streams are requested.
+Each purpose, such as network delays or faults, has its own named *stream* of numbers. Removing one fault or client
+therefore does not change the numbers that the others receive. This makes it possible to shrink a failing run, by
+removing its parts one at a time while it still fails. A stream depends only on the seed and its own name, not on
+`PYTHONHASHSEED` or on the order in which streams are requested.
+
+Every number is recorded, so that `Choices.digest` can show whether two runs were identical.
 """
 
 from __future__ import annotations

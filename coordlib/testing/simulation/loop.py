@@ -1,8 +1,14 @@
 """
 An asyncio event loop that runs in virtual time, on a simulated thread and without sockets.
 
+`Simulation` runs each `async def` application on such a loop. A *simulated thread* is a real thread that only runs when
+the `ThreadScheduler` lets it, and whose waits take virtual time.
+
 Tasks, timers, timeouts, task groups, `to_thread` and `call_soon_threadsafe` are asyncio's own. Only the wait for the
 next event is simulated. Calls that would reach outside the simulation raise `NotSimulated`.
+
+The loop also remembers each task that has failed, so that the simulation can fail if the exception is *forgotten*,
+which means that the application never retrieves it. asyncio itself would only log such an exception.
 """
 
 from __future__ import annotations
@@ -22,13 +28,18 @@ __all__ = ["SimulatedEventLoop"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
-# Iterations without a wait before time is advanced, so that `sleep(0)` loops cannot freeze it.
+# Virtual time only passes while the loop waits, so a task that calls `sleep(0)` forever would freeze it. The loop is
+# therefore made to wait for a millisecond after this number of iterations without a wait.
 TURNS_MAX: Final = 200
 FORGOTTEN_MS: Final = 1000  # an exception that is not retrieved within this time counts as forgotten
 
 
 class _Task(asyncio.Task[T]):
-    """A task with a hash that depends on its creation order, not on its memory address."""
+    """
+    A task with a hash that depends on its creation order, not on its memory address.
+
+    A set of tasks, such as the result of `asyncio.wait`, then has the same order in every run.
+    """
 
     def __init__(self, *arguments: Any, hash_value: int, **more: Any) -> None:
         self._hash_value = hash_value
@@ -39,6 +50,8 @@ class _Task(asyncio.Task[T]):
 
 
 class _Future(asyncio.Future[T]):
+    """A future with a repeatable hash, for the same reason as `_Task`."""
+
     def __init__(self, *, hash_value: int, loop: asyncio.AbstractEventLoop) -> None:
         self._hash_value = hash_value
         super().__init__(loop=loop)
@@ -61,7 +74,7 @@ class _ThreadPerCall(concurrent.futures.Executor):
             except BaseException as error:
                 future.set_exception(error)
                 if not isinstance(error, Exception):
-                    raise
+                    raise  # for example `SimulationOver`, which must unwind the thread
 
         threading.Thread(target=run).start()
         return future
@@ -72,11 +85,12 @@ class _Selector:
 
     def __init__(self, scheduler: ThreadScheduler) -> None:
         self._scheduler = scheduler
-        self._waiter: SimulatedThread | None = None
-        self._is_woken = False
-        self._turns = 0
+        self._waiter: SimulatedThread | None = None  # the loop's thread, while it waits in `select`
+        self._is_woken = False  # whether `wake` has been called since `select` last returned
+        self._turns = 0  # the number of calls of `select` since it last waited
 
     def select(self, timeout: float | None) -> tuple[()]:
+        """Wait for `timeout` seconds, unless the loop has work to do now. The result, the I/O events, is empty."""
         self._turns += 1
         is_due = self._is_woken or (timeout is not None and timeout <= 0)
         if self._turns >= TURNS_MAX and is_due:
@@ -110,11 +124,11 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
         super().__init__()
         self._scheduler = scheduler
         self._selector = _Selector(scheduler)
-        self._clock_resolution = 1e-6
+        self._clock_resolution = 1e-6  # in seconds; asyncio runs a timer that is due within this time
         self._default_executor: concurrent.futures.Executor | None = _ThreadPerCall()
-        self._serials = itertools.count()
-        self._unfinished: dict[asyncio.Task[Any], None] = {}
-        self._failed: list[tuple[int, asyncio.Task[Any]]] = []  # (world time, task) for each task that raised
+        self._serials = itertools.count()  # the hashes for new tasks and futures
+        self._unfinished: dict[asyncio.Task[Any], None] = {}  # used as an ordered set
+        self._failed: list[tuple[int, asyncio.Task[Any]]] = []  # (simulated time in ms, task) for each failure
         self.set_task_factory(self._make_task)
         host = scheduler.host()
         assert host is not None, "create a simulated loop inside a simulated process"
@@ -126,6 +140,7 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
         """Do nothing, because a simulated loop has no I/O events."""
 
     def _write_to_self(self) -> None:
+        """Wake the loop for `call_soon_threadsafe`. A real loop does this by writing to a socket of its own."""
         self._selector.wake()
 
     def create_future(self) -> asyncio.Future[Any]:
@@ -145,13 +160,15 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
         task.add_done_callback(self._finished)
         return task
 
+    # -- the end of tasks and of the loop
+
     def _finished(self, task: asyncio.Task[Any]) -> None:
         self._unfinished.pop(task, None)
         if task._log_traceback:  # asyncio sets this while a task has an exception that has not been retrieved
             self._failed.append((self._scheduler.world.now, task))
 
     def forgotten_error(self) -> BaseException | None:
-        """Return the exception of a failed task that has gone unretrieved for too long, or None if there is none."""
+        """Return an exception that no code has retrieved within `FORGOTTEN_MS` or before the loop closed, or None."""
         now = self._scheduler.world.now
         for at, task in self._failed:
             if task._log_traceback and (now - at >= FORGOTTEN_MS or self.is_closed()):
@@ -159,9 +176,10 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
         return None
 
     def run_until_complete(self, future: Any) -> Any:
+        """Run `future` as usual, but once the simulation is over, stop all tasks and raise `SimulationOver`."""
         if self._scheduler.is_over:
             if asyncio.iscoroutine(future):
-                future.close()
+                future.close()  # avoid the warning that it was never awaited
             raise SimulationOver
         try:
             return super().run_until_complete(future)
@@ -172,7 +190,7 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
     def _end_tasks(self) -> None:
         """Stop all unfinished tasks wherever they are suspended, as if the process had been killed."""
         with warnings.catch_warnings():
-            # Coroutines that the tasks would have awaited next.
+            # Closing a task also discards the coroutines that it has created but not yet awaited.
             warnings.filterwarnings("ignore", message="coroutine .* was never awaited", category=RuntimeWarning)
             for task in list(self._unfinished):
                 task._log_destroy_pending = False  # type: ignore[attr-defined]
@@ -182,6 +200,7 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
                         coroutine.close()
                 except BaseException:
                     pass  # the coroutine refused to stop
+        # Keep asyncio from logging these exceptions when the tasks are garbage-collected.
         for _, task in self._failed:
             task._log_traceback = False
         self._unfinished.clear()
@@ -198,6 +217,8 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
 
 
 def _refusal(name: str) -> Callable[..., Any]:
+    """Return a replacement for the event loop's method `name`, which raises `NotSimulated`."""
+
     def refuse(self: SimulatedEventLoop, *_: Any, **__: Any) -> NoReturn:
         raise NotSimulated(
             f"{name}() is not possible in a simulated application, because it would leave the simulation. Replace it "

@@ -1,14 +1,19 @@
 """
-The simulated network, which implements `FrameTransport` over virtual wires.
+The simulated network and the simulation's clock, on which `World` runs the processes of a cluster.
 
-A link is a connection that a transport keeps open. If the connection is lost, the transport redials and the link gets a
-new wire. Frames on one wire arrive in order. When a wire breaks, its frames are either lost or arrive late, as if a
-busy receiver had read an old socket after a new one. Duplication, replay and corruption occur below the encryption
-layer, which must detect them.
+`Network` has the virtual time and the queue of scheduled events. Each process has a `SimulatedTransport`, which takes
+the place of its sockets and carries *frames*, the byte strings that contain its messages. A transport calls its network
+`world`, because in practice that object is a `World`, which is a subclass.
 
-`Network` schedules events and tracks which processes cannot reach each other (`Network.blocked`). A *cut* blocks
-traffic until the connections time out, whereas a *hold* only delays it. In both, a member's name refers to its whole
-host, meaning both the member and its application.
+The *dialer* is the transport that opens a connection, and the *listener* is the one that accepts it. A `Link` is the
+dialer's wish to stay connected to an endpoint, and a `Wire` is one actual connection. If a wire breaks, the transport
+redials and the link gets a new wire. Frames on one wire arrive in order. When a wire breaks, its frames are either lost
+or arrive late, as if a busy receiver had read an old socket after a new one. Duplication, replay and corruption occur
+below the encryption layer, which must detect them.
+
+A *host* is a simulated machine. It runs either a single client, or a member and possibly one application, and has the
+name of that client or member. Traffic between hosts can be blocked in two ways. A *cut* makes their connections time
+out, whereas a *hold* only delays the frames until it is released.
 """
 
 from __future__ import annotations
@@ -58,7 +63,9 @@ TO_DIALER: Final = 1
 Pair = tuple[str, str]
 """The names of a sending and a receiving process, in that order."""
 
-_frame_received = tuple.__new__  # like `FrameReceived(...)`, but faster: used for every frame
+# `_frame_received(FrameReceived, (connection, route, frame))` creates the same object as calling the class with those
+# fields. It is faster, which matters because it runs for every frame.
+_frame_received = tuple.__new__
 
 
 def application_name(host: str) -> str:
@@ -67,7 +74,18 @@ def application_name(host: str) -> str:
 
 
 class NetworkHost(Protocol):
-    """The interface through which the simulated network uses a process."""
+    """
+    The interface through which the simulated network uses a process.
+
+    A process runs in *turns*, each of which is one iteration of its main loop. `wake` asks for a turn, and the network
+    then calls `take_turn`.
+
+    Attributes:
+        host: The name of the machine on which the process runs.
+        lag_ms: The simulated time that the current turn has taken so far, which delays the frames that it sends.
+        sends_left: The number of sends before a planned crash, or None if no crash is planned. `count_send` counts it
+            down, and causes the crash.
+    """
 
     name: str
     host: str
@@ -90,8 +108,8 @@ class Link:
         self.dialer = dialer
         self.id = id
         self.endpoint = endpoint
-        self.lane = lane
-        self.is_wanted = True
+        self.lane = lane  # the `Lane`, or class of traffic, which determines the size of the queue
+        self.is_wanted = True  # False once the dialer has disconnected on purpose
         self.wire: Wire | None = None  # while it is connected
 
 
@@ -114,16 +132,17 @@ class Wire:
     def __init__(self, link: Link, listener: SimulatedTransport, route: bytes, queue_max: int) -> None:
         self.link = link
         self.listener = listener
-        self.route = route
-        self.queue_max = queue_max
+        self.route = route  # the id by which the listener knows this connection
+        self.queue_max = queue_max  # the limit for `in_transit`
         self.is_up = True
         dialer_name = link.dialer.process.name
         listener_name = listener.process.name
-        self.is_remote = link.dialer.process.host != listener.process.host  # otherwise frames take no time
-        self.pairs = ((dialer_name, listener_name), (listener_name, dialer_name))
+        self.is_remote = link.dialer.process.host != listener.process.host  # frames within a host have no delay
+        self.pairs = ((dialer_name, listener_name), (listener_name, dialer_name))  # (sender, receiver)
         self.arrivals = [0, 0]  # arrival time of the last frame in each direction
         self.in_transit = [0, 0]  # frames sent and not yet received
-        self.held: tuple[list[FrameReceived], list[FrameReceived]] = ([], [])  # arrived, but blocked
+        # The frames that are due, but have to wait because of a cut, a hold or a full inbox.
+        self.held: tuple[list[FrameReceived], list[FrameReceived]] = ([], [])
 
 
 class SimulatedTransport:
@@ -132,9 +151,9 @@ class SimulatedTransport:
     def __init__(self, world: Network, process: NetworkHost) -> None:
         self.world = world
         self.process = process
-        self.inbox: list[TransportEvent] = []
-        self.links: dict[int, Link] = {}
-        self.routes: dict[bytes, Wire] = {}
+        self.inbox: list[TransportEvent] = []  # the events that the next `poll` returns
+        self.links: dict[int, Link] = {}  # the connections that this process has dialled, by id
+        self.routes: dict[bytes, Wire] = {}  # the connections that it has accepted, by route
         self._link_count = 0
 
     # -- connections
@@ -151,6 +170,7 @@ class SimulatedTransport:
         return link.id
 
     def _dial(self, link: Link) -> None:
+        """Give `link` a new wire, or try again later if its endpoint is not listening or cannot be reached."""
         world = self.world
         process = self.process
         if not process.is_up or not link.is_wanted or link.wire is not None:
@@ -189,6 +209,7 @@ class SimulatedTransport:
             self._disconnect(link)
 
     def has_room(self) -> bool:
+        """Return True, because a simulated transport accepts any number of connections."""
         return True
 
     def drop_route(self, route: bytes) -> None:
@@ -216,6 +237,7 @@ class SimulatedTransport:
 
     @staticmethod
     def _notice_end(wire: Wire) -> None:
+        """Let the dialer notice that the listener has stopped, unless the link no longer uses `wire`."""
         if wire.link.wire is wire:
             wire.link.dialer.reset(wire.link)
 
@@ -252,7 +274,8 @@ class SimulatedTransport:
         in_transit[direction] += 1
         world.trace = crc32(event.frame, world.trace)
         draw = world.network_chance.random()
-        # A single random number selects the delay and, if it is very small, also triggers a rare event.
+        # The one number `draw` selects the delay from the table. If it is very small, it also causes the frame to be
+        # duplicated, replayed or corrupted.
         at = world.now + self.process.lag_ms
         if wire.is_remote:
             at += world.delays[int(draw * QUANTILES)]
@@ -268,6 +291,7 @@ class SimulatedTransport:
         return True
 
     def _arrive(self, wire: Wire, direction: int, event: FrameReceived) -> None:
+        """Handle a frame whose delay has passed, by delivering it, keeping it waiting or losing it."""
         process = self.process
         world = self.world
         if not process.is_up:
@@ -323,6 +347,7 @@ class SimulatedTransport:
         chance = world.network_chance
         network = world.network
         counts = world.counts
+        # `rare_chance` is the sum of the three chances, so this chooses among them in proportion.
         draw = chance.random() * world.rare_chance
         extra: bytes | None = None  # a frame that arrives in addition to `event`
         if draw < network.duplicate_chance:
@@ -347,7 +372,7 @@ class SimulatedTransport:
         world.at(at + chance.randint(0, 50), to._arrive, wire, direction, event._replace(frame=extra))
         return event
 
-    # -- the rest of the contract
+    # -- the rest of `FrameTransport`
 
     def counters(self) -> dict[str, int]:
         return {}
@@ -366,7 +391,13 @@ class Network:
     The environment of the simulated processes: virtual time, random numbers, connections and settings.
 
     Time advances in whole milliseconds. At each instant, all due events run first, and then each process that they woke
-    takes one turn.
+    takes one *turn*, which is one iteration of its main loop.
+
+    Args:
+        timings, tunings: Alternatives to a single `timing` or `tuning`, for a cluster whose processes differ.
+        network, disk, clock: The profiles that describe how these behave while no fault is active.
+        is_sealed: Whether frames are really encrypted. Otherwise, a cheaper checksum replaces the cipher.
+        group: The number of the Raft group, which is 0 in a cluster without shards.
 
     Attributes:
         fatal: The members that stopped with an unexpected error.
@@ -394,52 +425,65 @@ class Network:
         segment_size_bytes: int = 64 * 1024,
         group: int = 0,
     ) -> None:
-        self.group = group  # see `sharding.group_of`
+        self.group = group
+
+        # Random numbers and time.
         self.seed = seed
         self.choices = Choices(seed)
         self.network_chance = self.choices.stream("network")
         self.disk_chance = self.choices.stream("disk")
-        self.now = 0
-        # Each process picks one timing and one tuning at random when it starts.
+        self.now = 0  # in milliseconds
+
+        # The settings. Each process picks one timing and one tuning at random when it starts.
         self.timings = tuple(timings) or (timing or Timing(),)
         self.tunings = tuple(tunings) or (tuning or Tuning(),)
         self.timing = self.timings[0]
         self.tuning = self.tunings[0]
         self.limits = limits or Limits()
         self.clock = clock or ClockProfile()
-        # With bounded clocks, leases and sessions must keep their promises.
+        # Whether the clocks drift no more than every process assumes. Only then must leases and sessions be safe.
         self.are_clocks_bounded = self.clock.is_bounded(min(each.drift_percent for each in self.timings))
         self.set_surroundings(network or NetworkProfile(), disk or DiskProfile())
-        self.is_sealed = is_sealed  # whether frames are really encrypted; see `unencrypted.py`
+        self.is_sealed = is_sealed
         self.reads_by_lease = reads_by_lease
         self.segment_size_bytes = segment_size_bytes
-        self.members = {f"n{i}": f"memory://n{i}" for i in range(1, members + 1)}
+
+        # The processes, all by name.
+        self.members = {f"n{i}": f"memory://n{i}" for i in range(1, members + 1)}  # the endpoint of each member
         self.disks = {name: SimulatedFileSystem() for name in self.members}
         self.processes: dict[str, Any] = {}
         self._starts: Counter[str] = Counter()
-        self.listeners: dict[str, SimulatedTransport] = {}
-        self.cuts: Counter[Pair] = Counter()
-        self.holds: Counter[Pair] = Counter()
+
+        # The connections, and what blocks them.
+        self.listeners: dict[str, SimulatedTransport] = {}  # by endpoint
+        self.cuts: Counter[Pair] = Counter()  # the number of cuts that are in force for each pair
+        self.holds: Counter[Pair] = Counter()  # the same for holds
         self.blocked: set[Pair] = set()
-        self.held: dict[Wire, None] = {}  # wires with held frames
+        self.held: dict[Wire, None] = {}  # the wires that have frames waiting in `Wire.held`, as an ordered set
+
+        # What has happened so far, and which errors are expected.
         self.counts: Counter[str] = Counter()
         self.trace = 0
         self.fatal: list[tuple[str, CoordError]] = []
         self.stopped: list[ExpectedStop] = []
-        self.tolerated: tuple[type[CoordError], ...] = ()  # expected of every member, at any time
-        self._expected: dict[str, tuple[type[CoordError], ...]] = {}
+        self.tolerated: tuple[type[CoordError], ...] = ()  # these are expected of any member at any time
+        self._expected: dict[str, tuple[type[CoordError], ...]] = {}  # by member; see `expect`
+
         # The scheduled events, as (time, serial number, action, arguments). Plain tuples are used for speed.
         self._heap: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._serial = 0
         self.ready: deque[NetworkHost] = deque()  # processes with a turn at this moment
-        self.observer: Any = None  # set before the first start; coordlib's own tests check every step with it
-        self.on_applied: Callable[[str, Entry, Applied], None] | None = None
-        self.on_end: Callable[[Any], None] | None = None
+
+        # Hooks. The observer, with which coordlib's own tests check every step, must be set before any process starts.
+        self.observer: Any = None
+        self.on_applied: Callable[[str, Entry, Applied], None] | None = None  # called when a member applies an entry
+        self.on_end: Callable[[Any], None] | None = None  # called with each process that stops
 
     def set_surroundings(self, network: NetworkProfile, disk: DiskProfile) -> None:
         """Set the network and disk profiles to use from now on."""
         self.network = network
         self.disk = disk
+        # Each of these is a table of equally likely delays in milliseconds, so that one random index selects a delay.
         self.delays = quantiles(
             network.delay_ms_min, network.delay_ms_mean, network.delay_ms_max, network.slow_chance, network.slow_ms_max
         )
@@ -482,7 +526,7 @@ class Network:
             if until is not None and until():
                 return True
             events_left -= 1
-            next_at = heap[0][0] if heap else None
+            next_at = heap[0][0] if heap else None  # the time of the earliest scheduled event
             if next_at is not None and next_at <= self.now:
                 _time_ms, _serial, action, arguments = pop(heap)
                 if events_left < NAMED_LAST:
@@ -505,7 +549,7 @@ class Network:
         self.now = max(self.now, end)
         return until is None or until()
 
-    # -- random numbers ----------------------------------------------------------------------------------------------
+    # -- starts, delays and errors ------------------------------------------------------------------------------------
 
     def number_start(self, name: str) -> int:
         """Count a start of the process `name`, and return how many times it has now been started."""
@@ -544,6 +588,7 @@ class Network:
         return [self.processes[each] for each in self._names_on(name) if each in self.processes]
 
     def _names_on(self, name: str) -> tuple[str, ...]:
+        """Return the names of the processes that may run on the host `name`."""
         return (name, application_name(name)) if name in self.members else (name,)
 
     def _process_pairs(self, pairs: Iterable[Pair]) -> list[Pair]:
@@ -587,6 +632,7 @@ class Network:
 
     def pairs_around(self, name: str) -> list[Pair]:
         """Return the (source, destination) pairs between the host `name` and every other host, in both directions."""
+        # A host has the name of its member or only client, so this skips just the applications on members' hosts.
         hosts = [host for host, process in self.processes.items() if host == process.host]
         others = [host for host in hosts if host != name]
         return [(name, other) for other in others] + [(other, name) for other in others]
@@ -599,6 +645,7 @@ class Network:
         self.let_through()
 
     def _undo(self, counts: Counter[Pair], pairs: Iterable[Pair]) -> None:
+        """Take one cut or hold off each pair in `counts`, and deliver the frames that are no longer blocked."""
         for pair in pairs:
             if counts[pair] > 1:
                 counts[pair] -= 1
@@ -622,6 +669,7 @@ class Network:
                 del self.held[wire]
 
     def _reset_cut_links(self) -> None:
+        """Break each connection that is cut in either direction, as its keep-alive timeout would."""
         for link in self.links():
             wire = link.wire
             assert wire is not None
@@ -646,6 +694,7 @@ class Network:
 
     def reset_links_of(self, name: str) -> int:
         """Reset all connections of the process `name`, and return how many there were."""
+        # Either of a wire's pairs names both of its ends.
         links = [link for link in self.links() if link.wire is not None and name in link.wire.pairs[TO_LISTENER]]
         for link in links:
             link.dialer.reset(link)
