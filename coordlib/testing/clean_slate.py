@@ -132,7 +132,7 @@ class CleanSlate:
 
     def _reset_counters(self) -> int:
         counters = list(self._client.rows(Counters.listing.encode))
-        for shard, (name, _) in counters:
+        for shard, (name, _value) in counters:
             self._client.ask(RequestKind.COMMAND, Counters.set.encode(name, 0), shard)
         return len(counters)
 
@@ -151,7 +151,7 @@ class CleanSlate:
         live = [row for row in self._eventual_rows() if STRATEGIES[row.map[0]].is_live(row.state)]
         replica.merge(live, _NOWHERE)
         deletions = []
-        for map_id, key, _ in live:
+        for map_id, key, _state in live:
             contents = replica.maps[map_id]
             replica.write(contents, key, contents.strategy.remove)
             removed_state, _ = contents.entries[key]
@@ -173,13 +173,14 @@ class CleanSlate:
         """
         ask = partial(self._client.ask, RequestKind.BACKUP, shard=0)
         number = 0
-        name, data = ask(encode((number, "")))
-        while data:
-            kind, *fields = decode(data)
+        backup_name, piece = ask(encode((number, "")))
+        while piece:
+            kind, *fields = decode(piece)
             if kind == Piece.EVENTUAL:
-                yield from map(KeyChange._make, fields[0])
+                rows = fields[0]
+                yield from map(KeyChange._make, rows)
             number += 1
-            name, data = ask(encode((number, name)))
+            backup_name, piece = ask(encode((number, backup_name)))
 
     # -- consumers
 

@@ -45,8 +45,9 @@ from coordlib.errors import CoordError, StartError, UsageError
 
 __all__ = ["DatabaseServer", "MariaDBServer", "MySQLServer", "PostgreSQLServer", "ServerMissing"]
 
-_START_S = 60.0
-_STOP_S = 30.0
+_START_SECONDS_MAX = 60.0
+_STOP_SECONDS_MAX = 30.0
+_LOG_END_CHARACTERS = 4000
 _PARENT_CHARACTERS_MAX = 60
 """The maximum length of the parent directory's path. The path of a Unix socket is limited to 103 bytes on macOS."""
 _FOLDERS = ("/usr/sbin", "/usr/local/sbin")
@@ -210,7 +211,7 @@ class DatabaseServer(_Temporary):
             raise
 
     def _wait_until_ready(self, process: subprocess.Popen[bytes]) -> None:
-        deadline = time.monotonic() + _START_S
+        deadline = time.monotonic() + _START_SECONDS_MAX
         while not self._is_ready():
             if process.poll() is not None or time.monotonic() > deadline:
                 raise StartError(f"{type(self).__name__} did not start:\n{self._log_end()}")
@@ -218,7 +219,7 @@ class DatabaseServer(_Temporary):
 
     def _log_end(self) -> str:
         """Return the end of the server's log, for an error message."""
-        return self._log.read_text(errors="replace")[-4000:]
+        return self._log.read_text(errors="replace")[-_LOG_END_CHARACTERS:]
 
     def kill(self) -> None:
         """Kill all of the server's processes and wait for them to exit. Do nothing if the server is not running."""
@@ -232,7 +233,7 @@ class DatabaseServer(_Temporary):
             for pid in family:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
-        process.wait(_STOP_S)
+        process.wait(_STOP_SECONDS_MAX)
         _wait_until(lambda: _live_processes().keys().isdisjoint(family))
         self._process = None
 
@@ -272,7 +273,7 @@ class DatabaseServer(_Temporary):
         with self._log.open("ab") as log:
             self._process = self._spawn(command, log.fileno())
         try:
-            code = self._process.wait(_START_S)
+            code = self._process.wait(_START_SECONDS_MAX)
         finally:
             self.kill()  # in case of an interrupt or a timeout
         if code:
@@ -314,8 +315,8 @@ class PostgreSQLServer(DatabaseServer):
 
     def _create(self) -> None:
         data = str(self.directory / "data")
-        trust = ("--auth=trust", "--username=coordlib", "--encoding=UTF8", "--locale=C", "--no-sync")
-        self._run([str(self._binaries / "initdb"), f"--pgdata={data}", *trust])
+        options = ("--auth=trust", "--username=coordlib", "--encoding=UTF8", "--locale=C", "--no-sync")
+        self._run([str(self._binaries / "initdb"), f"--pgdata={data}", *options])
 
     def _command(self) -> list[str]:
         settings = {"listen_addresses": "", "unix_socket_directories": self.directory, **self._settings}
@@ -444,16 +445,16 @@ class MariaDBServer(_MySQLFamilyServer):
     """
 
     # Creating a redo log of the default size, 96 MiB, would take most of the set-up time.
-    _FAST = ("--innodb-log-file-size=8M",)
+    _FAST_OPTIONS = ("--innodb-log-file-size=8M",)
 
     def __init__(self, *options: str) -> None:
         program = _binary("mariadbd", package="mariadb-server")
         self._installer = _binary("mariadb-install-db", package="mariadb-server")
-        super().__init__(program, *self._FAST, *options)
+        super().__init__(program, *self._FAST_OPTIONS, *options)
 
     def _create(self) -> None:
-        fixed = ["--auth-root-authentication-method=normal", "--skip-test-db", "--skip-name-resolve"]
-        self._run([self._installer, "--no-defaults", *self._directory_options(), *self._FAST, *fixed])
+        setup_options = ["--auth-root-authentication-method=normal", "--skip-test-db", "--skip-name-resolve"]
+        self._run([self._installer, "--no-defaults", *self._directory_options(), *self._FAST_OPTIONS, *setup_options])
 
 
 class MySQLServer(_MySQLFamilyServer):
@@ -476,7 +477,7 @@ class MySQLServer(_MySQLFamilyServer):
     """
 
     # These options shorten the set-up. The prefix "loose" makes a version of MySQL that lacks the option ignore it.
-    _FAST = (
+    _FAST_OPTIONS = (
         "--loose-innodb-redo-log-capacity=16M",
         "--innodb-doublewrite=OFF",
         "--auto-generate-certs=OFF",
@@ -490,11 +491,11 @@ class MySQLServer(_MySQLFamilyServer):
             advice = "brew install mysql" if sys.platform == "darwin" else "install mysql-server (conda-forge has it)"
             raise ServerMissing(f"MySQL's mysqld is not on the PATH: {advice}")
         # The X plugin would open a socket outside the directory.
-        super().__init__(program, *self._FAST, "--loose-mysqlx=OFF", *options)
+        super().__init__(program, *self._FAST_OPTIONS, "--loose-mysqlx=OFF", *options)
 
     def _create(self) -> None:
-        fixed = ["--initialize-insecure", "--innodb-flush-method=nosync", "--innodb-flush-log-at-trx-commit=0"]
-        self._run([self._program, "--no-defaults", *self._directory_options(), *self._FAST, *fixed])
+        setup_options = ["--initialize-insecure", "--innodb-flush-method=nosync", "--innodb-flush-log-at-trx-commit=0"]
+        self._run([self._program, "--no-defaults", *self._directory_options(), *self._FAST_OPTIONS, *setup_options])
 
 
 def _unprivileged(names: tuple[str, ...]) -> pwd.struct_passwd | None:
@@ -590,7 +591,7 @@ def _live_processes() -> dict[int, int]:
 
 
 def _wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + _STOP_S
+    deadline = time.monotonic() + _STOP_SECONDS_MAX
     while not condition():
         if time.monotonic() > deadline:
             raise RuntimeError("processes of a killed server still exist")

@@ -28,6 +28,14 @@ from coordlib.storage.files import Buffer, DirectoryLocked
 __all__ = ["CrashNow", "PendingChange", "RandomSource", "SimulatedFile", "SimulatedFileSystem"]
 
 _SECTOR_SIZES = (512, 4096)  # in bytes
+_CLOSED = -1  # the generation of a closed file or a released lock, which never equals that of the file system
+
+# The chances in a `crash`. One random number decides the fate of each pending write: it is lost below the first limit,
+# kept whole below the second, and otherwise torn.
+_LOST_BELOW = 0.35
+_WHOLE_BELOW = 0.65
+_KEEP_NAME_CHANCE = 0.5
+_REORDER_CHANCE = 0.3
 
 
 class CrashNow(BaseException):
@@ -178,7 +186,7 @@ class SimulatedFile:
 
     def close(self) -> None:
         if self._generation == self._fs.generation:
-            self._generation = -1
+            self._generation = _CLOSED
             self._fs.open_files -= 1
 
 
@@ -194,7 +202,7 @@ class _SimulatedLock:
 
     def release(self) -> None:
         if self._generation == self._fs.generation:
-            self._generation = -1
+            self._generation = _CLOSED
             self._fs._locks.discard(self._path)
 
 
@@ -290,7 +298,7 @@ class SimulatedFileSystem:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
         inode = _Inode()
         self._names[path] = inode
-        self._pending_names.append(_NameChange("", path, inode))
+        self._pending_names.append(_NameChange(removed="", added=path, inode=inode))
         return SimulatedFile(self, path, inode)
 
     def names(self, directory: str) -> list[str]:
@@ -300,14 +308,14 @@ class SimulatedFileSystem:
         self._start_operation("rename", old)
         inode = self._names.pop(old)
         self._names[new] = inode
-        self._pending_names.append(_NameChange(old, new, inode))
+        self._pending_names.append(_NameChange(removed=old, added=new, inode=inode))
 
     def unlink(self, path: str) -> None:
         self._start_operation("unlink", path)
         inode = self._names.pop(path, None)
         if inode is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-        self._pending_names.append(_NameChange(path, "", inode))
+        self._pending_names.append(_NameChange(removed=path, added="", inode=inode))
 
     def sync_directory(self, path: str) -> None:
         self._start_operation("sync_directory", path)
@@ -381,19 +389,20 @@ class SimulatedFileSystem:
 
         def keep_change(change: PendingChange) -> list[PendingChange]:
             draw = rng.random()
-            if draw < 0.35:
+            if draw < _LOST_BELOW:
                 return []
-            if draw < 0.65 or change.data is None or len(change.data) < 2:
+            # An extension of the file or a write of a single byte cannot be torn.
+            if draw < _WHOLE_BELOW or change.data is None or len(change.data) < 2:
                 return [change]
             return _tear(change, rng)
 
         def keep_name() -> bool:
-            return rng.random() < 0.5
+            return rng.random() < _KEEP_NAME_CHANCE
 
         def shuffle(changes: list[PendingChange]) -> None:
             _shuffle(changes, rng)
 
-        is_reordered = rng.random() < 0.3
+        is_reordered = rng.random() < _REORDER_CHANCE
         self.crash_with(keep_change, keep_name, order=shuffle if is_reordered else None)
 
     def crash_with(
@@ -540,7 +549,7 @@ def _tear(change: PendingChange, rng: RandomSource) -> list[PendingChange]:
     assert data is not None
     if rng.random() < 0.5:
         return [PendingChange(offset, data[: 1 + rng.randrange(len(data) - 1)])]
-    sector = _SECTOR_SIZES[rng.randrange(2)]
+    sector = _SECTOR_SIZES[rng.randrange(len(_SECTOR_SIZES))]
     parts: list[PendingChange] = []
     start = 0
     while start < len(data):

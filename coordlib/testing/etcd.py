@@ -114,7 +114,8 @@ class EtcdCluster(_Temporary):
     """
 
     def __init__(self, *options: str, count: int = 3, directory: str | None = None) -> None:
-        secure = "s" if any(option.startswith("--cert-file") for option in options) else ""
+        uses_tls = any(option.startswith("--cert-file") for option in options)
+        scheme_suffix = "s" if uses_tls else ""
         peer_ports = free_ports(count)
         client_ports = free_ports(count)
         metrics_ports = free_ports(count)
@@ -122,9 +123,9 @@ class EtcdCluster(_Temporary):
         for number in range(count):
             address = f"127.0.0.1:{client_ports[number]}"
             # The relative path "data" differs for each server, because each one runs in its own directory.
-            command = etcd_command(number, "data", peer_ports, f"http{secure}://{address}")
+            command = etcd_command(number, "data", peer_ports, f"http{scheme_suffix}://{address}")
             self.servers.append(EtcdServer([*command, *options], address, metrics_ports[number], directory))
-        self.url = f"etcd{secure}://{','.join(server.address for server in self.servers)}"
+        self.url = f"etcd{scheme_suffix}://{','.join(server.address for server in self.servers)}"
 
     def start(self) -> None:
         """Start any servers that are not running, and wait until every server reports that the cluster has a leader."""

@@ -67,7 +67,7 @@ class TableRead(NamedTuple):
 def find_reads(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[TableRead]:
     """Yield each use of a locked table by the query `sql` or its subqueries. A SELECT EXISTS is ignored."""
     keyed_aliases = {lookup.source.alias for lookup in find_lookups(sql, dialect, keys)}
-    _, *selects = split_queries(sql, dialect)
+    _outside_selects, *selects = split_queries(sql, dialect)
     opening = selects[0][:3] if selects else []
     if opening == ["select", "exists", "("]:
         return
@@ -78,7 +78,9 @@ def find_reads(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[TableRea
             table = _locked_table(source, keys)
             if not table:
                 continue
-            access = _selected(tokens, source.alias, is_only_table=len(sources) == 1, primary_key=keys[table][0])
+            access = _access_of_select(
+                tokens, source.alias, is_only_table=len(sources) == 1, primary_key=keys[table][0]
+            )
             if access is None:
                 continue
             yield TableRead(
@@ -99,7 +101,9 @@ def _locks_table(tokens: list[str], alias: str) -> bool:
     return alias in map(_name, named_tables)
 
 
-def _selected(tokens: list[str], alias: str, *, is_only_table: bool, primary_key: tuple[str, ...]) -> Access | None:
+def _access_of_select(
+    tokens: list[str], alias: str, *, is_only_table: bool, primary_key: tuple[str, ...]
+) -> Access | None:
     """
     Return how a SELECT reads the table `alias`, or None if it selects nothing from it but its primary key.
 
@@ -187,13 +191,13 @@ def find_reading_write(sql: str, dialect: Dialect, keys: TableKeys) -> str:
     target = next(find_sources(tokens), None)
     if target is None or any(_LOCKING_CLAUSE.search(" ".join(subquery)) for subquery in subqueries):
         return ""
-    computes_values = "update" in tokens and "select" in _assignments(sql, dialect)
+    computes_values = "update" in tokens and "select" in _tokens_before_where(sql, dialect)
     if computes_values or find_write_lookups(sql, dialect, keys):
         return _locked_table(target, keys)
     return ""
 
 
-def _assignments(sql: str, dialect: Dialect) -> Iterator[str]:
+def _tokens_before_where(sql: str, dialect: Dialect) -> Iterator[str]:
     """Return the tokens from UPDATE to the next WHERE."""
     from_update = dropwhile(lambda token: token != "update", Lexer(sql, dialect))
     return takewhile(lambda token: token != "where", from_update)

@@ -211,7 +211,7 @@ def _find_unprotected(reads: Iterable[_Read], write: _Statement, access: Access,
     `access` is the kind of write, and `rows` are the rows that it changes, or an empty set if they are not known.
     """
     reads = list(reads)
-    still_locked = [read for read in reads if read.is_locked and read.transaction is write.transaction]
+    reads_still_locked = [read for read in reads if read.is_locked and read.transaction is write.transaction]
     rows_locked_so_far: set[tuple[str, str]] = set()
     for read in reads:
         is_same_transaction = read.transaction is write.transaction
@@ -220,11 +220,11 @@ def _find_unprotected(reads: Iterable[_Read], write: _Statement, access: Access,
 
         if read.is_locked and is_same_transaction:
             is_protected = True  # the read's locks are still held
-        elif read.is_locked and still_locked:
+        elif read.is_locked and reads_still_locked:
             # The read's locks ended with an earlier transaction. That is harmless if the writing transaction has locked
             # and read the same rows again, in a session in which that refreshes the objects from the first read.
             rows_at_risk = read.rows & rows
-            is_protected = rows_at_risk <= _rows_read_in(read.session, still_locked)
+            is_protected = rows_at_risk <= _rows_read_in(read.session, reads_still_locked)
         elif read.access is Access.LOAD and access is Access.OVERWRITE:
             # Values that were loaded may be written back. The writing transaction must therefore have locked all the
             # written rows no later than this read, which we cannot confirm if we do not know the rows.

@@ -92,11 +92,11 @@ class _Selector:
     def select(self, timeout: float | None) -> tuple[()]:
         """Wait for `timeout` seconds, unless the loop has work to do now. The result, the I/O events, is empty."""
         self._turns += 1
-        is_due = self._is_woken or (timeout is not None and timeout <= 0)
-        if self._turns >= TURNS_MAX and is_due:
-            is_due = False
+        skips_wait = self._is_woken or (timeout is not None and timeout <= 0)
+        if self._turns >= TURNS_MAX and skips_wait:
+            skips_wait = False
             timeout = 0.001
-        if not is_due:
+        if not skips_wait:
             self._turns = 0
             self._waiter = self._scheduler.thread()
             try:
@@ -170,8 +170,8 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
     def forgotten_error(self) -> BaseException | None:
         """Return an exception that no code has retrieved within `FORGOTTEN_MS` or before the loop closed, or None."""
         now = self._scheduler.world.now
-        for at, task in self._failed:
-            if task._log_traceback and (now - at >= FORGOTTEN_MS or self.is_closed()):
+        for failed_at_ms, task in self._failed:
+            if task._log_traceback and (now - failed_at_ms >= FORGOTTEN_MS or self.is_closed()):
                 return task.exception()
         return None
 

@@ -56,6 +56,10 @@ AT_ONCE_MAX = 20_000
 NAMED_LAST = 10
 """The number of events that the error about such a loop names, counting back from the last."""
 
+_REDIAL_AFTER_FAILURE_MS: Final = (30, 150)
+_REDIAL_AFTER_RESET_MS: Final = (20, 120)
+"""The shortest and longest delays before a transport dials again, after a failed attempt or a broken connection."""
+
 TO_LISTENER: Final = 0
 TO_DIALER: Final = 1
 """The two directions of a wire, which are the indexes into its per-direction attributes."""
@@ -177,7 +181,7 @@ class SimulatedTransport:
             return
         listener = world.listeners.get(link.endpoint)
         if listener is None or world.is_apart(process.name, listener.process.name):
-            world.after(world.network_chance.randint(30, 150), self._dial, link)
+            world.after(world.network_chance.randint(*_REDIAL_AFTER_FAILURE_MS), self._dial, link)
             return
         route = b"route-%d" % world.next_serial()
         network = world.network
@@ -193,7 +197,7 @@ class SimulatedTransport:
         self._disconnect(link)
         if self.process.is_up:
             self._receive(ConnectionDown(link.id))
-            self.world.after(self.world.network_chance.randint(20, 120), self._dial, link)
+            self.world.after(self.world.network_chance.randint(*_REDIAL_AFTER_RESET_MS), self._dial, link)
 
     def _disconnect(self, link: Link) -> None:
         wire, link.wire = link.wire, None
