@@ -1,14 +1,20 @@
 """
-The wording of aborts.
+The messages that explain why a transaction was aborted, worded so that they do not leak the application's data.
 
-An abort's message opens with its cause, and ends with the transaction's id and the reason::
+The transaction code uses this module to build a `TransactionAborted` (`abort_error`), and to quote another exception in
+a vote, a log or a trace (`text_of_error`). The *cause* of an abort is a sentence for people, and its *reason* is a
+short code for programs, such as "deadline". A message opens with the cause, and ends with the transaction's id (its
+*gtid*) and the reason::
 
     payments.charge did not answer in time. Transaction 01a3... was aborted (deadline) after 2.00 s, with a timeout
     of 2 s
 
-It gives facts and no advice. It never contains stored values or the parameters of a statement. A map's key appears only
-in the exception, and not in what other processes, logs and traces receive. Logs and traces also lack the message of an
-exception that a callee's own code has raised, because that may quote anything.
+A message gives facts and no advice. How much it may reveal depends on where it goes:
+
+* Stored values and the parameters of a statement never appear.
+* A map's key appears only in the exception, and not in what other processes, logs and traces receive.
+* If the code of a called service raised an exception, logs and traces get only its class, because its message may quote
+  anything. See `loggable`.
 """
 
 from __future__ import annotations
@@ -36,15 +42,17 @@ __all__ = [
 _ERROR_SIZE_MAX: Final = 4000
 _CAUSES_MAX: Final = 8
 
-# PEP 249 prescribes the names of a driver's exceptions, but no common base class. The last two are the bases of
-# asyncpg's and SQLAlchemy's.
+# A database's error is recognised by the names of its classes, because PEP 249 prescribes those names but no common
+# base class. PostgresError is a base class in asyncpg, and StatementError is one in SQLAlchemy.
 _DATABASE_ERRORS: Final = frozenset(("DatabaseError", "InterfaceError", "PostgresError", "StatementError"))
 
-# In the first line of a message, MySQL puts values in single quotes. PostgreSQL and SQLite use double quotes, but
-# mostly for names. They quote a value only in a DataError, after a colon, or to show where parsing has stopped.
+# Matches the first line of a database's message from the first quoted value onwards. MySQL puts values in single
+# quotes. PostgreSQL and SQLite use double quotes, but mostly for names, which are worth keeping. They quote a value
+# only after a colon, after "near" in a syntax error, or in a DataError, whose message is never shown at all.
 _QUOTED_VALUES: Final = re.compile(r"(?<!\w)'.*|(?<=near )\".*|(?<=: )\".*")
 
-# The application's own SQL chooses the messages of these errors.
+# The errors for RAISE in PostgreSQL and SIGNAL in MySQL. The application's SQL writes their messages, which may
+# therefore contain any data.
 _RAISED_IN_SQL: Final = ("RaiseException", "RaiseError")
 _MYSQL_SIGNAL: Final = 1644
 
@@ -52,7 +60,7 @@ _MYSQL_SIGNAL: Final = 1644
 # denied, a column needs a value, a name is unknown, or the server is unreachable.
 _MYSQL_ERRORS_WITHOUT_VALUES: Final = frozenset((1044, 1045, 1142, 1143, 1048, 1364, 1049, 1054, 1146, 2002, 2003))
 
-# The end of MySQL's "Duplicate entry 'value' for key 'name'".
+# Matches the end of MySQL's "Duplicate entry 'value' for key 'name'", which names the index and is safe to show.
 _VIOLATED_KEY: Final = re.compile(r" for key '[\w.$]+'$")
 _MYSQL_DUPLICATE_ENTRY: Final = 1062
 
@@ -65,8 +73,9 @@ class TransactionFault(NamedTuple):
     Why a transaction cannot commit.
 
     Attributes:
-        summary: The cause, without any keys.
-        cause_with_key: The cause with the key of a map, if it has one.
+        reason: The short code, such as "deadline" or "conflict".
+        summary: The cause, without the key of any map, so that other processes may receive it.
+        cause_with_key: The same cause including the key, for the exception's message, or "" if no key is involved.
     """
 
     reason: AbortReason
@@ -79,7 +88,12 @@ class TransactionFault(NamedTuple):
 
 
 def loggable(cause: str) -> str:
-    """Return the first line of a cause, up to where it quotes the message of an exception that is not coordlib's."""
+    """
+    Return the part of a cause that may be logged: its first line, without the message of any foreign exception.
+
+    For example, "payments.charge raised KeyError: 'alice'" becomes "payments.charge raised KeyError". The messages of
+    coordlib's own exceptions are kept.
+    """
     line = cause.partition("\n")[0]
     for quotation in _QUOTED_EXCEPTION.finditer(line):
         if quotation["class_name"] not in errors.__all__:
@@ -98,7 +112,7 @@ def abort_error(
     Return the error to raise for an abort.
 
     Args:
-        times: The time spent and the limit, for a timeout.
+        times: For a timeout, the end of the message, such as "after 2.00 s, with a timeout of 2 s".
         kind: The class of the error. By default, it follows from the reason.
     """
     if kind is None:
@@ -108,7 +122,11 @@ def abort_error(
 
 
 def fault_of(error: TransactionAborted) -> TransactionFault:
-    """Return the cause of an abort, even if the application has created the error itself."""
+    """
+    Return the fault that `error` reports.
+
+    An error that the application has created itself lacks the details that `abort_error` adds, so defaults are used.
+    """
     details = error.details
     default: AbortReason = "conflict" if isinstance(error, TransactionConflict) else "doomed"
     return TransactionFault(
@@ -146,18 +164,20 @@ def text_of_error(error: BaseException) -> str:
 
 
 def _without_data(error: BaseException) -> str:
+    """Return the message of `error`, without the keys and values that coordlib or a database may have put in it."""
     if isinstance(error, TransactionAborted):
         return fault_of(error).summary
     if isinstance(error, KeyMissing | KeyExists | ValueUnreadable):
         return "(the message is omitted, because it quotes a key or a value)"
     if not _is_from_database(error):
         return str(error)
-    # An ORM's error wraps that of the driver, and adds the statement and its parameters.
+    # An ORM's error wraps that of the driver, and adds the statement and its parameters. Use the innermost one.
     database_errors = [cause for cause in causes_of(error) if _is_from_database(cause)]
     return _driver_message_without_data(database_errors[-1])
 
 
 def _driver_message_without_data(error: BaseException) -> str:
+    """Return as much of a database driver's message as can be shown without revealing a value."""
     if "DataError" in _class_names(error):
         return f"the database rejected a value ({type(error).__name__})"
     is_numbered = len(error.args) == 2 and isinstance(error.args[0], int)  # MySQL's drivers give a code and a text

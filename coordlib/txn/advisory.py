@@ -1,15 +1,20 @@
 """
-Session-level advisory locks, such as `pg_advisory_lock` and MariaDB's `GET_LOCK`.
+Keeping a database's session-level advisory locks, such as `pg_advisory_lock` and MariaDB's `GET_LOCK`, safe to use.
 
-Applications take such a lock, write, commit and unlock. Inside a distributed transaction the real commit comes later,
-so the lock's next holder would not see the rows.
+Applications take such a lock, write, commit and unlock. Inside a distributed transaction, the application's commit is
+deferred to the end of the transaction. The unlock would then come first, and the lock's next holder would not see the
+rows. To prevent this, `AdvisoryLocks.protect` is called before an ORM runs a statement that locks or unlocks.
+
+A *branch* is the transaction's work in one database. The *participants* are this process's branches and the *callees*,
+which are the services that it has called. A participant *votes* by preparing to commit.
 
 Invariant: a transaction does not commit if an advisory lock can pass to its next holder before the writes made under it
-are visible. On PostgreSQL, a branch takes the same lock at transaction level just before the application unlocks it,
-and a prepared transaction keeps that lock. This protects only that branch, because the others may commit a moment
-later. If there may be writes that it does not protect, the transaction aborts.
+are visible. On PostgreSQL, a branch can *keep* the lock: it takes the same lock at transaction level just before the
+application unlocks it, and then holds it until the branch has finished. This protects only the writes of that branch,
+because the other participants may commit a moment later. If any other writes are possible, the transaction aborts.
 
-The unlock statement runs even then, because otherwise a pooled connection would keep the lock indefinitely.
+The unlock statement runs even if the transaction must abort, because otherwise a pooled connection would hold the lock
+indefinitely.
 """
 
 from __future__ import annotations
@@ -44,19 +49,27 @@ class AdvisoryLocks:
 
     Attributes:
         outside_holders: The connections outside the transaction that have requested a lock and have not unlocked it.
+            Such a lock cannot be kept, so a transaction that may have written does not commit while there are any.
     """
 
     def __init__(self) -> None:
         self.outside_holders: set[object] = set()
-        self._finished_earlier: list[Participant] | None = None  # the callees that voted before the first lock
+        # The callees that had already voted when the first lock was requested, or None until that request. They did
+        # not write under the lock, so their writes need no protection.
+        self._finished_earlier: list[Participant] | None = None
 
     def protect(self, statement: Statement, connection: object, participants: Sequence[Participant]) -> bool:
-        """Prepare for `statement` to run on an ORM's `connection`. Return False if the transaction must not commit."""
+        """
+        Handle a `statement` that is about to take or release an advisory lock on an ORM's `connection`.
+
+        Return False if the transaction must not commit.
+        """
         branches = framework_branches(participants)
         own_branch = next((branch for branch in branches if branch.connection is connection), None)
         if Impact.RELEASES_ADVISORY in statement.impact:
             self.outside_holders.discard(connection)
             return self._protect_from_unlock(statement, own_branch, participants)
+        # The statement requests a lock.
         if self._finished_earlier is None:
             self._finished_earlier = [participant for participant in participants if participant.prepared]
         if own_branch is None:
@@ -75,13 +88,15 @@ class AdvisoryLocks:
             own_branch: The branch on whose connection the statement runs, or None if it runs outside the transaction.
         """
         finished_earlier = self._finished_earlier or ()
+        # `exposed` lists the participants whose writes could still be invisible when the next holder gets the lock.
         exposed = [participant for participant in participants if participant not in finished_earlier]
         has_kept_locks = own_branch is not None and own_branch.keep_advisory_locks()
-        # A lock that the same statement both takes and releases is not among those that were kept.
+        # Only the locks that are held before the statement runs can be kept. If the statement also takes a lock, it may
+        # release that lock too, so the branch remains exposed.
         if has_kept_locks and Impact.ACQUIRES_ADVISORY not in statement.impact:
             exposed = [participant for participant in exposed if not _wraps(participant, own_branch)]
         elif statement.impact & Impact.CHANGES:
-            return False  # the statement itself writes
+            return False  # the statement itself may write, and no kept lock protects that write
         return not may_have_written(exposed)
 
 

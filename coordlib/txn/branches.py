@@ -4,14 +4,23 @@ The contract between the commit protocol and the resources that take part in it,
 A *resource* stores data and outlives transactions. A *branch* is one transaction's work in one resource. Adapters for
 databases are in `coordlib.databases`; applications may write their own, with the names that it exports.
 
+The *gtid* is the global id of a transaction, and the *bqual* (branch qualifier) identifies a branch within it. To
+commit, each branch first *votes* in `prepare`, and the cluster then records the *decision* to commit. If a process dies
+and leaves a branch prepared, *recovery* finds the branch through its resource, and finishes it as decided. As in X/Open
+XA, an outcome is *heuristic* if a branch was ended outside the protocol, for example by an operator.
+
+An adapter subclasses `Resource` and `Branch`, or `AsyncResource` and `AsyncBranch` if it has an asyncio driver too.
+
 A branch goes through the following states, and only receives the calls that are shown::
 
     active ──prepare──▶ YES: prepared ──commit──▶ committed
-       │        ├─────▶ READ_ONLY: ended           (idempotent)
+       │        │               └─────rollback──▶ rolled back
+       │        ├─────▶ READ_ONLY: ended
        │        └─────▶ BranchFailed: rolled back
-       │                     prepared ──rollback──▶ rolled back
        ├──commit_one_phase──▶ committed, or BranchFailed: rolled back, or BranchUnknown
-       └──rollback──▶ rolled back                  (idempotent)
+       └──rollback──▶ rolled back
+
+`commit` and `rollback` may be repeated, so they must be idempotent.
 """
 
 from __future__ import annotations
@@ -172,7 +181,8 @@ class Recoverable(ABC):
         """
         Return True if the resource is known to have failed over, or been restored, since a branch was prepared.
 
-        Such a branch may be prepared again although it had committed, so recovery does not treat it as a duplicate.
+        A failover can lose a commit, so that a branch that had committed is listed as prepared again. Recovery must not
+        mistake such a branch for a duplicate.
 
         Raises:
             Exception: The resource is currently unreachable. Recovery tries again later.
@@ -228,11 +238,20 @@ class Resource(Recoverable, Generic[C]):
         """Close any idle connections. coordlib calls this when another resource replaces this one."""
 
     def capacity(self) -> int | None:
-        """Return the size of the resource's connection pool, or None. It limits concurrent joined requests."""
+        """
+        Return the size of the resource's connection pool, or None if there is no limit.
+
+        coordlib uses it to limit how many requests can work in their callers' transactions at the same time.
+        """
         return None
 
     def extend_pool(self) -> Callable[[], None]:
-        """Allow one more connection, without blocking, and return a function that withdraws it again."""
+        """
+        Let the pool open one connection beyond its `capacity`, and return a function that withdraws the permission.
+
+        coordlib calls this when it has to reserve a connection for a transaction, and the pool has none to spare. It
+        must not block.
+        """
         return lambda: None
 
     @abstractmethod
@@ -294,7 +313,9 @@ class Branch(ABC, Generic[C]):
 
     def __init__(self, resource: Recoverable, bqual: bytes, connection: C) -> None:
         self.resource = resource
-        self.bqual = bqual  # `prepare` may append evidence for recovery, so the commit protocol reads it after the vote
+        # `prepare` may append a few bytes that later help recovery to tell how the branch ended. The commit protocol
+        # therefore reads this attribute only after the vote.
+        self.bqual = bqual
         self.connection = connection
 
     @abstractmethod
@@ -342,8 +363,9 @@ class Branch(ABC, Generic[C]):
         """
         Return True if later reads could miss changes that other transactions have already committed.
 
-        You must override this if the database can read from a snapshot. Acquiring a lock in that state counts as a
-        conflict, so the branch no longer needs to be able to commit once it has returned True.
+        You must override this if the database can read from a snapshot. coordlib asks when the transaction acquires a
+        lock, because a snapshot would hide the writes of the lock's previous holder. True counts as a conflict, so the
+        branch no longer needs to be able to commit once it has returned True.
         """
         return False
 
@@ -397,7 +419,8 @@ class StagedBranch(Branch[C]):
     """
     A branch whose driver may be able to send without waiting, which lets one thread drive several branches at once.
 
-    Creating the stages does no I/O, and each stage may wait only for the reply to the previous one.
+    `Stages` is a blocking call written as a generator, which yields after it has sent a message and before it waits for
+    the reply. Creating the generator must do no I/O. When resumed, it may wait only for the reply to its last message.
     """
 
     def prepare_stages(self) -> Stages | None:

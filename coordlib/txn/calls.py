@@ -1,16 +1,20 @@
 """
-Detecting calls that may have missed each other's writes.
+Detecting calls within one transaction that may have missed each other's writes.
 
-Each HTTP call and each hosted service works in a database transaction of its own, whose writes remain invisible until
-the decision. A call that depends on them would get a wrong answer without any error, and its caller cannot know whether
-it does.
+A transaction can call other applications over HTTP, and services that are hosted in the cluster. These are its
+*callees*. Each HTTP call and each hosted service works in a database transaction of its own, whose writes remain
+invisible until the whole transaction commits. So if one call creates an order and the next call looks it up, the second
+gets a wrong answer without any error. The caller cannot know whether one call depends on another, so it assumes so.
 
 Invariant: a transaction does not commit if one call has written, and another call that ran at the same time or later
-went to the same HTTP service or used the same database. A caller's own branch counts like a call that lasts from its
-first use until the vote. Calls that the application has declared independent are exempt.
+went to the same HTTP service or used the same database. The caller's own *branch*, which is its work in one database,
+counts like a call that lasts from its first use until the commit. Calls are exempt if the application has declared them
+independent, by making them in one `independent_calls()` block.
 
-Each process checks only the calls that it has made. A vote reports the databases that were used anywhere beneath it, so
-two calls in different processes are compared by the closest caller that they have in common.
+The check relies on *votes*. A vote is the report of a callee or a branch that it is ready to commit. It lists the
+branches that were prepared, which show where the voter has written, and the databases that were only read. A callee's
+vote also covers the calls that it has made in turn. Each process checks only its own calls, so two calls in different
+processes are compared by the closest caller that they have in common.
 """
 
 from __future__ import annotations
@@ -34,6 +38,7 @@ REMEDIES: Final = (
     "`with independent_calls():` block, from coordlib.contrib.web"
 )
 
+# The advice for a clash between a call and the caller's own branch. `REMEDIES` is for a clash between two calls.
 _OWN_REMEDIES: Final = (
     "Do all the work in that database on one side of the call. If neither side needs the other's rows, make the call "
     "in `with independent_calls():`, from coordlib.contrib.web. If they are different databases, register them under "
@@ -45,17 +50,26 @@ _Voter = LocalParticipant | RemoteParticipant
 
 @dataclass(slots=True)
 class _Call:
-    """One HTTP call, or all the calls to one hosted service. Its times are positions in the order of events."""
+    """
+    One HTTP call, or all the calls to one hosted service, which share a database transaction.
+
+    Attributes:
+        service: The URL of the HTTP service, as the application has configured it, or "" for a hosted service.
+        declaration: The identity of the `independent_calls()` block that the call is in, or None.
+        sent_at, answered_at: When the first request was sent and the last reply arrived. These are not clock times, but
+            numbers from a counter that puts all sends and replies in order. `answered_at` is infinite until a reply.
+        participants_at_answer: The transaction's participants when the last reply arrived, or None until a reply.
+    """
 
     callee: RemoteParticipant
-    service: str  # the listed URL if the call goes to an HTTP service, and otherwise ""
-    declaration: object  # the `independent_calls()` block that the call is in, or None
+    service: str
+    declaration: object
     sent_at: int
     answered_at: float = math.inf
-    participants_at_answer: Collection[Participant] | None = None  # those that had joined by then
+    participants_at_answer: Collection[Participant] | None = None
 
     def may_have_missed(self, branch: LocalParticipant) -> bool:
-        """Return False if the call had returned before this process enlisted its own `branch`."""
+        """Return True unless the call had already returned when this process began its own `branch`."""
         return self.participants_at_answer is None or branch in self.participants_at_answer
 
     def may_depend_on(self, other: _Call) -> bool:
@@ -77,11 +91,11 @@ class CallHistory:
 
         Args:
             declaration: The identity of the `independent_calls()` block that the call is in, or None.
-            service: The listed URL, if the call goes to an HTTP service.
+            service: The configured URL of the HTTP service, or "" for a hosted service.
         """
         call = self._calls.setdefault(callee, _Call(callee, service, declaration, next(self._events)))
         if call.declaration is not declaration:
-            call.declaration = None  # the calls to this service are not all in one block
+            call.declaration = None  # the calls to this hosted service are not all in one block, so none is exempt
 
     def note_answered(self, callee: RemoteParticipant, participants: Collection[Participant]) -> None:
         """Record that a call has returned, at a time when the transaction had these `participants`."""
@@ -118,7 +132,8 @@ class CallHistory:
             if database:
                 return _explain(call.callee.label, writer.callee.label, database)
 
-        # Compare them with this process's own branches, in both directions.
+        # Compare them with this process's own branches. A callee may have missed the writes of a branch that had
+        # already begun. A branch stays open until the commit, so it may have missed the writes of any callee.
         undeclared = [call for call in calls if call.declaration is None]
         for branch, call in itertools.product(own, undeclared):
             callee = call.callee
@@ -133,12 +148,18 @@ class CallHistory:
 
 
 def _has_writes_or_locks(voter: _Voter) -> bool:
-    """Return True if the voter has prepared a branch in a database, or a `Listener` that holds locks."""
+    """
+    Return True if the voter has written to a database, or holds locks that a later call might wait for.
+
+    A callee that has written nothing may still prepare a `Listener`. That is an empty branch of the resource
+    `LISTENERS`, which only makes sure that the callee receives the outcome. Its name (bqual) shows whether the callee
+    holds locks.
+    """
     return any(resource != LISTENERS.name or Listener.has_locks(bqual) for resource, _node, bqual in voter.prepared)
 
 
 def written_by(voter: Participant) -> set[str]:
-    """Return the names of the resources in which a participant has written, according to its vote."""
+    """Return the names of the resources in which a participant has written. A `Listener` never writes."""
     return {resource for resource, _node, _bqual in voter.prepared} - {LISTENERS.name}
 
 

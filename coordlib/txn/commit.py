@@ -1,25 +1,40 @@
-"""The initiator's side of a commit or an abort: the order of the steps, and the reaction to each answer.
+"""
+The initiator's side of a commit or an abort: the order of the steps, and the reaction to each answer.
 
-There are two ways to commit. A transaction commits directly if it has one participant, and no replicated change, guard
-or exported call. Every other transaction is decided in the log::
+The *initiator* is the process that began the transaction. It runs `commit_gen` or `abort_gen` when the transaction's
+block ends. These generators do no I/O themselves, but yield each step and receive its result. The terms are:
 
-    directly      the participant commits in one phase, and the log has no entry
-    in the log    PREPARE all participants ─▶ DECIDE ─▶ COMMIT those that have prepared
+* A *branch* is the transaction's work in one database. The *gtid* names the transaction, and a *bqual* names a branch.
+* The *participants* are the initiator's own branches, and the hosted services and other *callees* that it has called. A
+  transaction is *exported* once it has been passed to a callee, for example in an HTTP header.
+* The *replicated change* (`tx.change`) has the writes to the cluster's own data, such as maps, and the *conditions*
+  that the values that were read are unchanged. A *guard* is a lock that must still be held at the commit.
+* DECIDE is the entry in the replicated log that checks and applies that change, and so commits the transaction. RESOLVE
+  is an entry that aborts the transaction unless DECIDE came first.
+* A *pinned* lock is not granted to another holder until the transaction's branches have finished.
+* A branch has a *heuristic* outcome if it did not end as decided, for example because an operator rolled it back.
 
-A participant that wrote nothing votes READ_ONLY and ends at once. If no participant has prepared, no branch can be in
-doubt. DECIDE then costs as much as a put, and it is skipped if there is nothing to write or guard.
+`_commit_gen` chooses among three ways to commit::
 
-A read-only transaction asks even a single participant to vote, and rolls back if any of them has prepared a write. Only
-a resource that cannot prepare still commits directly, once it has confirmed that it wrote nothing.
+    directly      The only participant commits in one phase, and the log has no entry.        `_commit_directly_gen`
+    two-phase     PREPARE all participants ─▶ DECIDE ─▶ COMMIT those that have prepared       `_commit_prepared_gen`
+    state only    No branch has prepared, so DECIDE only applies the replicated change.       `_commit_state_gen`
 
-A service that is asked to commit directly may turn out to have several branches. It prepares them instead, and the log
-decides.
+A transaction commits directly if it has one participant, no replicated change or guard, and is not exported. A service
+that is asked to commit directly may turn out to have several branches. It prepares them instead, and the log decides.
+
+A participant that wrote nothing votes READ_ONLY and ends at once. If all participants do so, or there are none, the
+commit is state only. DECIDE then costs as much as a put, and it is skipped if there is nothing to write or guard.
+
+A transaction with `read_only=True` asks even a single participant to vote, and rolls back if any participant has
+prepared a write. Only a resource that cannot prepare still commits directly, once it has confirmed that it wrote
+nothing.
 
 The COMMIT for a service or callee travels with DECIDE, and the leader passes it on once it has applied the decision.
 That saves a round trip while rows are locked. See `node.network.calls`.
 
-Abort is presumed: the log has no entry for the beginning of a transaction, and none for an abort while its initiator is
-alive.
+Abort is presumed: a prepared branch can commit only if the log says so. The log therefore needs no entry for the
+beginning of a transaction, and none for an abort while its initiator is alive.
 
 See `participants` for how a participant performs each step, `locks` for how the locks of a transaction are checked, and
 `recovery` for the work that remains when a participant cannot be reached.
@@ -79,14 +94,19 @@ from coordlib.wire.messages import RequestKind
 __all__ = ["CommitContext", "Counters", "Unfinished", "abort_gen", "commit_gen", "leave_to_recovery"]
 
 GRACE_MS: Final = 2000
-"""How long to wait for the reply to DECIDE after the transaction's deadline, and again for the reply to RESOLVE."""
+"""
+How long each of the last steps of a commit may take, even if that exceeds the transaction's deadline.
+
+It is the wait for the reply to DECIDE after the deadline, for the reply to RESOLVE, and for the participants to commit.
+"""
 
 ABORT_MS: Final = 1000
 """How long an abort waits for the participants. A participant that misses the abort asks for the outcome later."""
 
 Counters = dict[str, int]
 
-# The phases that appear in metrics and traces, with the names that they have there.
+# The phases that appear in metrics and traces, with the names that they have there. "apply" is the phase that sends
+# COMMIT. The fourth phase, "rollback", appears only in the counters.
 _MEASURED_PHASES: Final[dict[str, OperationName]] = {
     "prepare": "transactions.prepare",
     "decide": "transactions.decide",
@@ -100,7 +120,7 @@ class Unfinished(NamedTuple):
     gtid: bytes
     is_committed: bool | None  # None if the outcome is unknown and must be read from the log
     participants: tuple[Participant, ...]  # the participants that have not finished yet
-    is_one_phase: bool = False  # the log has no record of a one-phase commit, so it must not be asked
+    is_one_phase: bool = False  # if True, recovery must not ask the log, which never records a one-phase commit
 
 
 @dataclass(slots=True)
@@ -111,8 +131,8 @@ class CommitContext:
     Attributes:
         clock: Returns the process's monotonic time in milliseconds.
         finish_later: Queues unfinished work for recovery. Must neither block nor raise.
-        forget: Queues the (gtid, bqual) pairs of finished branches for removal from the log. Must neither block nor
-            raise.
+        forget: Queues the (gtid, bqual) pairs of finished branches, which are later reported to the cluster in a batch
+            so that it can stop tracking them. Must neither block nor raise.
         counters: The counters by name. They are listed in docs/internals/transaction-protocol.md.
         instruments: What measures the phases for metrics and traces.
     """
@@ -154,6 +174,7 @@ class _Round:
 def _aborted(
     tx: TransactionRecord, context: CommitContext, reason: AbortReason, why: str, cause: BaseException | None = None
 ) -> TransactionAborted:
+    """Return the error that reports an abort to the application. This does not roll anything back."""
     fault = tx.timeout_fault(why) if reason == "deadline" else TransactionFault(reason, why)
     error = tx.error_for(fault, context.clock())
     error.__cause__ = cause
@@ -161,6 +182,7 @@ def _aborted(
 
 
 def _not_read_only(label: str, action: str = "has written or locked data") -> UsageError:
+    """Return the error for a read-only transaction in which the participant `label` has written."""
     return TransactionRefused(
         f"the transaction was rolled back, because {label} {action} despite read_only=True. Remove the write or that "
         "option",
@@ -169,6 +191,7 @@ def _not_read_only(label: str, action: str = "has written or locked data") -> Us
 
 
 def _unknown(tx: TransactionRecord, why: str, cause: BaseException | None) -> TransactionOutcomeUnknown:
+    """Return the error for a transaction whose outcome this process could not determine."""
     error = TransactionOutcomeUnknown(
         f"transaction {text_of(tx.gtid)} has committed everywhere or nowhere, but it is not known which: {why}. "
         "Read its data again before you repeat it",
@@ -238,6 +261,7 @@ def _count_failure(context: CommitContext, error: BaseException) -> None:
 
 
 def _commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
+    """Choose the way to commit, and carry it out. If this raises before a rollback, `commit_gen` cleans up."""
     refusal = _refusal(tx, context)
     if refusal is not None:
         yield from abort_gen(tx, context)
@@ -250,6 +274,8 @@ def _commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRe
         (participant,) = tx.participants
         if not tx.is_read_only:
             return (yield from _commit_directly_gen(tx, participant, context))
+        # A read-only transaction learns from the vote whether the participant has written. A resource that cannot
+        # prepare cannot vote either, so ask its branch instead.
         if isinstance(participant, LocalParticipant) and not participant.branch.resource.can_prepare:
             may_have_written = yield Do(participant.branch.has_written)
             if may_have_written:
@@ -262,12 +288,14 @@ def _commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRe
 
 def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None:
     """Return the error to raise if the transaction is already unable to commit, or None if it may try."""
+    # A callee has answered without a vote, so it may have committed its work independently.
     if tx.missing_vote:
         return VoteMissing.of(tx.missing_vote, tx.gtid)
     now_ms = context.clock()
-    if tx.has_timed_out:
+    if tx.has_timed_out:  # an earlier operation has failed because of the timeout
         return tx.error_for(tx.note_expiry(), now_ms)
     if now_ms >= tx.expires_ms:
+        # `tx.doomed` describes an earlier failure that rules out a commit. If there is one, report it as the cause.
         fault = TransactionFault("deadline", tx.doomed) if tx.doomed else tx.note_expiry()
         return tx.error_for(fault, now_ms)
     if tx.doomed:
@@ -277,9 +305,11 @@ def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None
 
 def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
     """
-    End a transaction in which a view has raised.
+    End a transaction in which a web view has raised an exception that the framework has turned into a response.
 
-    Like a callee, it aborts unless it wrote nothing, so a 404 remains a 404.
+    The view's writes must not be committed, so the transaction aborts if there are any. If it has written nothing, it
+    commits without an error, so that a view that raises "not found" still produces its 404 response. The participants'
+    votes show whether they have written.
 
     Raises:
         TransactionAborted: The transaction has written, or has a database that cannot vote on whether it has.
@@ -289,6 +319,7 @@ def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> Op
         "that response, catch this error in your middleware, or begin the transaction in the view"
     )
     if not tx.change.writes:
+        # A database that cannot prepare cannot vote. It may have written, so fall through to the abort below.
         with suppress(ResourceNotTwoPhase):
             check_all_can_prepare(tx.participants)
             note_failed_request(tx.participants)
@@ -296,7 +327,8 @@ def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> Op
                 yield from _prepare_gen(tx, context)
             except TransactionAborted as error:
                 if _is_preparing_disabled(error.__cause__):
-                    # The database has written, so allowing it to prepare would not have saved the transaction.
+                    # A branch only tries to prepare if it has written, so the transaction had to abort in any case.
+                    # Report the view's error, because changing the database's configuration would not help.
                     raise _aborted(tx, context, "doomed", why) from tx.request_error
                 raise
             if not _prepared_branches(tx):
@@ -312,9 +344,9 @@ def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Non
     """
     Check that the transaction still holds its locks, just before it commits.
 
-    A lock must not pass to its next holder while a branch is unfinished. The DECIDE log entry guarantees this for locks
-    on the deciding shard. Locks on other shards are pinned here, which means that their shard is asked not to grant
-    them again until the prepared branches have finished.
+    A lock must not pass to its next holder while a branch is unfinished, so it has to be pinned. In a sharded cluster,
+    each shard has its own log, and DECIDE pins only the locks of the shard that receives it. For those, `lock.shard` is
+    None. The locks on other shards are pinned here.
 
     Raises:
         TransactionAborted: A lock was lost or could not be pinned. All branches have been rolled back.
@@ -344,6 +376,8 @@ def _prepared_branches(tx: TransactionRecord) -> list[BranchKey]:
 def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
     """Commit a transaction that has no prepared branches, by writing its replicated changes (if any) to the log."""
     yield from _check_locks_gen(tx, context)
+    # Conditions protect the writes that may depend on what was read. If participants took part, they have all voted
+    # READ_ONLY, so the conditions matter only if the change has writes or guards of its own.
     needs_entry = tx.change.has_effect if tx.participants else tx.change.is_needed
     if not needs_entry:
         context.count("read_only")
@@ -353,8 +387,9 @@ def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Co
     context.count("state_only")
     context.count("log_entries")
     tx.become(State.DECIDING)
-    # No participant needs a record of this commit. But a duplicate of an exported call may have prepared without our
-    # knowledge, and its RESOLVE would record an abort if the log did not know the gtid.
+    # An empty gtid tells the log not to record the outcome, which no participant needs. But if calls were made, a
+    # duplicate of one may have prepared without our knowledge. That callee would send RESOLVE, which would record this
+    # committed transaction as aborted if the log did not know the gtid.
     gtid = tx.gtid if tx.is_exported or tx.services else b""
     step = Request(RequestKind.COMMAND, _decide_body(tx, gtid), _reply_deadline_ms(tx, context))
     try:
@@ -383,6 +418,7 @@ def _commit_directly_gen(
     yield from _check_locks_gen(tx, context)
     tx.become(State.ONE_PHASE)
     deadline_ms = tx.expires_ms + GRACE_MS
+    # `Together` returns a step's error as a result instead of raising it, which is what `read_one_phase` expects.
     (outcome,) = yield Together([participant.commit_one_phase(deadline_ms)])
     vote = participant.read_one_phase(outcome)
     while vote.is_uncertain and participant.is_remote and context.clock() + RETRY_SECONDS * 1000 < deadline_ms:
@@ -421,7 +457,8 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
         votes = yield from prepare_all_gen(tx.participants, tx.expires_ms, context.clock)
     errors = [vote.error for _, vote in votes if vote.error is not None]
     if errors:
-        # Another branch's conflict must not hide a partial commit, because the caller would repeat the work.
+        # If some work may have been committed, report that in preference to any other error. After an error such as a
+        # conflict, the caller would retry the transaction and do that work twice.
         error = next(filter(_is_partial_commit, errors), errors[0])
         yield from _abort_and_raise_gen(tx, context, votes, error)
     if tx.is_read_only:
@@ -429,6 +466,8 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
         if writer is not None:
             yield from abort_gen(tx, context, ended=[voter for voter, vote in votes if not vote.prepared])
             raise _not_read_only(writer.label)
+    # A call cannot see the uncommitted writes of another call or of this process. The votes show which databases each
+    # of them has used, so check now whether one may have missed such a write.
     local = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
     missed_write = tx.calls.explain_missed_write(local)
     if missed_write:
@@ -442,7 +481,8 @@ def _abort_and_raise_gen(
     """Roll back because one of the `votes` is `error`, and raise the error that explains this to the application."""
     context.count("votes_no")
     ended = [voter for voter, vote in votes if not vote.prepared and not vote.is_uncertain]
-    # A missing vote is not requested again just before the deadline.
+    # `prepare_all_gen` stops asking for a missing vote up to one retry interval before the deadline, so a failure in
+    # that interval counts as a timeout too.
     is_late = context.clock() + RETRY_SECONDS * 1000 >= tx.expires_ms
     yield from abort_gen(tx, context, ended)
     refuser = next(voter for voter, vote in votes if vote.error is error)
@@ -454,8 +494,9 @@ def _abort_and_raise_gen(
 def _voted_no(
     tx: TransactionRecord, context: CommitContext, voter: Participant, error: Exception, *, is_late: bool
 ) -> TransactionAborted:
+    """Return the error for a participant that failed to prepare or commit. If `is_late`, report it as a timeout."""
     why = text_of_error(error)
-    if not why.startswith(voter.label):
+    if not why.startswith(voter.label):  # otherwise the message already names the participant
         problem = "did not vote in time" if is_late else "could not commit"
         why = f"{voter.label} {problem}: {why}"
     return _aborted(tx, context, "deadline" if is_late else "vote-no", why, error)
@@ -479,6 +520,7 @@ def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen
     context.count("two_phase")
     context.count("log_entries")
     tx.become(State.DECIDING)
+    # These COMMIT messages travel with DECIDE, and the leader passes them on only if the transaction commits.
     commits = [
         participant.commit_early(context.clock() + GRACE_MS)
         for participant in tx.participants
@@ -493,6 +535,7 @@ def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen
         yield from abort_gen(tx, context)
         raise _not_decided(tx, context, error) from error
     except CoordError as error:
+        # DECIDE may or may not be in the log.
         result = yield from _resolve_gen(tx, context, error)
     else:
         try:
@@ -538,6 +581,7 @@ def _guards(tx: TransactionRecord) -> list[tuple[bytes, int]]:
 
 
 def _decide_body(tx: TransactionRecord, gtid: bytes) -> bytes:
+    """Encode DECIDE. With an empty `gtid`, the log keeps no record of the outcome, and no deadline applies."""
     change = tx.change
     deadline_ms = tx.deadline_ms if gtid else NO_DEADLINE
     return Transactions.decide.encode(
@@ -550,6 +594,7 @@ def _decide_body(tx: TransactionRecord, gtid: bytes) -> bytes:
     )
 
 
+# The explanation for each reason that the log can give for an abort, other than a lost lock.
 _LOGGED_ABORTS: Final = {
     "deadline": "the cluster did not record the decision in time",
     "conflict": "a value was changed after the transaction had read it",
@@ -585,6 +630,7 @@ def _read_decision(tx: TransactionRecord, context: CommitContext, reply: bytes) 
         tx.become(State.ABORTED)
         tx.failed_condition = decision.failed_condition
         reason = cast(AbortReason, decision.reason)
+        # RESOLVE has aborted the transaction. After the deadline, the timeout is the more useful explanation.
         if reason == "resolved" and context.clock() >= tx.expires_ms:
             reason = "deadline"
         raise _aborted(tx, context, reason, _explain_logged_abort(tx, reason))
@@ -595,7 +641,9 @@ def _read_decision(tx: TransactionRecord, context: CommitContext, reply: bytes) 
 
 def _not_decided(tx: TransactionRecord, context: CommitContext, error: CoordError) -> CoordError:
     """Return the error to raise when DECIDE has failed with `error`, and is certainly not in the log."""
-    if isinstance(error, UsageError) and "limit" in error.details:  # running it again would not help
+    # A transaction that exceeds a size limit or lacks a permission would fail again, so it is not reported as an abort,
+    # which the application might retry.
+    if isinstance(error, UsageError) and "limit" in error.details:
         return TransactionRefused(
             f"the transaction was rolled back, because {error}", reason="too-large", **error.details
         )
@@ -659,6 +707,7 @@ def abort_gen(tx: TransactionRecord, context: CommitContext, ended: Sequence[Par
 
 
 def _rollback_gen(tx: TransactionRecord, context: CommitContext, ended: Sequence[Participant]) -> OpGen[None]:
+    """Send the abort once to all participants that have not `ended`, and leave any that miss it to recovery."""
     invariant(tx.state is State.ABORTED, "cannot roll back: transaction is %s", tx.state)
     waiting = [participant for participant in tx.participants if participant not in ended]
     heuristics: list[tuple[bytes, Finish]] = []
@@ -697,7 +746,10 @@ def _send_outcome_gen(
     if not finished:
         return waiting
     branches = [(tx.gtid, bqual) for bqual in finished]
-    # Locks and the consumers of events wait for the report that the branches have finished, so it cannot be batched.
+    # The cluster tracks the branches that DECIDE or a pin has listed, until they are reported as finished. Usually that
+    # report can wait for a batch (`forget`). It is sent at once (`unpin_request`) if a pinned lock is waiting for it,
+    # or if the transaction has appended events, whose consumers wait for its rows. After an abort, only the pins from
+    # `_check_locks_gen` (`has_pins`) need a report.
     if tx.has_pins:
         yield unpin_request(branches)
     elif commit:
@@ -748,13 +800,14 @@ def leave_to_recovery(tx: TransactionRecord, context: CommitContext) -> None:
     elif tx.state in (State.ONE_PHASE, State.DECIDING):
         tx.become(State.UNKNOWN)
     if tx.state is State.UNKNOWN and tx.participants and not _prepared_branches(tx):
-        # The log has no record of this transaction, and would permanently declare it aborted if asked. Roll back the
-        # local branch instead, which has no effect if it has committed. A service rolls back automatically when the
-        # transaction times out.
+        # Nothing has prepared, as in a direct commit, which leaves no record in the log. If recovery asked, the log
+        # would permanently declare the transaction aborted, although it may have committed. Roll back the local branch
+        # instead, which has no effect if it has committed. A service rolls back automatically when the transaction
+        # times out.
         local = tuple(participant for participant in tx.participants if not participant.is_remote)
         context.finish_later(Unfinished(tx.gtid, is_committed=False, participants=local, is_one_phase=True))
         return
     if tx.state is State.ENDED or not tx.participants:
         return
-    is_committed = {State.COMMITTED: True, State.ABORTED: False}.get(tx.state)
+    is_committed = {State.COMMITTED: True, State.ABORTED: False}.get(tx.state)  # None if the outcome is unknown
     context.finish_later(Unfinished(tx.gtid, is_committed, tuple(tx.participants)))

@@ -1,11 +1,17 @@
 """
 Simulated versions of the standard library's clocks, sleeps, locks, threads and random numbers.
 
-During a simulation, some standard library functions are replaced in every module that uses them. Each replacement
-checks who is calling it: code in a simulated process gets virtual time, simulated locks and seeded random numbers,
-while all other code gets the original behaviour. `threading.Condition`, `Event`, `Semaphore`, `Barrier`, `queue.Queue`
-and `concurrent.futures` are built on these functions, so they work too. Sockets, child processes and forks raise
-`NotSimulated`.
+They let an unmodified application run in a simulation. Between `Standard.enter` and `Standard.leave`, the functions in
+`FUNCTIONS` and the methods in `METHODS` are replaced in every module that uses them. Each replacement checks who is
+calling it: code in a simulated process gets virtual time, simulated locks and seeded random numbers, while all other
+code gets the original, which this module saves under a private name such as `_time`.
+
+`threading.Condition`, `Event`, `Semaphore`, `Barrier`, `queue.Queue` and `concurrent.futures` are built on these
+functions, so they work too. Sockets, child processes and forks raise `NotSimulated`.
+
+The *host* of a caller is the simulated process in which it runs. Such code runs either on one of that process's
+simulated threads (see `threads.py`), or in a callback that coordlib calls on the simulation's main thread. A callback
+cannot wait, because simulated time only passes on that same thread.
 """
 
 from __future__ import annotations
@@ -43,6 +49,7 @@ _active: ThreadScheduler | None = None  # the scheduler of the running simulatio
 
 
 def _host() -> ThreadHost | None:
+    """Return the simulated process in which the caller runs, or None if the caller should get the real behaviour."""
     scheduler = _active
     return None if scheduler is None else scheduler.host()
 
@@ -59,7 +66,8 @@ _monotonic = time.monotonic
 _monotonic_ns = time.monotonic_ns
 _perf_counter = time.perf_counter
 _perf_counter_ns = time.perf_counter_ns
-_clock_gettime: Any = getattr(time, "clock_gettime", None)  # Windows has none of the three
+# The next three functions do not exist on Windows, where they are None and are not replaced.
+_clock_gettime: Any = getattr(time, "clock_gettime", None)
 _clock_gettime_ns: Callable[[int], int] = cast(Any, getattr(time, "clock_gettime_ns", None))
 _fork: Callable[[], int] = cast(Any, getattr(os, "fork", None))
 _sleep = time.sleep
@@ -138,10 +146,11 @@ class _Lock:
 
 
 _RLock = threading.RLock
-_portable_rlock: Any = threading._PyRLock  # type: ignore[attr-defined]  # written in Python, with a Lock
+_portable_rlock: Any = threading._PyRLock  # type: ignore[attr-defined]
 
 
 def simulated_rlock(*arguments: Any, **more: Any) -> Any:
+    """Replace `threading.RLock`. A simulation gets the pure Python version, whose inner `Lock` is simulated."""
     scheduler = _active
     if scheduler is None or not scheduler.makes_simulated():
         return _RLock(*arguments, **more)
@@ -168,16 +177,19 @@ _is_alive = threading.Thread.is_alive
 
 
 def _thread_start(self: threading.Thread) -> None:
+    """Replace `Thread.start`. A thread that a simulated process starts is simulated, and any other is real."""
     scheduler = _active
     if scheduler is None or scheduler.is_over:
         start_thread(self)
         return
     host = scheduler.host()
     if host is None:
+        # The test itself is starting a thread. `Thread.start` waits for the event `_started`, but an event that the
+        # test has created contains a simulated lock, on which the test cannot wait. Replace it with a real event.
         was_raw = scheduler.is_raw
         scheduler.is_raw = True
         try:
-            self._started = threading.Event()  # type: ignore[attr-defined]  # the start of a real thread needs a real event
+            self._started = threading.Event()  # type: ignore[attr-defined]
         finally:
             scheduler.is_raw = was_raw
         start_thread(self)
@@ -206,7 +218,7 @@ def _thread_is_alive(self: threading.Thread) -> bool:
     return _is_alive(self) if simulated is None else not simulated.is_finished
 
 
-# -- the rest ----------------------------------------------------------------------------------------------------
+# -- random bytes, event loops, refused calls and per-process values ---------------------------------------------
 
 _urandom = os.urandom
 _new_event_loop = asyncio.new_event_loop
@@ -248,6 +260,7 @@ _driver_begin = BaseDriver.begin
 
 
 def _refused_driver(self: BaseDriver[Any]) -> None:
+    """Replace the method that starts a real member or client, which would use real sockets and threads."""
     if _host() is not None:
         _refuse(
             "a real node in a simulated application",
@@ -271,7 +284,8 @@ def _simulated_per_process_get(self: fork.PerProcess[Any]) -> Any:
     """
     Replace `PerProcess.get`, so that each simulated process has its own value.
 
-    Otherwise the processes would share objects such as thread pools, and killing one process would break the others.
+    `PerProcess` holds an object of which coordlib needs one in each real process, such as a thread pool. If simulated
+    processes shared such objects, killing one process would break the others.
     """
     host = _host()
     if host is None:
@@ -310,7 +324,7 @@ METHODS: Final[list[tuple[Any, str, Callable[..., Any]]]] = [
     (fork.PerProcess, "get", _simulated_per_process_get),
     (BaseDriver, "begin", _refused_driver),
 ]
-# Modules that keep the originals: those of the interpreter, and those that need both versions.
+# Modules that keep the originals: the interpreter's own, and the two that implement the replacements with them.
 UNTOUCHED: Final = frozenset(
     {
         "_thread",
@@ -343,7 +357,7 @@ class Standard:
 
     def __init__(self) -> None:
         self._globals: list[_ReplacedGlobal] = []
-        self._methods: list[tuple[Any, str, Any]] = []
+        self._methods: list[tuple[Any, str, Any]] = []  # (class, name, original method)
         self._random_state: Any = None
 
     def enter(self, scheduler: ThreadScheduler) -> None:
@@ -356,6 +370,8 @@ class Standard:
         global _active
         if _active is not None:
             raise UsageError("another simulation is running; leave it first, because simulations cannot be nested")
+        # After `from time import sleep`, a module has its own reference to the function, so search the globals of all
+        # modules. Compare by identity, because a global need not be hashable.
         replacements = {id(old): new for old, new in FUNCTIONS if old is not None}
         for module_name, module in list(sys.modules.items()):
             namespace = getattr(module, "__dict__", None)
@@ -375,6 +391,7 @@ class Standard:
         _active = scheduler
 
     def leave(self) -> None:
+        """Restore everything that `enter` has replaced, except for globals that other code has reassigned since."""
         global _active
         _active = None
         random.setstate(self._random_state)

@@ -1,9 +1,16 @@
 """
 Threads for simulated applications. They are real threads, but run one at a time and in virtual time.
 
-A thread runs until it waits. The simulation then continues until an event wakes the thread again. The seed determines
-which of several runnable threads goes first, and after what delay. `stdlib.py` defines which standard library
-functions wait, and `application.py` defines what the threads run.
+If the operating system scheduled an application's threads, a run could not be repeated from its seed. Instead, the
+simulation's *main thread*, which runs the test and the `World`, hands control to one simulated thread at a time. That
+thread runs until it waits or finishes, and the world then continues until an event wakes a thread again. The seed
+determines which of several runnable threads goes first, and after what delay.
+
+A thread's *host* is the simulated process to which it belongs. When the simulation is over, the remaining threads are
+*unwound*: `SimulationOver` is raised in each of them, so that its real thread exits.
+
+`stdlib.py` makes the standard library's sleeps, locks and joins wait here, and `application.py` defines what the
+threads run. In this module, a dict whose values are all None is a set that keeps its order, as repeatable runs require.
 """
 
 from __future__ import annotations
@@ -30,7 +37,7 @@ join_thread = threading.Thread.join
 
 UNWIND_SECONDS: Final = 5.0  # real seconds for a thread to end after its simulation
 UNWINDINGS_MAX: Final = 1000  # exceptions to raise in a thread that catches them all, before it is abandoned
-# The delay of a runnable thread: mostly none, sometimes as on a busy machine.
+# A runnable thread usually runs at once. With these probabilities it is delayed first, as it would be on a busy machine.
 LATE_CHANCE: Final = 0.1
 LATE_MS_MAX: Final = 3
 VERY_LATE_CHANCE: Final = 0.005
@@ -62,13 +69,17 @@ class ThreadHost(Protocol):
     @property
     def is_paused(self) -> bool: ...
 
-    def clock(self) -> int: ...
+    def clock(self) -> int:
+        """Return the reading of the process's monotonic clock, in milliseconds."""
 
-    def wall_clock(self) -> int: ...
+    def wall_clock(self) -> int:
+        """Return the reading of the process's wall clock, in milliseconds since 1970."""
 
-    def world_time(self, clock_ms: int) -> int: ...
+    def world_time(self, clock_ms: int) -> int:
+        """Return the simulation's true time at which the process's monotonic clock reads `clock_ms`."""
 
-    def thread_failed(self, error: BaseException) -> BaseException | None: ...
+    def thread_failed(self, error: BaseException) -> BaseException | None:
+        """Handle a thread's uncaught exception. Return the error that ends the simulation, or None to continue."""
 
 
 class SimulatedThread:
@@ -101,17 +112,18 @@ class SimulatedThread:
         self.name = name
         self.run = run
         self.real = real
-        self.ident = 0
+        self.ident = 0  # the real thread's identifier, once it has started
         self.resume_lock = allocate_lock()
         self.resume_lock.acquire()
-        # Each thread has its own lock, so that a stalled thread that continues later cannot release another thread's.
+        # The threads do not share one `yield_lock`. If they did, a thread that the scheduler has given up on (see
+        # `Stalled`) could release it later, and the scheduler would think that the current thread had yielded.
         self.yield_lock = allocate_lock()
         self.yield_lock.acquire()
         self.serial = 0  # counts its waits, so that the timer of an earlier wait has no effect
         self.is_waiting = False
-        self.was_woken = False
+        self.was_woken = False  # whether `wake` ended its last wait, rather than a timeout
         self.is_finished = False
-        self.joiners: dict[SimulatedThread, None] = {}
+        self.joiners: dict[SimulatedThread, None] = {}  # the threads that wait for this one to finish
         # The queue in which the thread is waiting, so that it can be removed after a timeout.
         self.queue: dict[SimulatedThread, None] | None = None
         self.unwindings = 0  # the number of times that `SimulationOver` has been raised in it
@@ -122,12 +134,12 @@ class ThreadScheduler:
 
     def __init__(self, world: World, *, stall_seconds: float) -> None:
         self.world = world
-        self.stall_seconds = stall_seconds
+        self.stall_seconds = stall_seconds  # how long a thread may run without waiting, in real time
         self.unwind_seconds = UNWIND_SECONDS
-        self.current: SimulatedThread | None = None
-        self.is_over = False
-        self.is_running = False  # whether time passes in the world
-        self.is_raw = False  # whether new locks and threads are real, regardless of the caller
+        self.current: SimulatedThread | None = None  # the thread that has control, or None if the main thread has
+        self.is_over = False  # whether `end` has been called
+        self.is_running = False  # whether the main thread is running the world, rather than the test's own code
+        self.is_raw = False  # while this is set, new locks are real, regardless of the caller
         self.home = get_ident()  # the simulation's main thread, which runs the world and the test
         # The process whose callbacks are currently running on the simulation's main thread.
         self.callback_host: ThreadHost | None = None
@@ -135,8 +147,8 @@ class ThreadScheduler:
         self.parked: dict[SimulatedThread, None] = {}  # runnable threads of paused processes
         self.loops: list[tuple[ThreadHost, Any]] = []  # all event loops of the simulation
         self.random = world.choices.stream("application")
-        self.failure: BaseException | None = None  # an exception of a thread, for the world's thread to raise
-        self._trace = blake2b(digest_size=16)
+        self.failure: BaseException | None = None  # an exception of a thread, for the main thread to raise
+        self._trace = blake2b(digest_size=16)  # see `digest`
         self._counts: dict[str, int] = {}  # the number of threads created so far, by host name
 
     # -- the calling process -------------------------------------------------------------------------------------
@@ -158,7 +170,8 @@ class ThreadScheduler:
         """
         Return True if a lock created by the caller should be a simulated lock.
 
-        This is the case for code in a simulated process, and for the test that controls the simulation.
+        This is the case for code in a simulated process. It is also the case for the test's own code, so that the test
+        can create a lock or an event and pass it to an application.
         """
         if self.is_raw:
             return False
@@ -201,6 +214,7 @@ class ThreadScheduler:
         return thread
 
     def _body(self, thread: SimulatedThread) -> None:
+        """Run on the real thread: wait to be scheduled, call the thread's function, and then give control back."""
         thread.resume_lock.acquire()
         try:
             if not self.is_over:
@@ -225,7 +239,8 @@ class ThreadScheduler:
         """
         Block the calling simulated thread.
 
-        Return True if it was woken by `wake`, or False if the timeout expired.
+        Return True if it was woken by `wake`, or False if the timeout expired. While it waits, the thread is listed in
+        `queue`, such as the waiters of a lock, so that the queue's owner can find it and wake it.
         """
         thread = self.thread()
         assert thread is not None, "only a simulated thread can wait"
@@ -238,10 +253,11 @@ class ThreadScheduler:
         if queue is not None:
             queue[thread] = None
         if timeout_seconds is not None:
-            # Wait at least a millisecond, the unit of virtual time,
-            # so that a loop of zero-length waits cannot freeze time.
+            # Wait at least a millisecond, the unit of virtual time, so that a loop of zero-length waits cannot freeze
+            # time. `round` removes floating-point error, which `ceil` would turn into an extra millisecond.
             timeout_ms = max(1, math.ceil(round(timeout_seconds * 1000, 6)))
             self._set_timeout(thread, thread.host.clock() + timeout_ms)
+        # Give control to the main thread, and block until it hands control back.
         thread.yield_lock.release()
         thread.resume_lock.acquire()
         if self.is_over:
@@ -249,12 +265,14 @@ class ThreadScheduler:
         return thread.was_woken
 
     def _unwind(self, thread: SimulatedThread) -> None:
+        """Raise `SimulationOver` in the calling thread. If it keeps catching that, block it permanently instead."""
         thread.unwindings += 1
         while thread.unwindings > UNWINDINGS_MAX:
-            thread.resume_lock.acquire()  # it catches every exception and tries again: abandon it
+            thread.resume_lock.acquire()  # blocks without yielding control, so `end` reports the thread as stuck
         raise SimulationOver
 
     def _set_timeout(self, thread: SimulatedThread, deadline_ms: int) -> None:
+        """Stop the thread's current wait when the clock of its process reaches `deadline_ms`."""
         serial = thread.serial
 
         def on_timer() -> None:
@@ -286,6 +304,8 @@ class ThreadScheduler:
     # -- running -------------------------------------------------------------------------------------------------
 
     def _make_runnable(self, thread: SimulatedThread) -> None:
+        """Schedule the thread to run, now or after a small random delay."""
+        # One random number decides both whether the thread is late and by how much.
         drawn = self.random.random()
         late_ms = 0
         if drawn < VERY_LATE_CHANCE:
@@ -301,6 +321,7 @@ class ThreadScheduler:
             self._make_runnable(thread)
 
     def _resume(self, thread: SimulatedThread) -> None:
+        """Run a runnable thread until it waits or finishes. The world calls this on the main thread."""
         host = thread.host
         if not host.is_running:
             return  # a crashed process runs no more code, not even a `finally`
@@ -337,7 +358,7 @@ class ThreadScheduler:
         Any `finally` or `except BaseException` blocks in those threads run after the simulation is over.
         """
         self.is_over = True
-        stalled = self.current
+        stalled = self.current  # only set if a thread never gave control back; see `_hand_over`
         stuck = []
         for thread in list(self.threads):
             if thread is stalled:
@@ -395,8 +416,9 @@ class SimulatedLock:
         while self._waiters:
             thread = next(iter(self._waiters))
             del self._waiters[thread]
+            # Waking fails if the waiter's process has stopped. In that case, try the next waiter.
             if self._scheduler.wake(thread):
-                return  # ownership passes directly to that thread
+                return  # ownership passes directly to that thread, so the real lock stays locked
         self._real.release()
 
     def locked(self) -> bool:
@@ -409,5 +431,6 @@ class SimulatedLock:
         self.release()
 
     def _at_fork_reinit(self) -> None:
+        """Reset the lock in a forked child. The standard library expects every lock to have this method."""
         self._real = allocate_lock()
         self._waiters.clear()

@@ -1,10 +1,16 @@
 """
 Unencrypted connections, which run the production channel code without the cost of its cipher.
 
+Simulated processes use `PlainLinks` in place of `Links`, the class that manages a node's connections, unless the world
+was created with `is_sealed=True`.
+
 Handshakes, sessions, key ids, counters and replay windows all use the production code. Only the cipher is replaced: the
 plaintext stays readable, and the authentication tag is a checksum of the message and its additional data (session,
 sender, receiver, direction and message number). This detects corruption, replays, and frames from other sessions or
 clusters. It does not protect against forgery, which is not simulated.
+
+Each end of a connection has a *sealer* for outgoing frames and an *opener* for incoming ones. The classes here replace
+the cipher of both, as soon as the handshake has created them.
 """
 
 from __future__ import annotations
@@ -20,7 +26,7 @@ from coordlib.wire.cose import TAG_SIZE
 
 __all__ = ["CLUSTER", "PlainLinks"]
 
-CLUSTER: Final = "simulated"
+CLUSTER: Final = "simulated"  # the name of every simulated cluster
 
 
 class _Checksum:
@@ -40,6 +46,8 @@ _CHECKSUM: Final[Any] = _Checksum()
 
 
 class _PlainInitiator(Initiator):
+    """The end that opens a connection. It gets its ciphers when the other end's welcome message arrives."""
+
     def _receive_welcome(self, frame: bytes) -> Channel:
         channel = super()._receive_welcome(frame)
         channel.sealer.cipher = _CHECKSUM
@@ -48,6 +56,8 @@ class _PlainInitiator(Initiator):
 
 
 class _PlainResponder(Responder):
+    """The end that accepts a connection. It gets its ciphers when it accepts the other end's hello message."""
+
     def receive(self, route: bytes, frame: bytes) -> HelloAccepted | Opened | RejectFrame:
         result = super().receive(route, frame)
         if isinstance(result, HelloAccepted):

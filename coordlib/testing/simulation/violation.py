@@ -12,4 +12,4 @@ class Violation(AssertionError):
         super().__init__(f"{check}: {message}")
         self.check = check
         self.message = message
-        self.at_ms = 0  # in the world's time
+        self.at_ms = 0  # the simulated time of the violation, which the code that catches it may fill in

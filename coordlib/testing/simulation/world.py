@@ -1,9 +1,14 @@
 """
 The simulated world, which runs whole clusters in one thread on a virtual network, disk and clock.
 
-Everything above the sockets is production code: kernels, links, the message codec, storage, API operations, and the
-order of I/O in a driver (`BaseDriver._turn`, `MemberDriver._carry_out`). A single seed determines everything that
-the caller does not control. `faults` injects faults, and an observer may check invariants.
+A test creates a `World`, starts members and clients in it, and lets simulated time pass with `run`. The base class,
+`Network`, provides the time, the connections and the disks. This module adds starting and finding the processes. Each
+member has a simulated machine of its own, its *host*, on which one client may also run as the host's *application*.
+
+Everything above the sockets is production code: the logic of members and clients, the message codec, storage, API
+operations, and the order of I/O in a node's main loop (`BaseDriver._turn`, `MemberDriver._carry_out`). A single seed
+determines everything that the caller does not control. The package `faults` injects faults. A test may also set
+`World.observer` to an object that is notified of each step of the processes, and checks invariants.
 
 Each process has its own clock, with its own starting value and rate. By default, ciphers are replaced by checksums
 (`unencrypted.py`).
@@ -34,7 +39,7 @@ class World(Network):
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.on_end = None
+        self.on_end = None  # otherwise a fault injector would schedule a restart for each process that ends below
         for process in self.processes.values():
             process.end()
 
@@ -47,14 +52,15 @@ class World(Network):
         Start or restart a member, using its existing disk.
 
         Args:
-            is_damaged: True if a fault has lost or changed durable data, so that observers should relax their disk
+            bootstrap: Whether the member is asked to bootstrap a new cluster.
+            is_damaged: True if a fault has lost or changed durable data, so that the observer should relax its disk
                 checks.
-            is_impostor: True if the disk is empty or belongs to another member. Observers then check that the process
-                has no effect.
+            is_impostor: True if a fault has wiped the disk, or swapped it with another member's. The observer then
+                checks that the process has no effect.
 
         Raises:
-            CoordError: The production code failed to start. The disk has been released.
-            CrashNow: A planned crash occurred during startup.
+            CoordError: The production code failed to start. The disk's locks and open files have been released.
+            CrashNow: A fault cut the power during startup. The disk may have lost its unsynced data.
         """
         if self.etcd is not None:
             self.processes[name] = self.etcd.start_member(self, name)
@@ -76,7 +82,11 @@ class World(Network):
     def try_start_member(
         self, name: str, *, is_damaged: bool = False, is_impostor: bool = False
     ) -> MemberProcess | None:
-        """Start a member, or return None if it crashes or fails. A failure is recorded in `stopped` or `fatal`."""
+        """
+        Start a member, or return None if it crashes or fails during startup.
+
+        The error of a failure is recorded in `stopped` if a fault was expected to cause it, and otherwise in `fatal`.
+        """
         try:
             return self.start_member(name, is_damaged=is_damaged, is_impostor=is_impostor)
         except CrashNow:
@@ -90,6 +100,7 @@ class World(Network):
             self.start_member(name)
 
     def start_client(self, name: str, endpoints: Sequence[str] = ()) -> ClientProcess:
+        """Start a client on a host of its own. By default, it is given the endpoints of only the first two members."""
         process = ClientProcess(self, name, endpoints or list(self.members.values())[:2], self.group)
         self.processes[name] = process
         return process

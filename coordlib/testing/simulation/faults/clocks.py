@@ -1,4 +1,11 @@
-"""Clocks that jump or drift."""
+"""
+Faults that make the clocks of a simulated process jump or drift.
+
+Each process has a wall clock and a monotonic clock. Their rates are in parts per thousand, so 1000 is exact.
+
+A clock fault tests nothing if the cluster never notices it. `step_wall` and `drift` therefore check a few times
+afterwards whether the change has had an effect, and if so, record that for the tests' coverage (`FaultTimeline.hit`).
+"""
 
 from __future__ import annotations
 
@@ -14,8 +21,8 @@ from coordlib.testing.simulation.world import World
 __all__ = ["ClockFaults"]
 
 YEAR_MS: Final = 365 * 86_400_000
-CHECK_MS: Final = 1500
-CHECKS_MAX: Final = 4
+CHECK_MS: Final = 1500  # the interval between the checks of whether a fault has had an effect
+CHECKS_MAX: Final = 4  # how many times such a check is repeated
 WALL_STEP_MS_MIN: Final = 10_000
 """The smallest wall clock jump that can be distinguished from message delay."""
 
@@ -29,6 +36,7 @@ class ClockFaults:
         self._restarter = restarter
 
     def step_wall(self, fault: Fault, chance: RandomStream) -> bool:
+        """Move a wall clock forwards or backwards, by between a millisecond and a year."""
         process = self._restarter.some_process(chance)
         if process is None:
             return False
@@ -41,7 +49,10 @@ class ClockFaults:
     def _check_wall_clock(self, process: Process, checks_left: int) -> None:
         """Count `step_wall_told` as covered once the leader detects the jump in this process's wall clock."""
         leader = self._world.leader
+        # `service.term` is 0 unless the member is serving as the leader.
         if leader is not None and leader.service.term and process.is_up:
+            # The leader records each voter's wall clock as an offset from its own monotonic clock. If the recorded
+            # offset is close to the actual one, the leader has received a reading from after the jump.
             measured = leader.service.log_clock._walls.get(process.name)
             shown = process.wall_clock() - leader.clock()
             if measured is not None and abs(measured - shown) < WALL_STEP_MS_MIN // 2:
@@ -51,6 +62,7 @@ class ClockFaults:
             self._timeline.later(CHECK_MS, self._check_wall_clock, process, checks_left - 1)
 
     def drift_wall(self, fault: Fault, chance: RandomStream) -> bool:
+        """Make a wall clock run fast or slow by 0.1, 1 or 10 percent, for the duration of the fault."""
         process = self._restarter.some_process(chance)
         if process is None:
             return False
@@ -59,6 +71,7 @@ class ClockFaults:
         return True
 
     def drift(self, fault: Fault, chance: RandomStream) -> bool:
+        """Give a monotonic clock a new rate, within the error that the world's `ClockProfile` allows."""
         process = self._restarter.some_process(chance)
         error = self._world.clock.rate_error_permille_max
         if process is None or not error:
@@ -68,7 +81,12 @@ class ClockFaults:
         return True
 
     def _check_drift(self, process: Process, since_ms: int, shown_ms: int, checks_left: int) -> None:
-        """Count `drift_felt` as covered once the process's clock has measurably drifted from simulated time."""
+        """
+        Count `drift_felt` as covered once the process has read a clock that has measurably drifted from simulated time.
+
+        The rate was changed at the simulated time `since_ms`, when the process's clock read `shown_ms`. These are
+        compared with the same two times at the start of the latest iteration of the process's main loop.
+        """
         passed = process.turned_at_ms - since_ms
         measured = process.turn_clock_ms - shown_ms
         if passed > 0 and abs(measured - passed) > 1:  # allow for rounding to whole milliseconds

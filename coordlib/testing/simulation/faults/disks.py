@@ -1,4 +1,15 @@
-"""Disks that fail, slow down, fill up, corrupt their data or are replaced."""
+"""
+Faults that make the disks of simulated members fail, slow down, fill up, corrupt their data or get replaced.
+
+Many of these faults make a member stop with an error, and rightly so. Such a fault declares the error in advance with
+`World.expect`, because any other error fails the run. It also records what it has done in the `Restarter`, which later
+repairs the disk and starts the member again.
+
+A cluster cannot survive every loss of data, so the faults that destroy data have preconditions. `_may_damage` keeps a
+majority of the disks intact. `_has_no_unique_data` is for losses that the member itself may not notice.
+
+`kinds.FAULT_KINDS` describes each kind of fault.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +35,13 @@ ATTEMPT_MS: Final = 25
 
 
 class DiskFaults:
-    """The faults of disks. Each public method applies one kind, as described in `FaultInjector.apply`."""
+    """
+    The faults of disks.
+
+    Each public method applies the kind of fault with its name, and returns True if the fault has taken effect. A fault
+    that takes effect only later returns False, and is counted at that time. See `FaultInjector.apply` for the
+    arguments.
+    """
 
     def __init__(self, world: World, timeline: FaultTimeline, restarter: Restarter) -> None:
         self._world = world
@@ -32,6 +49,7 @@ class DiskFaults:
         self._restarter = restarter
 
     def _expect_failure(self, fault: Fault, member: MemberProcess, *more: type[StartError]) -> None:
+        """Declare that `fault` will stop the member with `StorageFailed`, or with one of the errors in `more`."""
         self._restarter.pending_faults[member.name] = fault.kind
         self._restarter.downtime_ms[member.name] = fault.duration_ms
         self._world.expect(member.name, StorageFailed, *more)
@@ -39,6 +57,7 @@ class DiskFaults:
     def _fail_operation(
         self, fault: Fault, chance: RandomStream, operation: str, target: MemberProcess | None = None
     ) -> bool:
+        """Make one of a member's next few calls of the file system `operation`, such as "pwrite", fail."""
         member = target or self._restarter.some_member(chance)
         if member is not None and member.name not in self._restarter.damaged_disks:
             self._expect_failure(fault, member)
@@ -54,6 +73,7 @@ class DiskFaults:
         return self._fail_operation(fault, chance, "pwrite")
 
     def read_fails(self, fault: Fault, chance: RandomStream) -> bool:
+        """Stop a member, and make one of the first reads of its next start fail."""
         skip = chance.randint(0, 4)
 
         def prepare(disk: SimulatedFileSystem) -> None:
@@ -69,7 +89,7 @@ class DiskFaults:
         if member is None or member.name in self._restarter.damaged_disks:
             return False
         disk = member.fs
-        disk.capacity = disk.used() + chance.choice((0, 0, 0, 500, 5000))
+        disk.capacity = disk.used() + chance.choice((0, 0, 0, 500, 5000))  # usually, not a single byte is left
         self._expect_failure(fault, member, StartError)
         self._timeline.later(fault.duration_ms, self._free_space, disk)
         return False  # counted when it stops the member
@@ -82,7 +102,7 @@ class DiskFaults:
         member = self._restarter.some_member(chance)
         if member is None:
             return False
-        member.write_slow_ms = round(1000**fault.strength)
+        member.write_slow_ms = round(1000**fault.strength)  # from 1 to 1000 ms
         self._timeline.later(fault.duration_ms, member.end_slowness)
         return True
 
@@ -97,6 +117,7 @@ class DiskFaults:
         """Damage one of the files in `paths`, at a random place and in a random way."""
         path = chance.choice(paths)
         content = bytearray(disk.content(path))
+        # A file may be padded with zeros. Aim at the part that holds data.
         used = len(content.rstrip(b"\0")) or len(content)
         place = chance.randrange(used)
         damage = chance.choice(("flipped bit", "unwritten sector", "misdirected write", "truncation"))
@@ -113,12 +134,19 @@ class DiskFaults:
         disk.damage(path, bytes(content))
 
     def bit_rot(self, fault: Fault, chance: RandomStream) -> bool:
+        """Kill a member and damage one of the files that it reads when it starts again."""
         member = self._restarter.some_member(chance)
         if member is not None:
             self._attempt_rot(fault, chance, member, COPY_ATTEMPTS)
         return False  # counted when the damage is done
 
     def _attempt_rot(self, fault: Fault, chance: RandomStream, member: MemberProcess, attempts: int) -> None:
+        """
+        Carry out `bit_rot` if that is safe now, and otherwise try again shortly.
+
+        The damage may look like an incomplete write, which the member silently discards. It must therefore have no data
+        that the other members lack.
+        """
         if not member.is_up or not self._may_damage(member.name):
             return
         if member.is_paused or not self._has_no_unique_data(member):
@@ -131,11 +159,12 @@ class DiskFaults:
         self._restarter.downtime_ms[name] = fault.duration_ms
         self._restarter.damaged_disks[name] = fault.kind
         member.kill()
-        # Not all events are read on startup, so damage to them is left to `latent_rot`.
+        # A member does not read all of its streams' event files on startup, so damage to them is left to `latent_rot`.
         paths = [path for path in disk.paths() if not path.endswith(("/lock", ".events")) and disk.content(path)]
         self._damage(fault, chance, disk, paths)
 
     def latent_rot(self, fault: Fault, chance: RandomStream) -> bool:
+        """Damage a finished file of a running member, which notices only when it next reads that file."""
         member = self._restarter.some_member(chance)
         if member is None or not self._may_damage(member.name):
             return False
@@ -143,7 +172,7 @@ class DiskFaults:
         segments = [path for path in disk.paths() if path.endswith(".log")]
         snapshots = [path for path in disk.paths() if path.endswith(".snap") and disk.content(path)]
         events = [path for path in disk.paths() if path.endswith(".events")]
-        # Skip the last segment, which is empty, and the segment and event file that are being written.
+        # The last log segment is still empty, and the one before it is being written, as is the last event file.
         paths = snapshots + segments[:-2] + events[:-1]
         if not paths:
             return False
@@ -151,7 +180,8 @@ class DiskFaults:
         self._restarter.downtime_ms[member.name] = fault.duration_ms
         self._world.expect(member.name, StorageCorrupt)
         self._damage(fault, chance, disk, paths)
-        if fault.strength < 0.5:  # before the damaged file is replaced or removed
+        # The member might replace or remove the file without ever reading it. Half of the time, force a restart.
+        if fault.strength < 0.5:
             self._timeline.later(fault.duration_ms, self._kill_rotten, member)
         return True
 
@@ -160,11 +190,13 @@ class DiskFaults:
             member.kill()
 
     def wipe(self, fault: Fault, chance: RandomStream) -> bool:
+        """Restart a member with an empty disk, which the cluster must reject. Its own disk is returned later."""
         world = self._world
         member = self._restarter.some_member(chance)
         if member is None or not self._may_damage(member.name):
             return False
         name = member.name
+        # The other members recognise a wiped disk only if they have recorded the id of this member's original disk.
         if not all(p.name == name or p.kernel.membership.disks.get(name) for p in world.up_members):
             return False  # the cluster formed without it, and accepts any disk
         self._take_disk(member, SimulatedFileSystem())
@@ -192,6 +224,7 @@ class DiskFaults:
             self._restarter.restart(name)
 
     def swap(self, fault: Fault, chance: RandomStream) -> bool:
+        """Exchange the disks of two members, both of which must then refuse to start. The disks are returned later."""
         world = self._world
         unsuitable = {*self._restarter.own_disks, *self._restarter.damaged_disks}
         members = [member for member in world.up_members if member.name not in unsuitable and not member.is_paused]
@@ -208,14 +241,16 @@ class DiskFaults:
         return True
 
     def old_copy(self, fault: Fault, chance: RandomStream) -> bool:
+        """Copy a member's disk now, and restart the member from that outdated copy after the fault's duration."""
         member = self._restarter.some_member(chance)
         if member is not None and member.name not in self._restarter.damaged_disks:
             copy = member.fs.clone()
-            copy.capacity = None
+            copy.capacity = None  # the copy must not inherit a `disk_full` fault
             self._timeline.later(fault.duration_ms, self._attempt_copy, fault, member, copy, COPY_ATTEMPTS)
         return False  # counted when the disk is replaced
 
     def _attempt_copy(self, fault: Fault, member: MemberProcess, copy: SimulatedFileSystem, attempts: int) -> None:
+        """Replace the member's disk with `copy` if no data would be lost to the cluster, or else try again shortly."""
         name = member.name
         if not member.is_up or name in self._restarter.damaged_disks or name in self._restarter.own_disks:
             return
@@ -231,6 +266,7 @@ class DiskFaults:
 
     @property
     def _damaged_max(self) -> int:
+        """The largest number of disks that is still a minority."""
         return (len(self._world.members) - 1) // 2
 
     def _may_damage(self, name: str) -> bool:
@@ -244,16 +280,19 @@ class DiskFaults:
         """
         Return True if every other member has all the data that this member's disk could lose.
 
-        In that case every majority has the data too. The member's vote can also be lost safely: all the others have
-        reached a term in which it has entries from the leader, so there can be no further election in that term or
-        earlier.
+        The disk holds log entries and a vote. If all the others have the member's last entry, they have all earlier
+        entries too, so every majority has them.
+
+        A member that forgets its vote could vote twice in one term. That is harmless if the election is over. The
+        member's last entry must therefore be from its current term, which proves that the term has a leader. All the
+        others must have reached that term, and none may be a candidate that is still asking for votes.
         """
         raft = member.raft
         if raft is None or raft.log.last_term != raft.term:
             return False
         others = [p for p in self._world.up_members if p is not member]
         if len(others) + 1 < len(self._world.members):
-            return False
+            return False  # a member is down, so its log cannot be checked
         for other in others:
             other_raft = other.raft
             if other_raft is None or other_raft.term < raft.term or other_raft.role == Role.CANDIDATE:

@@ -1,4 +1,10 @@
-"""The injector, which applies each planned fault when it is due."""
+"""
+The injector, which applies each planned fault to a simulated world when it is due.
+
+A simulation creates a `FaultInjector` with its list of faults, calls `schedule`, and lets time pass. It calls `heal`
+when the cluster should get a chance to recover. The faults themselves are implemented by four classes, for the network,
+processes, clocks and disks. Each has one method for each kind of fault, which the injector finds by its name.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +24,7 @@ from coordlib.testing.simulation.world import World
 
 __all__ = ["FaultInjector"]
 
+# How many times, and at what interval, a fault that is aimed at the leader is tried again if it has no effect.
 LEADER_ATTEMPTS: Final = 40
 LEADER_ATTEMPT_MS: Final = 100
 
@@ -29,6 +36,7 @@ class FaultInjector:
     Args:
         on_restart: Called with each process that replaces a stopped one.
         on_end: Called with each process that stops.
+        marks: Counts the noteworthy situations that the faults cause, so that a test can check its coverage.
         hits_unformed: Whether faults may also affect members that have not yet formed a cluster.
 
     Attributes:
@@ -58,7 +66,7 @@ class FaultInjector:
 
     @property
     def gone(self) -> frozenset[str]:
-        """The members that are permanently down or cut off."""
+        """The members that the last `heal` has left crashed or cut off. See its argument `keep_dead`."""
         return self._restarter.gone
 
     def schedule(self) -> None:
@@ -68,11 +76,15 @@ class FaultInjector:
 
     def apply(self, fault: Fault, target: MemberProcess | None = None) -> bool:
         """
-        Apply a fault now, and return True if it took effect. `target` may be given only for `MINORITY_KINDS`.
+        Apply a fault now, and return True if it took effect.
 
         The work is done by the method that is named after the fault's kind. It receives the fault, a random stream
-        seeded with its `pick`, and the target if there is one. A fault that takes effect only later returns False, and
-        is counted in `applied` at that time.
+        seeded with the fault's `pick`, and the target if there is one. A fault that takes effect only later returns
+        False, and is counted in `applied` at that time.
+
+        Args:
+            target: The member to hit. It may be given only for `MINORITY_KINDS`. A kind that ends in "_leader" hits
+                the current leader, and any other kind chooses its own target by default.
         """
         chance = RandomStream(fault.pick, fault.kind)
         begin = self._method_for(fault.kind)
@@ -94,6 +106,7 @@ class FaultInjector:
         raise ValueError(f"unknown kind of fault: {kind!r}")
 
     def _begin(self, fault: Fault, attempts: int = LEADER_ATTEMPTS) -> None:
+        """Apply a scheduled fault, and count it if it took effect."""
         if self.apply(fault):
             self.applied[fault.kind] += 1
         elif fault.kind in LEADER_KINDS and attempts:

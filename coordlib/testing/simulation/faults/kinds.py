@@ -1,4 +1,11 @@
-"""The kinds of fault, and the random selection of faults for a plan. `injector` applies them."""
+"""
+The kinds of fault that a simulation can inject, and the random selection of the faults for one run.
+
+`FAULT_KINDS` describes every kind. The other `..._KINDS` constants group them for particular uses. `draw_faults`
+returns a run's schedule of faults, which `injector` then applies.
+
+A *host* is a simulated machine. It runs a member, an *application* (a client process), or one of each.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +30,21 @@ __all__ = [
     "draw_faults",
 ]
 
-FAULT_INTERVAL_MS_MAX: Final = 4000
-LEADER_FAULT_INTERVAL_MS: Final = 12_000
+FAULT_INTERVAL_MS_MAX: Final = 4000  # the longest average interval between the faults of a schedule
+LEADER_FAULT_INTERVAL_MS: Final = 12_000  # the usual interval between the extra faults that hit the leader
 
 
 class Fault(NamedTuple):
-    """A planned fault. `pick` seeds the choice of its target and details, and `strength` is in the range [0, 1)."""
+    """
+    A planned fault.
+
+    Attributes:
+        at_ms: The simulated time at which it begins.
+        kind: A key of `FAULT_KINDS` or `ETCD_KINDS`.
+        pick: The seed for the random choice of its target and details.
+        duration_ms: How long it lasts, or how long the process that it stops stays down. 0 if it is instantaneous.
+        strength: A number from 0 to 1, from which some kinds derive their severity or choose a variant.
+    """
 
     at_ms: int
     kind: str
@@ -38,12 +54,14 @@ class Fault(NamedTuple):
 
 
 class Marks(Protocol):
-    """A counter of the noteworthy situations that a simulation has reached."""
+    """A counter of the noteworthy situations that a simulation has reached. `hit` counts one of them by its name."""
 
     def hit(self, name: str) -> None: ...
 
 
 class _Kind(NamedTuple):
+    """The description of a kind of fault, the range of its duration, and the smallest cluster that it applies to."""
+
     does: str  # a description of the effect
     duration_ms_min: int
     duration_ms_max: int  # durations are log-uniform, so short faults are as common as long ones
@@ -105,7 +123,7 @@ FAULT_KINDS: Final[dict[FaultKind, _Kind]] = {
     ),
     "reset": _Kind("one connection is lost", 0, 0),
     "reset_all": _Kind("a process loses all its connections", 0, 0),
-    # processes; the duration is their downtime
+    # processes; if the process stops, the duration is its downtime
     "crash_leader": _Kind("the leader's machine loses power", 50, 6000),
     "kill_leader": _Kind("the leader is killed, but not its application", 50, 6000),
     "crash": _Kind("a member's machine loses power", 50, 8000),
@@ -207,9 +225,14 @@ MINORITY_KINDS: Final = (
     "cut_link",
     "silent_link",
 )
-"""Faults that affect a single member, host or link. Applications must keep working through them: see `minority.py`."""
+"""
+Faults that affect a single member, host or link, and can be aimed at a given member.
+
+Applications must keep working through them, which tests/simulation/campaign/minority.py checks.
+"""
 
 LEADER_KINDS: Final = tuple(kind for kind in FAULT_KINDS if kind.endswith("_leader"))
+"""Faults that hit whichever member is the leader when they begin."""
 
 
 def draw_faults(
@@ -231,6 +254,7 @@ def draw_faults(
         allowed = [kind for kind in allowed if kind in kinds]
     if not allowed or to_ms <= from_ms:
         return ()
+    # Choose the kinds for this schedule, and give each a random weight.
     share = stream.uniform(0.15, 0.6)
     chosen = [kind for kind in allowed if stream.random() < share]
     if not chosen:
@@ -239,10 +263,14 @@ def draw_faults(
     for kind in chosen:
         weight = stream.choice((1, 1, 2, 4))
         lottery += [kind] * weight
+
+    # Draw faults of those kinds at random times.
     span = to_ms - from_ms
     count_min = math.ceil(span / FAULT_INTERVAL_MS_MAX)
     count = round(count_min * stream.uniform(1, 3))
     drawn = [draw_fault(stream, stream.choice(lottery), stream.randint(from_ms, to_ms)) for _ in range(count)]
+
+    # Add at least three faults that hit the leader.
     leader_kinds = [kind for kind in LEADER_KINDS if kind in allowed]
     if leader_kinds:
         # Spread them evenly, because two simultaneous faults of one leader cause only one election.
@@ -262,5 +290,5 @@ def draw_fault(stream: RandomStream, kind: str, at_ms: int) -> Fault:
     pick = stream.randrange(1 << 30)
     draw = stream.random()
     strength = stream.random()
-    duration = round(low * (high / low) ** draw) if low else 0
+    duration = round(low * (high / low) ** draw) if low else 0  # log-uniform between `low` and `high`
     return Fault(at_ms, kind, pick, duration, round(strength, 4))

@@ -1,4 +1,16 @@
-"""Partitions, delayed messages and reset connections."""
+"""
+Faults of the simulated network: partitions, delayed messages and reset connections.
+
+Traffic is blocked by *pair*. A pair is (sender, receiver), so it covers one direction. A member's name in a pair stands
+for its whole machine (its *host*), including the application that runs there. There are two ways to block a pair:
+
+* A *cut* blocks traffic, and the connections time out after `KEEPALIVE_MS`, losing their messages. `mend_all` ends it.
+* A *hold* only delays messages, and the connections stay open. `release_all` ends it, and the delayed messages then
+  arrive together, in a *burst*.
+
+A *mark* is the name of a situation that a fault is meant to cause, such as a burst. Tests count the marks to check
+their coverage. `kinds.FAULT_KINDS` describes each kind of fault.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +41,8 @@ def _both_ways(group: Sequence[str], other_group: Sequence[str]) -> list[Pair]:
 
 
 class _MutedLeader(NamedTuple):
+    """A leader whose outgoing `pairs` were cut at the time `since_ms` by a `mute_leaders` fault."""
+
     since_ms: int
     term: int
     pairs: list[Pair]
@@ -44,12 +58,18 @@ class _ReturningLeader:
         self.held = [(member, name) for member in late]  # the pairs whose messages are delayed
         self.cut: list[Pair] = []  # the pairs that are blocked until another member leads
         self.is_cut_again = False  # whether to cut it off again once it is re-elected
-        self.delay_ms = 0  # how long the next leader leads before the late replies arrive
-        self.terms: list[int] = []  # the terms in which it was the leader
+        self.delay_ms = 0  # after a second cut, how long its successor leads before the late replies arrive
+        self.terms: list[int] = []  # its first term as leader, and also its second once it has been cut off again
 
 
 class NetworkFaults:
-    """The faults of the network. Each public method applies one kind, as described in `FaultInjector.apply`."""
+    """
+    The faults of the network.
+
+    Each public method applies the kind of fault with its name, and returns True if the fault has taken effect. See
+    `FaultInjector.apply` for the arguments. `isolate`, `mute`, `deafen` and `hold` implement the kinds whose names have
+    the suffix "_leader", for which the injector passes the leader as `target`.
+    """
 
     def __init__(self, world: World, timeline: FaultTimeline, restarter: Restarter) -> None:
         self._world = world
@@ -88,6 +108,7 @@ class NetworkFaults:
         return False  # counted when a second leader is muted
 
     def _mute_next_leader(self, fault: Fault, until_ms: int, muted: list[_MutedLeader]) -> None:
+        """If there is a new leader, mute it and unmute its predecessor. Repeat this until `until_ms`."""
         world = self._world
         previous = muted[-1] if muted else None
         if world.now >= until_ms:
@@ -101,12 +122,13 @@ class NetworkFaults:
             pairs = [(leader.name, name) for name in world.members if name != leader.name]
             world.cut_all(pairs)
             if previous is not None:
-                # Wait until its connections are closed and its sent messages are lost.
+                # Unmute the previous leader only after its connections have timed out. Otherwise the messages that it
+                # sent while it was muted would be delivered instead of lost.
                 self._timeline.at(previous.since_ms + KEEPALIVE_MS + 1, world.mend_all, previous.pairs)
-            if len(muted) == 1:
+            if len(muted) == 1:  # this is the second leader, so the fault has now taken effect
                 self._timeline.applied[fault.kind] += 1
             muted.append(_MutedLeader(world.now, leader.raft.term, pairs))
-        # Check every millisecond, because the other members learn of a new leader immediately.
+        # Check every millisecond, because a new leader starts to send its entries to the other members immediately.
         self._timeline.later(1, self._mute_next_leader, fault, until_ms, muted)
 
     def deafen(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
@@ -134,6 +156,7 @@ class NetworkFaults:
         return self._cut(fault, [self._some_pair(chance)])
 
     def halves(self, fault: Fault, chance: RandomStream) -> bool:
+        """Split all hosts, including those that run only a client, into two sides with at least one member each."""
         names = list(self._world.members)
         side = set(chance.sample(names, chance.randint(1, len(names) - 1)))
         others = [client.host for client in self._world.up_clients if client.host not in names]
@@ -144,21 +167,22 @@ class NetworkFaults:
     def ring(self, fault: Fault, chance: RandomStream) -> bool:
         names = chance.sample(list(self._world.members), len(self._world.members))
         count = len(names)
-        # Each member reaches a majority through its neighbours on both sides. With three members, this is a line.
+        # Arrange the members in a circle. Each stays connected to `reach` neighbours on either side, which is just
+        # enough for a majority.
         reach = max(1, (count // 2 + 1) // 2)
         pairs = []
         for i, j in permutations(range(count), 2):
             distance = min((i - j) % count, (j - i) % count)
             if distance > reach:
                 pairs.append((names[i], names[j]))
-        if not pairs:
+        if not pairs:  # with three members, all are neighbours, so cut one connection to leave a line
             one, other = names[:2]
             pairs = [(one, other), (other, one)]
         return self._cut(fault, pairs)
 
     def bridge(self, fault: Fault, chance: RandomStream) -> bool:
         names = chance.sample(list(self._world.members), len(self._world.members))
-        middle = len(names) // 2
+        middle = len(names) // 2  # this member is in neither group, so it stays connected to both
         left = names[:middle]
         right = names[middle + 1 :]
         return self._cut(fault, _both_ways(left, right))
@@ -192,6 +216,7 @@ class NetworkFaults:
         return True
 
     def _hold_pairs(self, fault: Fault, pairs: list[Pair]) -> bool:
+        """Delay the messages of `pairs` for the duration of the fault."""
         world = self._world
         world.hold_all(pairs)
         mark = f"{fault.kind}_burst"
@@ -202,9 +227,9 @@ class NetworkFaults:
         self, unblock: Callable[[Sequence[Pair]], None], pairs: Sequence[Pair], mark: str, frames_min: int
     ) -> None:
         """
-        Unblock `pairs` with `unblock`.
+        End a cut or a hold by calling `unblock(pairs)`.
 
-        Increment the counter `mark` if at least `frames_min` delayed frames arrive.
+        If that delivers at least `frames_min` delayed frames, count the situation `mark`, unless `mark` is empty.
         """
         before = self._frames_held(pairs)
         unblock(pairs)
@@ -212,6 +237,7 @@ class NetworkFaults:
             self._timeline.hit(mark)
 
     def _frames_held(self, pairs: Sequence[Pair]) -> int:
+        """Return the number of frames of `pairs` that are waiting, in either direction of any connection (wire)."""
         return sum(
             len(wire.held[direction])
             for wire in self._world.held
@@ -241,15 +267,21 @@ class NetworkFaults:
         """
         Move the leadership from member A to B and back to A, and only then deliver replies from A's first term.
 
-        In one variant, A and one of the late members are cut off until B leads, so that B overwrites the entries they
-        agreed on. In another, A is cut off again once re-elected, and the late replies arrive after another member has
-        taken over.
+        A must not mistake these old replies for replies in its new term. The members whose replies are delayed are
+        called *late*. The fault's strength chooses among three variants:
+
+        * Below 0.3, if there are at least five members: A and one late member are also cut off from the others until
+          B leads, so that B overwrites the entries that the two have agreed on.
+        * From 0.6: A is cut off again once it is re-elected, and the late replies arrive after another member has taken
+          over.
+        * Otherwise: the replies arrive as soon as A is re-elected.
         """
         raft = target.raft
         others = [name for name in self._world.members if name != target.name]
         if raft is None or len(others) < 2:
             return False
         is_replaced = fault.strength < 0.3 and len(others) >= 4
+        # In each case, the members that are not late still form a majority.
         late_count = 1 if is_replaced else len(others) // 2
         late = chance.sample(others, late_count)
         state = _ReturningLeader(target.name, late, until_ms=self._world.now + fault.duration_ms)
@@ -269,6 +301,8 @@ class NetworkFaults:
         world = self._world
         leader = self._world.leader
         raft = leader.raft if leader is not None else None
+
+        # React if a leader has been elected since the last term that was recorded for the original leader.
         if leader is not None and raft is not None and raft.term > state.terms[-1]:
             if len(state.terms) > 1:  # it was re-elected and cut off again, and another member has now taken over
                 self._timeline.later(state.delay_ms, self._release_late, state, "return_leader_burst")
@@ -280,9 +314,12 @@ class NetworkFaults:
             elif leader.name == state.name:
                 self._release_late(state, "return_leader_burst")
                 return
+
         if world.now >= state.until_ms:
             self._release_late(state)
             return
+
+        # Move the leadership away from the original leader, or back to it. During a cut, an election does that instead.
         if leader is not None and raft is not None and not state.cut:
             successors = [name for name in world.members if name not in (leader.name, *state.late)]
             successor = successors[0] if leader.name == state.name else state.name
@@ -291,6 +328,9 @@ class NetworkFaults:
         self._timeline.later(RETURN_STEP_MS, self._lead_again, state)
 
     def _release_late(self, state: _ReturningLeader, mark: str = "") -> None:
+        """
+        Finish a `return_leader` fault: deliver the delayed replies, and end any cut. An empty `mark` counts nothing.
+        """
         self._end_block(self._world.release_all, state.held, mark, frames_min=1)
         self._world.mend_all(state.cut)
 

@@ -1,4 +1,12 @@
-"""Members and clients that crash, leave, pause or slow down."""
+"""
+Faults that make simulated members and clients crash, leave, pause or slow down.
+
+A *crash* is a power failure of the member's machine (its *host*): unsynced data may be lost, and the application on
+that host stops too. A *kill* stops only the one process, as `kill -9` does. To *leave* is to shut down cleanly.
+
+No fault restarts a process itself. It sets `Restarter.downtime_ms` before it stops the process, and the restarter then
+starts the process again after that time. `kinds.FAULT_KINDS` describes each kind of fault.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +23,12 @@ __all__ = ["ProcessFaults"]
 
 
 class ProcessFaults:
-    """The faults of processes. Each public method applies one kind, as described in `FaultInjector.apply`."""
+    """
+    The faults of processes.
+
+    Each public method applies the kind of fault with its name, and returns True if the fault has taken effect. See
+    `FaultInjector.apply` for the arguments.
+    """
 
     def __init__(self, world: World, timeline: FaultTimeline, restarter: Restarter) -> None:
         self._world = world
@@ -39,6 +52,7 @@ class ProcessFaults:
         return True
 
     def crash_within(self, fault: Fault, chance: RandomStream) -> bool:
+        """Arrange for a member to crash in the middle of its work, just before some future disk operation or send."""
         member = self._restarter.some_member(chance)
         if member is not None:
             self._restarter.downtime_ms[member.name] = fault.duration_ms
@@ -47,6 +61,7 @@ class ProcessFaults:
         return False  # counted when the crash occurs
 
     def crash_at_start(self, fault: Fault, chance: RandomStream) -> bool:
+        """Stop a member, and arrange for it to crash during one of the first disk operations of its next start."""
         operations = chance.randint(0, 8)
 
         def prepare(disk: SimulatedFileSystem) -> None:
@@ -75,7 +90,7 @@ class ProcessFaults:
         member = self._restarter.some_member(chance)
         if member is None:
             return False
-        # A member leaves without its application when it is replaced by a newer version.
+        # Usually the whole host shuts down. Sometimes only the member does, as when a newer version replaces it.
         leaving = [member] if chance.random() < 0.25 else self._world.on_host(member.name)
         for process in leaving:
             if process.is_up:
@@ -84,7 +99,8 @@ class ProcessFaults:
         return True
 
     def hand_over(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
-        raft = target.raft
+        """Make the leader `target` transfer its leadership. This implements the kind `hand_over_leader`."""
+        raft = target.raft  # None if the log is stored in etcd
         has_started = target.kernel.log.hand_over() if raft is None else raft.transfer_leadership()
         if not has_started:
             return False
@@ -119,6 +135,7 @@ class ProcessFaults:
         return True
 
     def suspend(self, fault: Fault, chance: RandomStream) -> bool:
+        """Pause all processes on a member's host and cut the host off, as when a machine goes to sleep."""
         member = self._restarter.some_member(chance)
         if member is None:
             return False
@@ -141,11 +158,12 @@ class ProcessFaults:
         process = self._restarter.some_process(chance)
         if process is None:
             return False
-        process.slow_ms_max = round(100**fault.strength)
+        process.slow_ms_max = round(100**fault.strength)  # from 1 to 100 ms for each iteration of its main loop
         self._timeline.later(fault.duration_ms, process.end_slowness)
         return True
 
     def _end_client(self, fault: Fault, chance: RandomStream, *, is_silent: bool) -> bool:
+        """Stop a random client. If `is_silent`, its peers notice only when their connections time out."""
         clients = self._world.up_clients
         if not clients:
             return False

@@ -1,4 +1,17 @@
-"""The simulated operator, who restarts stopped processes and repairs their disks."""
+"""
+The simulated operator, who restarts the processes that faults have stopped, and repairs their disks.
+
+The world reports every stopped process to `Restarter.ended`, which schedules the restart. A member restarts under the
+same name, and so does the *application*, the client that runs on a member's machine (its *host*). A client with a host
+of its own is replaced by one with a new name. `Restarter.heal` undoes all faults at once.
+
+An error that stops a member fails the run, unless it was declared in advance with `World.expect`. Before each start,
+the restarter therefore declares the errors that the state of the disk justifies. Calling `expect` without any error
+classes clears the declarations.
+
+Some faults take effect only when they stop a member, so they are counted here, in `FaultTimeline.applied`. The calls of
+`FaultTimeline.hit` count noteworthy situations, so that tests can check their coverage.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +28,15 @@ from coordlib.testing.simulation.world import World
 
 __all__ = ["Restarter"]
 
-RESTART_MS_MAX: Final = 4000
+RESTART_MS_MAX: Final = 4000  # the longest downtime of a process for which no fault has planned one
 
 
 class Restarter:
     """
     The record of what faults have done to each process and disk, which determines when and how the process restarts.
 
-    A fault describes its damage in the public attributes. See `FaultInjector` for the arguments.
+    A fault describes its damage in the public attributes. Faults also use this class to choose their targets, because
+    it knows which members are suitable. See `FaultInjector` for the arguments.
     """
 
     def __init__(
@@ -36,21 +50,23 @@ class Restarter:
     ) -> None:
         self.gone: frozenset[str] = frozenset()  # the members that the last `heal` left unavailable
         self.on_restart = on_restart
+
+        # What the faults have done or planned, by the name of the process.
         self.downtime_ms: dict[str, int] = {}  # the planned downtime of each process that is about to stop
         self.pending_faults: dict[str, str] = {}  # member -> the kind of fault that will stop it
-        self.preparations: dict[str, Callable[[SimulatedFileSystem], None]] = {}  # run before the next start
+        self.preparations: dict[str, Callable[[SimulatedFileSystem], None]] = {}  # see `kill_and_prepare`
         self.damaged_disks: dict[str, str] = {}  # member -> the kind of damage on its disk
-        # The original disks of members that were given another.
-        self.own_disks: dict[str, SimulatedFileSystem] = {}
-        self.changed_disks: set[str] = set()  # members whose disk content has been replaced
+        self.own_disks: dict[str, SimulatedFileSystem] = {}  # member -> its real disk, while a fault gives it another
+        self.changed_disks: set[str] = set()  # members that got an old copy of their disk, and have not started since
+
         self._world = world
         self._timeline = timeline
         self._on_end = on_end
         self._hits_unformed = hits_unformed
         self._chance = world.choices.stream("restarts")
-        self._client_serial = 0
+        self._client_serial = 0  # the number in the name of the latest replacement client
         self._clients_gone = 0  # the number of stopped clients that have not been replaced yet
-        self._absent: set[str] = set()  # members without an automatic restart
+        self._absent: set[str] = set()  # members that must not be restarted: those in `gone`, or with a wrong disk
 
     # -- ends and restarts -------------------------------------------------------------------------------------------
 
@@ -77,12 +93,12 @@ class Restarter:
             # The host's application is about to stop too, and is down for the same time.
             self.downtime_ms.update((other.name, downtime_ms) for other in world.on_host(name) if other.is_up)
         kind = self.pending_faults.pop(name, "")
-        if process.fatal is not None and kind:
+        if process.fatal is not None and kind:  # it stopped with an error, so the pending fault has taken effect
             self._timeline.applied[kind] += 1
         if isinstance(process.fatal, StorageFailed):
             self._timeline.hit("storage_failed")
         self._count_found_damage(name, process.fatal)
-        if process.is_crashed_within:
+        if process.is_crashed_within:  # a `crash_within` fault has taken effect
             self._timeline.applied["crash_within"] += 1
             self._timeline.hit("crash_within_round")
         if not world.up_members:
@@ -101,6 +117,7 @@ class Restarter:
         self.on_restart(world.start_client(name, list(world.members.values())))
 
     def _restart_application(self, host: str) -> None:
+        """Start the application on a member's host again, if there was one and it has stopped."""
         applications = self._world.on_host(host)[1:]  # the member comes first
         for process in applications:
             if not process.is_up and host not in self.gone:
@@ -112,6 +129,8 @@ class Restarter:
         previous = world.processes.get(name)
         if name in self._absent or (previous is not None and previous.is_up):
             return
+
+        # Declare the errors that this start may raise. A fault that prepares the disk has declared its own.
         disk = world.disks[name]
         prepare = self.preparations.pop(name, None)
         if prepare is not None:
@@ -120,7 +139,9 @@ class Restarter:
             world.expect(name, StorageCorrupt)
         else:
             self.expect_as_its_disk_is(name)
+
         fatal_count = len(world.fatal)
+        # After these two faults, the member may start with less data than it had made durable.
         is_damaged = name in self.changed_disks or self.damaged_disks.get(name) == "bit_rot"
         process = world.try_start_member(name, is_damaged=is_damaged)
         if process is not None:
@@ -130,13 +151,15 @@ class Restarter:
             self.on_restart(process)
             return
         if len(world.fatal) > fatal_count:
-            return  # `fatal` has the error, which ends the run
+            return  # the error was not expected, so it ends the run
+
+        # A fault has made the start fail. Count that fault, repair the disk, and try again later.
         kind = self.pending_faults.pop(name, "")
         if kind:
             self._timeline.applied[kind] += 1
         if world.stopped:
             last_stop = world.stopped[-1]
-            if last_stop.at_ms == world.now and last_stop.name == name:
+            if last_stop.at_ms == world.now and last_stop.name == name:  # it is the error of this start
                 self._count_found_damage(name, last_stop.error)
         self._repair_damage(name)
         self._timeline.later(self._chance.randint(50, RESTART_MS_MAX), self.restart, name)
@@ -149,6 +172,7 @@ class Restarter:
             self._world.expect(name, StorageFailed, StartError)
 
     def _count_found_damage(self, name: str, error: CoordError | None) -> None:
+        """Count `latent_rot_found` if `error` shows that the member has detected the damage of a `latent_rot` fault."""
         if isinstance(error, StorageCorrupt) and self.damaged_disks.get(name) == "latent_rot":
             self._timeline.hit("latent_rot_found")
 
@@ -178,7 +202,7 @@ class Restarter:
         self.preparations.clear()
         self.pending_faults.clear()
         self.downtime_ms.clear()
-        world.heal()
+        world.heal()  # this unblocks the network
         for name, disk in self.own_disks.items():
             self.end_without_restart(name)
             self.restore_disk(name, disk)
@@ -222,7 +246,8 @@ class Restarter:
             process.kill()
 
     def restore_disk(self, name: str, disk: SimulatedFileSystem) -> None:
-        disk.kill()
+        """Give a member its own `disk` back, and allow it to be restarted."""
+        disk.kill()  # release any locks and open files that the disk's last user has left
         self._world.disks[name] = disk
         self._absent.discard(name)
 

@@ -1,4 +1,9 @@
-"""The scheduled steps of faults, and the record of their effects."""
+"""
+The scheduled steps of faults, and the record of their effects.
+
+Most faults have later steps, such as ending a partition or restarting a process. They schedule these here instead of
+directly in the world, so that `FaultInjector.heal` can cancel them all when it repairs the cluster.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,7 @@ class FaultTimeline:
         self.applied: Counter[str] = Counter()
         self._world = world
         self._marks = marks
-        self._epoch = 0  # changes with each repair, which cancels all pending actions
+        self._epoch = 0  # counts the calls of `cancel_all`; an action runs only in the epoch in which it was scheduled
 
     def at(self, time_ms: int, action: Callable[..., Any], *arguments: Any) -> None:
         self._world.at(time_ms, self._run_unless_repaired, self._epoch, action, arguments)
@@ -40,5 +45,10 @@ class FaultTimeline:
             action(*arguments)
 
     def hit(self, mark: str) -> None:
+        """
+        Count that the run has reached the situation named `mark`, such as "all_members_down".
+
+        Tests use these counts to check that the faults really cause the situations that they are meant to cause.
+        """
         if self._marks is not None:
             self._marks.hit(mark)
