@@ -56,7 +56,7 @@ class AdvisoryLocks:
         self.outside_holders: set[object] = set()
         # The callees that had already voted when the first lock was requested, or None until that request. They did
         # not write under the lock, so their writes need no protection.
-        self._finished_earlier: list[Participant] | None = None
+        self._voted_before_lock: list[Participant] | None = None
 
     def protect(self, statement: Statement, connection: object, participants: Sequence[Participant]) -> bool:
         """
@@ -70,8 +70,8 @@ class AdvisoryLocks:
             self.outside_holders.discard(connection)
             return self._protect_from_unlock(statement, own_branch, participants)
         # The statement requests a lock.
-        if self._finished_earlier is None:
-            self._finished_earlier = [participant for participant in participants if participant.prepared]
+        if self._voted_before_lock is None:
+            self._voted_before_lock = [participant for participant in participants if participant.prepared]
         if own_branch is None:
             self.outside_holders.add(connection)
         elif Impact.ACQUIRES_ADVISORY in statement.impact:
@@ -87,9 +87,9 @@ class AdvisoryLocks:
         Args:
             own_branch: The branch on whose connection the statement runs, or None if it runs outside the transaction.
         """
-        finished_earlier = self._finished_earlier or ()
+        voted_before_lock = self._voted_before_lock or ()
         # `exposed` lists the participants whose writes could still be invisible when the next holder gets the lock.
-        exposed = [participant for participant in participants if participant not in finished_earlier]
+        exposed = [participant for participant in participants if participant not in voted_before_lock]
         has_kept_locks = own_branch is not None and own_branch.keep_advisory_locks()
         # Only the locks that are held before the statement runs can be kept. If the statement also takes a lock, it may
         # release that lock too, so the branch remains exposed.

@@ -521,12 +521,12 @@ def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen
     context.count("log_entries")
     tx.become(State.DECIDING)
     # These COMMIT messages travel with DECIDE, and the leader passes them on only if the transaction commits.
-    commits = [
+    early_commits = [
         participant.commit_early(context.clock() + GRACE_MS)
         for participant in tx.participants
         if isinstance(participant, RemoteParticipant) and participant.prepared
     ]
-    step = Decision(_decide_body(tx, tx.gtid), _reply_deadline_ms(tx, context), commits)
+    step = Decision(_decide_body(tx, tx.gtid), _reply_deadline_ms(tx, context), early_commits)
     try:
         with _Round(context, "decide"):
             reply = yield step

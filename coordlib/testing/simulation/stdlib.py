@@ -140,7 +140,7 @@ class _Lock:
 
     def __new__(cls) -> Any:
         scheduler = _active
-        if scheduler is None or not scheduler.makes_simulated():
+        if scheduler is None or not scheduler.should_simulate_lock():
             return allocate_lock()
         return SimulatedLock(scheduler)
 
@@ -152,7 +152,7 @@ _portable_rlock: Any = threading._PyRLock  # type: ignore[attr-defined]
 def simulated_rlock(*arguments: Any, **more: Any) -> Any:
     """Replace `threading.RLock`. A simulation gets the pure Python version, whose inner `Lock` is simulated."""
     scheduler = _active
-    if scheduler is None or not scheduler.makes_simulated():
+    if scheduler is None or not scheduler.should_simulate_lock():
         return _RLock(*arguments, **more)
     return _portable_rlock()
 
@@ -165,7 +165,7 @@ class _SimpleQueue:
 
     def __new__(cls) -> Any:
         scheduler = _active
-        is_simulated = scheduler is not None and scheduler.makes_simulated()
+        is_simulated = scheduler is not None and scheduler.should_simulate_lock()
         return cls.portable() if is_simulated else cls.original()
 
     def __class_getitem__(cls, item: Any) -> Any:
@@ -186,12 +186,12 @@ def _thread_start(self: threading.Thread) -> None:
     if host is None:
         # The test itself is starting a thread. `Thread.start` waits for the event `_started`, but an event that the
         # test has created contains a simulated lock, on which the test cannot wait. Replace it with a real event.
-        was_raw = scheduler.is_raw
-        scheduler.is_raw = True
+        was_forced = scheduler.forces_real_locks
+        scheduler.forces_real_locks = True
         try:
             self._started = threading.Event()  # type: ignore[attr-defined]
         finally:
-            scheduler.is_raw = was_raw
+            scheduler.forces_real_locks = was_forced
         start_thread(self)
         return
     if getattr(self, _SIMULATED, None) is not None:

@@ -37,7 +37,7 @@ join_thread = threading.Thread.join
 
 UNWIND_SECONDS: Final = 5.0  # real seconds for a thread to end after its simulation
 UNWINDINGS_MAX: Final = 1000  # exceptions to raise in a thread that catches them all, before it is abandoned
-# A runnable thread usually runs at once. With these probabilities it is delayed first, as it would be on a busy machine.
+# A runnable thread usually runs at once. With these probabilities it is delayed first, as on a busy machine.
 LATE_CHANCE: Final = 0.1
 LATE_MS_MAX: Final = 3
 VERY_LATE_CHANCE: Final = 0.005
@@ -101,8 +101,8 @@ class SimulatedThread:
         "real",
         "resume_lock",
         "run",
-        "serial",
         "unwindings",
+        "wait_count",
         "was_woken",
         "yield_lock",
     )
@@ -119,7 +119,7 @@ class SimulatedThread:
         # `Stalled`) could release it later, and the scheduler would think that the current thread had yielded.
         self.yield_lock = allocate_lock()
         self.yield_lock.acquire()
-        self.serial = 0  # counts its waits, so that the timer of an earlier wait has no effect
+        self.wait_count = 0  # identifies its current wait, so that the timer of an earlier wait has no effect
         self.is_waiting = False
         self.was_woken = False  # whether `wake` ended its last wait, rather than a timeout
         self.is_finished = False
@@ -139,8 +139,8 @@ class ThreadScheduler:
         self.current: SimulatedThread | None = None  # the thread that has control, or None if the main thread has
         self.is_over = False  # whether `end` has been called
         self.is_running = False  # whether the main thread is running the world, rather than the test's own code
-        self.is_raw = False  # while this is set, new locks are real, regardless of the caller
-        self.home = get_ident()  # the simulation's main thread, which runs the world and the test
+        self.forces_real_locks = False  # while this is set, new locks are real, regardless of the caller
+        self.main_ident = get_ident()  # the simulation's main thread, which runs the world and the test
         # The process whose callbacks are currently running on the simulation's main thread.
         self.callback_host: ThreadHost | None = None
         self.threads: dict[SimulatedThread, None] = {}
@@ -159,25 +159,25 @@ class ThreadScheduler:
         ident = get_ident()
         if current is not None:
             return current.host if current.ident == ident else None
-        return self.callback_host if ident == self.home else None
+        return self.callback_host if ident == self.main_ident else None
 
     def thread(self) -> SimulatedThread | None:
         """Return the calling thread, or None if it is not a simulated thread."""
         current = self.current
         return current if current is not None and current.ident == get_ident() else None
 
-    def makes_simulated(self) -> bool:
+    def should_simulate_lock(self) -> bool:
         """
         Return True if a lock created by the caller should be a simulated lock.
 
         This is the case for code in a simulated process. It is also the case for the test's own code, so that the test
         can create a lock or an event and pass it to an application.
         """
-        if self.is_raw:
+        if self.forces_real_locks:
             return False
         if self.host() is not None:
             return True
-        return get_ident() == self.home and not self.is_running and not self.is_over
+        return get_ident() == self.main_ident and not self.is_running and not self.is_over
 
     def digest(self) -> bytes:
         """Return a checksum of the order in which threads ran."""
@@ -195,8 +195,8 @@ class ThreadScheduler:
         count = self._counts.get(host.name, 0) + 1
         self._counts[host.name] = count
         name = f"{host.name}/{count}"
-        was_raw = self.is_raw
-        self.is_raw = True
+        was_forced = self.forces_real_locks
+        self.forces_real_locks = True
         try:
             if real is None:
                 real = threading.Thread(name=name)
@@ -207,7 +207,7 @@ class ThreadScheduler:
             real._started = threading.Event()  # type: ignore[attr-defined]  # a real event: the start takes no simulated time
             start_thread(real)
         finally:
-            self.is_raw = was_raw
+            self.forces_real_locks = was_forced
         assert real.ident is not None
         thread.ident = real.ident
         self._make_runnable(thread)
@@ -246,7 +246,7 @@ class ThreadScheduler:
         assert thread is not None, "only a simulated thread can wait"
         if self.is_over:
             self._unwind(thread)
-        thread.serial += 1
+        thread.wait_count += 1
         thread.is_waiting = True
         thread.was_woken = False
         thread.queue = queue
@@ -273,10 +273,10 @@ class ThreadScheduler:
 
     def _set_timeout(self, thread: SimulatedThread, deadline_ms: int) -> None:
         """Stop the thread's current wait when the clock of its process reaches `deadline_ms`."""
-        serial = thread.serial
+        wait_count = thread.wait_count
 
         def on_timer() -> None:
-            if thread.serial != serial or not thread.is_waiting or not thread.host.is_running:
+            if thread.wait_count != wait_count or not thread.is_waiting or not thread.host.is_running:
                 return
             if thread.host.clock() < deadline_ms:  # the process's clock has been slowed down since
                 self.world.at(max(self.world.now + 1, thread.host.world_time(deadline_ms)), on_timer)
@@ -328,7 +328,7 @@ class ThreadScheduler:
         if host.is_paused:
             self.parked[thread] = None
             return
-        self._trace.update(b"%d %s %d;" % (self.world.now, thread.name.encode(), thread.serial))
+        self._trace.update(b"%d %s %d;" % (self.world.now, thread.name.encode(), thread.wait_count))
         self._hand_over(thread, self.stall_seconds)
         if thread.is_finished:
             del self.threads[thread]
@@ -403,7 +403,7 @@ class SimulatedLock:
         if scheduler.thread() is not None:
             timeout_seconds = None if timeout < 0 else timeout
             return scheduler.wait(timeout_seconds, self._waiters)
-        if get_ident() == scheduler.home and not scheduler.is_over:
+        if get_ident() == scheduler.main_ident and not scheduler.is_over:
             raise RuntimeError(
                 "a test cannot wait here, because simulated time would stand still: let time pass with "
                 "sim.run() or sim.run_until(), or wait in an application"

@@ -53,9 +53,9 @@ class ClockFaults:
         if leader is not None and leader.service.term and process.is_up:
             # The leader records each voter's wall clock as an offset from its own monotonic clock. If the recorded
             # offset is close to the actual one, the leader has received a reading from after the jump.
-            measured = leader.service.log_clock._walls.get(process.name)
-            shown = process.wall_clock() - leader.clock()
-            if measured is not None and abs(measured - shown) < WALL_STEP_MS_MIN // 2:
+            recorded_offset_ms = leader.service.log_clock._walls.get(process.name)
+            actual_offset_ms = process.wall_clock() - leader.clock()
+            if recorded_offset_ms is not None and abs(recorded_offset_ms - actual_offset_ms) < WALL_STEP_MS_MIN // 2:
                 self._timeline.hit("step_wall_told")
                 return
         if checks_left:
@@ -80,16 +80,17 @@ class ClockFaults:
         self._timeline.later(CHECK_MS, self._check_drift, process, self._world.now, process.clock(), CHECKS_MAX)
         return True
 
-    def _check_drift(self, process: Process, since_ms: int, shown_ms: int, checks_left: int) -> None:
+    def _check_drift(self, process: Process, since_ms: int, since_clock_ms: int, checks_left: int) -> None:
         """
         Count `drift_felt` as covered once the process has read a clock that has measurably drifted from simulated time.
 
-        The rate was changed at the simulated time `since_ms`, when the process's clock read `shown_ms`. These are
+        The rate was changed at the simulated time `since_ms`, when the process's clock read `since_clock_ms`. These are
         compared with the same two times at the start of the latest iteration of the process's main loop.
         """
-        passed = process.turned_at_ms - since_ms
-        measured = process.turn_clock_ms - shown_ms
-        if passed > 0 and abs(measured - passed) > 1:  # allow for rounding to whole milliseconds
+        true_elapsed_ms = process.turned_at_ms - since_ms
+        measured_elapsed_ms = process.turn_clock_ms - since_clock_ms
+        # A difference of one millisecond may be due to rounding.
+        if true_elapsed_ms > 0 and abs(measured_elapsed_ms - true_elapsed_ms) > 1:
             self._timeline.hit("drift_felt")
         elif checks_left and process.is_up:
-            self._timeline.later(CHECK_MS, self._check_drift, process, since_ms, shown_ms, checks_left - 1)
+            self._timeline.later(CHECK_MS, self._check_drift, process, since_ms, since_clock_ms, checks_left - 1)

@@ -30,8 +30,10 @@ from coordlib.testing.simulation.world import World
 __all__ = ["DiskFaults"]
 
 # `bit_rot` and `old_copy` poll for a moment at which the member has no data that the others lack.
-COPY_ATTEMPTS: Final = 80
-ATTEMPT_MS: Final = 25
+POLL_ATTEMPTS: Final = 80
+POLL_INTERVAL_MS: Final = 25
+
+SECTOR_SIZE_BYTES: Final = 512
 
 
 class DiskFaults:
@@ -124,10 +126,11 @@ class DiskFaults:
         if damage == "flipped bit":
             content[place] ^= 1 << chance.randrange(8)
         elif damage == "unwritten sector":
-            content[place : place + 512] = bytes(len(content[place : place + 512]))
+            sector = slice(place, place + SECTOR_SIZE_BYTES)
+            content[sector] = bytes(len(content[sector]))
         elif damage == "misdirected write":
             source = chance.randrange(used)
-            length = min(512, used - place, used - source)
+            length = min(SECTOR_SIZE_BYTES, used - place, used - source)
             content[place : place + length] = content[source : source + length]
         else:
             del content[place:]
@@ -137,7 +140,7 @@ class DiskFaults:
         """Kill a member and damage one of the files that it reads when it starts again."""
         member = self._restarter.some_member(chance)
         if member is not None:
-            self._attempt_rot(fault, chance, member, COPY_ATTEMPTS)
+            self._attempt_rot(fault, chance, member, POLL_ATTEMPTS)
         return False  # counted when the damage is done
 
     def _attempt_rot(self, fault: Fault, chance: RandomStream, member: MemberProcess, attempts: int) -> None:
@@ -151,7 +154,7 @@ class DiskFaults:
             return
         if member.is_paused or not self._has_no_unique_data(member):
             if attempts:
-                self._timeline.later(ATTEMPT_MS, self._attempt_rot, fault, chance, member, attempts - 1)
+                self._timeline.later(POLL_INTERVAL_MS, self._attempt_rot, fault, chance, member, attempts - 1)
             return
         self._timeline.applied[fault.kind] += 1
         name = member.name
@@ -220,7 +223,7 @@ class DiskFaults:
             self._restarter.end_without_restart(name)
         for name in names:
             self._restarter.restore_disk(name, self._restarter.own_disks.pop(name))
-            self._restarter.expect_as_its_disk_is(name)
+            self._restarter.expect_failure_if_disk_full(name)
             self._restarter.restart(name)
 
     def swap(self, fault: Fault, chance: RandomStream) -> bool:
@@ -246,7 +249,7 @@ class DiskFaults:
         if member is not None and member.name not in self._restarter.damaged_disks:
             copy = member.fs.clone()
             copy.capacity = None  # the copy must not inherit a `disk_full` fault
-            self._timeline.later(fault.duration_ms, self._attempt_copy, fault, member, copy, COPY_ATTEMPTS)
+            self._timeline.later(fault.duration_ms, self._attempt_copy, fault, member, copy, POLL_ATTEMPTS)
         return False  # counted when the disk is replaced
 
     def _attempt_copy(self, fault: Fault, member: MemberProcess, copy: SimulatedFileSystem, attempts: int) -> None:
@@ -256,7 +259,7 @@ class DiskFaults:
             return
         if member.is_paused or not self._has_no_unique_data(member):
             if attempts:
-                self._timeline.later(ATTEMPT_MS, self._attempt_copy, fault, member, copy, attempts - 1)
+                self._timeline.later(POLL_INTERVAL_MS, self._attempt_copy, fault, member, copy, attempts - 1)
             return
         self._timeline.applied[fault.kind] += 1
         self._restarter.downtime_ms[name] = 0

@@ -58,9 +58,9 @@ class FaultInjector:
         self._timeline = FaultTimeline(world, marks)
         self.applied = self._timeline.applied
         self._restarter = Restarter(world, self._timeline, on_restart, on_end, hits_unformed=hits_unformed)
-        self._groups = [
-            group(world, self._timeline, self._restarter)
-            for group in (NetworkFaults, ProcessFaults, ClockFaults, DiskFaults)
+        self._implementations = [
+            implementation(world, self._timeline, self._restarter)
+            for implementation in (NetworkFaults, ProcessFaults, ClockFaults, DiskFaults)
         ]
         world.on_end = self.ended
 
@@ -99,8 +99,8 @@ class FaultInjector:
     def _method_for(self, kind: str) -> Callable[..., bool]:
         """Return the method named after `kind`. A kind such as "kill_leader" may share the method of "kill"."""
         for name in (kind, kind.removesuffix("_leader")):
-            for group in self._groups:
-                method: Callable[..., bool] | None = getattr(group, name, None)
+            for implementation in self._implementations:
+                method: Callable[..., bool] | None = getattr(implementation, name, None)
                 if method is not None:
                     return method
         raise ValueError(f"unknown kind of fault: {kind!r}")

@@ -187,32 +187,11 @@ ETCD_KINDS: Final[dict[str, _Kind]] = {
 }
 """The faults that replace `RAFT_KINDS` when the log is stored in etcd."""
 
-FORMING_KINDS: Final = frozenset(
-    {
-        "isolate_member",
-        "cut_pair",
-        "cut_one_way",
-        "halves",
-        "ring",
-        "bridge",
-        "random_graph",
-        "flapping",
-        "hold",
-        "reset",
-    }
-    | {
-        "reset_all",
-        "crash",
-        "kill",
-        "crash_within",
-        "crash_at_start",
-        "crash_all",
-        "kill_all",
-        "restart_storm",
-        "pause",
-    }
-    | {"suspend", "slow", "slow_disk"}
-)
+FORMING_KINDS: Final = frozenset({
+    "isolate_member", "cut_pair", "cut_one_way", "halves", "ring", "bridge", "random_graph", "flapping", "hold",
+    "reset", "reset_all", "crash", "kill", "crash_within", "crash_at_start", "crash_all", "kill_all", "restart_storm",
+    "pause", "suspend", "slow", "slow_disk",
+})  # fmt: skip
 """Faults that may hit members before they have formed a cluster."""
 
 MINORITY_KINDS: Final = (

@@ -57,7 +57,7 @@ class _ReturningLeader:
         self.until_ms = until_ms  # when the fault gives up
         self.held = [(member, name) for member in late]  # the pairs whose messages are delayed
         self.cut: list[Pair] = []  # the pairs that are blocked until another member leads
-        self.is_cut_again = False  # whether to cut it off again once it is re-elected
+        self.should_cut_again = False  # whether to cut it off again once it is re-elected
         self.delay_ms = 0  # after a second cut, how long its successor leads before the late replies arrive
         self.terms: list[int] = []  # its first term as leader, and also its second once it has been cut off again
 
@@ -280,23 +280,23 @@ class NetworkFaults:
         others = [name for name in self._world.members if name != target.name]
         if raft is None or len(others) < 2:
             return False
-        is_replaced = fault.strength < 0.3 and len(others) >= 4
+        overwrites_entries = fault.strength < 0.3 and len(others) >= 4
         # In each case, the members that are not late still form a majority.
-        late_count = 1 if is_replaced else len(others) // 2
+        late_count = 1 if overwrites_entries else len(others) // 2
         late = chance.sample(others, late_count)
         state = _ReturningLeader(target.name, late, until_ms=self._world.now + fault.duration_ms)
         state.terms.append(raft.term)
-        state.is_cut_again = fault.strength >= 0.6
+        state.should_cut_again = fault.strength >= 0.6
         state.delay_ms = chance.randint(0, 300)
-        if is_replaced:
+        if overwrites_entries:
             majority = [name for name in others if name not in late]
             state.cut = _both_ways([target.name, *late], majority)
         self._world.hold_all(state.held)
         self._world.cut_all(state.cut)
-        self._timeline.later(chance.randint(1, 300), self._lead_again, state)
+        self._timeline.later(chance.randint(1, 300), self._step_returning_leader, state)
         return True
 
-    def _lead_again(self, state: _ReturningLeader) -> None:
+    def _step_returning_leader(self, state: _ReturningLeader) -> None:
         """Take the next step of a `return_leader` fault, and repeat until the late replies are released."""
         world = self._world
         leader = self._world.leader
@@ -309,7 +309,7 @@ class NetworkFaults:
                 return
             world.mend_all(state.cut)
             state.cut = []
-            if leader.name == state.name and state.is_cut_again:
+            if leader.name == state.name and state.should_cut_again:
                 self._cut_again(state, raft.term)
             elif leader.name == state.name:
                 self._release_late(state, "return_leader_burst")
@@ -325,7 +325,7 @@ class NetworkFaults:
             successor = successors[0] if leader.name == state.name else state.name
             raft.transfer_leadership(successor)
             leader.wake()
-        self._timeline.later(RETURN_STEP_MS, self._lead_again, state)
+        self._timeline.later(RETURN_STEP_MS, self._step_returning_leader, state)
 
     def _release_late(self, state: _ReturningLeader, mark: str = "") -> None:
         """
@@ -336,7 +336,7 @@ class NetworkFaults:
 
     def _cut_again(self, state: _ReturningLeader, term: int) -> None:
         """Isolate the re-elected leader, so that another member takes over before the delayed replies are delivered."""
-        state.is_cut_again = False
+        state.should_cut_again = False
         state.terms.append(term)
         others = [name for name in self._world.members if name != state.name and name not in state.late]
         state.cut = _both_ways([state.name], others)

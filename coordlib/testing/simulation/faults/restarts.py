@@ -138,7 +138,7 @@ class Restarter:
         elif name in self.damaged_disks:
             world.expect(name, StorageCorrupt)
         else:
-            self.expect_as_its_disk_is(name)
+            self.expect_failure_if_disk_full(name)
 
         fatal_count = len(world.fatal)
         # After these two faults, the member may start with less data than it had made durable.
@@ -164,7 +164,7 @@ class Restarter:
         self._repair_damage(name)
         self._timeline.later(self._chance.randint(50, RESTART_MS_MAX), self.restart, name)
 
-    def expect_as_its_disk_is(self, name: str) -> None:
+    def expect_failure_if_disk_full(self, name: str) -> None:
         """Expect a member to fail again if its disk is still full. Otherwise, clear its expected errors."""
         if self._world.disks[name].capacity is None:
             self._world.expect(name)
