@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from hashlib import blake2b
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 from uuid import UUID, uuid4, uuid5
 
 from coordlib.api.base import Node, ask_gen, encode_name
@@ -286,18 +286,16 @@ class TransactionStreams(ReplicatedStreams):
         write = self._buffer.written(version_query(name))
         if write is None:
             return []
-        events: list[EventFields]
         _operation, _stream, events = write  # a call of `Streams.append_events`
-        return events
+        return cast("list[EventFields]", events)
 
     def _buffered_digest(self, name: bytes, append_id: bytes) -> int:
         """Return the digest of the append that this transaction has buffered under `append_id`, or 0 for none."""
         write = self._buffer.written(Streams.receipt.part(name, append_id))
         if write is None:
             return 0
-        digest: int
         _operation, _stream, _append_id, digest, _last_id = write  # a call of `Streams.remember`
-        return digest
+        return int(digest)
 
     def _write_gen(
         self, stream: str, expected: int, events: list[EventFields], digest: int, guard: EncodedGuard
