@@ -2,20 +2,29 @@
 Exporting a transaction with a request, for example over HTTP: the header, the vote, and the caller's side.
 
 The caller attaches a signed *header* to its request, which lets the called application, the *callee*, join the
-transaction. The callee prepares its work, and attaches a signed *vote* to its response::
+transaction. The callee prepares its work for two-phase commit, and attaches a signed *vote* to its response. The vote
+says whether the callee can commit. DECIDE is the entry of the replicated log that commits the transaction::
 
     caller ──request with a header──▶ any process of the callee: runs its handler, prepares
            ◀──response with a vote───
            ──DECIDE──▶ the log
-           ──COMMIT or ABORT, as to a service──▶ the process that has voted
+           ──COMMIT or ABORT, through the cluster──▶ the process that has voted
 
-A proxy may deliver a request twice, late, or without its response, so each *execution* of a request gets a random
-number, which is part of its branches' names. Such a branch commits only if the decision lists it (see
-`coordlib.txn.recovery`).
+The last message is the same as for a hosted service (see `coordlib.txn.service`). It is addressed to the voter's
+*session*, which is the number under which the cluster knows that process.
 
-On the wire, a header or a vote is ``base64url(CBOR array) "." base64url(MACs)``. There is one MAC for each secret of
-the sender, so the secret can be rotated without downtime. A header's MAC also covers the name of its call, which for
-HTTP is only the method. A vote's MAC covers its header, whose nonce ties the vote to one call.
+A *branch* is a transaction's work in one database. A *gtid* names a transaction, and a *bqual* one of its branches. A
+proxy may deliver a request twice, late, or without its response, so each *execution* of a request gets a random number,
+which is part of its bquals. Such a branch commits only if DECIDE lists it, which means that the caller has received the
+vote of that very execution.
+
+`api.transactions.exports` uses this module on both sides: `seal` and `unseal` for the messages, `Callee` to stand for
+the call in the caller's transaction, and `Listener` to let a callee learn the outcome.
+
+On the wire, a header or a vote is ``base64url(CBOR array) "." base64url(MACs)``. It is signed, but not encrypted. There
+is one MAC for each secret of the sender, so the secret can be rotated without downtime. A header's MAC also covers the
+name of its call, which for HTTP is only the method. A vote's MAC covers its header, whose nonce ties the vote to one
+call.
 """
 
 from __future__ import annotations
@@ -44,11 +53,13 @@ MAC_SIZE: Final = 16  # in bytes
 
 _NAME_PREFIX: Final = "2\0"  # the version of the header, which its MAC covers
 
-# A header's nonce has the call's rank (see `api.context.ranks`) in its lowest 16 bits, and a flag that says so.
+# A call's *rank* is its priority when the callee queues for a database connection (see `api.context.ranks`). A header
+# carries the rank in the lowest 16 bits of its nonce, and sets the flag `_HAS_RANK` there.
 _RANK_MAX: Final = 0xFFFF
-_HAS_RANK: Final = 1 << 62  # the nonces of versions before 0.3 are smaller
+_HAS_RANK: Final = 1 << 62  # versions before 0.3 send no rank, and never set this bit
 
-# The length in which a `Listener` writes its session shows whether the callee holds locks.
+# A `Listener` ends its bqual with the callee's session. It writes that number in 8 bytes if the callee holds locks, and
+# in 9 bytes if not, so that the caller can tell the two cases apart.
 _SESSION_SIZE: Final = 8
 _SESSION_SIZE_WITHOUT_LOCKS: Final = 9
 
@@ -56,9 +67,9 @@ _SESSION_SIZE_WITHOUT_LOCKS: Final = 9
 class Header(NamedTuple):
     """The description of a transaction that a caller sends along with a request."""
 
-    cluster_tag: bytes
+    cluster_tag: bytes  # a short hash that identifies the caller's cluster
     gtid: bytes
-    deadline_ms: int  # in transaction time
+    deadline_ms: int  # in transaction time, which is the clock of the replicated log
     remaining_ms: int  # the time left when the header was created
     nonce: int  # distinguishes identical calls within one transaction
 
@@ -79,8 +90,8 @@ class CalleeVote(NamedTuple):
     """
     The vote that a called application returns with its response.
 
-    `status`, `payload` and `databases_read` are the same as in a service's reply to PREPARE. `session` and `execution`
-    identify the process and the branch to which the caller must send the outcome.
+    `status`, `payload` and `databases_read` are the fields of `ServiceReply`. `session` and `execution` tell the caller
+    where to send the outcome: they identify the process that has voted, and its execution of the request.
     """
 
     status: int
@@ -109,13 +120,15 @@ def unseal(keys: Sequence[MACKey], kind: type, text: str, context: str) -> list[
     """
     Verify a message produced by `seal`, and return its fields. Nothing is decoded until it has been authenticated.
 
+    `kind` is the expected class, `Header` or `CalleeVote`. The signature covers it, so one cannot pass for the other.
+
     Raises:
         AuthenticationError: The message was not signed for this `context` with any of `keys`.
     """
     try:
         body, macs = (_decode_base64url(part) for part in text.split("."))
     except ValueError:
-        body = macs = b""
+        body = macs = b""  # malformed text has no MAC to match, so it gets the same error as a forgery
     expected_macs = [_mac(key, kind, context, body) for key in keys]
     for expected in expected_macs:
         for offset in range(0, len(macs), MAC_SIZE):
@@ -157,12 +170,12 @@ class Callee(RemoteParticipant):
     """
 
     def __init__(self, name: str, gtid: bytes) -> None:
-        # The target and the branch number arrive with the vote.
+        # `target` and `branch_number` are placeholders, which `take` replaces with the vote's session and execution.
         super().__init__(service="", target=0, gtid=gtid, branch_number=0, deadline_ms=0)
         without_query = name.partition("?")[0]  # a URL's query may contain secrets
         self.label = f"the callee of {without_query}"
         self.vote: PrepareResult | None = None
-        self.silence = f"{self.label} has not answered"  # the explanation if there is no vote
+        self.silence = f"{self.label} has not answered"  # the message of the commit's error if no vote arrives
         # True if the last `finish` sent a message, so that there is a reply to read.
         self._awaits_reply = False
 
@@ -175,6 +188,7 @@ class Callee(RemoteParticipant):
         self.target = vote.session
         self._call = call
         self._was_asked_to_prepare = True
+        # Interpret the vote as if it were a service's reply to PREPARE.
         reply = ServiceReply(vote.status, vote.payload, vote.databases_read)
         self.vote = super().read_vote(Success(reply.encode()))
         return self.vote
@@ -189,8 +203,9 @@ class Callee(RemoteParticipant):
 
     def finish(self, commit: bool, deadline_ms: int) -> Request | Do:
         if self.vote is None:
-            # The callee may have prepared, but we have no address for it. Recording the abort in the log saves it from
-            # waiting until the deadline.
+            # Without a vote, the transaction has aborted. The callee may have prepared, but we have no address for it.
+            # RESOLVE records the abort in the log, where the callee will find it, instead of waiting until the
+            # deadline.
             body = Transactions.resolve.encode(self._call.gtid)
             return Request(RequestKind.COMMAND, body, deadline_ms, to=ALL_OUTCOMES)
         self._awaits_reply = bool(self.prepared)
@@ -221,12 +236,16 @@ class Listener(Branch[None]):
     """
     An empty branch that subscribes a called application (the callee) to the outcome of a transaction.
 
-    It always votes YES. A callee that wrote nothing would otherwise never receive the outcome, which it needs in order
-    to run its hooks and release its locks.
+    The outcome is only sent to callees that have prepared a branch. A callee that wrote nothing may still need it, in
+    order to run its hooks (such as `on_commit`) and release its locks. It therefore adds a listener, which always votes
+    YES.
 
-    The branch exists only in the callee's memory. Its bqual contains the callee's session, and once that session has
-    ended, any process may remove the branch from the log (see `recovery.sweep_gen`). An extra byte before the session
-    tells the caller that the callee holds no locks, so that a further call cannot end up waiting for this one.
+    The branch exists only in the callee's memory, but DECIDE lists it in the log like any other. Its bqual ends with
+    the callee's session. Once that session has ended, any process may remove the branch from the log (see
+    `recovery.sweep_gen`).
+
+    The bqual also shows whether the callee holds locks. If it does, a further call in the same transaction could wait
+    for those locks, which are only released after the outcome. `coordlib.txn.calls` checks for that.
     """
 
     def __init__(self, bqual: bytes, session: int, *, has_locks: bool = True) -> None:
@@ -235,6 +254,7 @@ class Listener(Branch[None]):
 
     @staticmethod
     def has_locks(bqual: bytes) -> bool:
+        """Return True if the callee whose listener is named `bqual` holds locks, or if `bqual` cannot be parsed."""
         name = BranchName.unpack(bqual)
         return name is None or len(name.evidence) == _SESSION_SIZE
 

@@ -7,8 +7,16 @@ An ORM joins the current transaction automatically, so its adapter in `coordlib.
 * The adapter implements `FrameworkResource`, `FrameworkBranch` and `OrmSessions`.
 * The transaction's side implements `TransactionFinder` and `CurrentTransaction`.
 
-A *hook* is a function that the application registers to run after the outcome. It may run on another thread, so
-`HookState` and `Origin` carry values such as the current tenant from its registration to its execution.
+Terms:
+
+* A *resource* is a database that is registered with a cluster object, such as a `Cluster`. A *branch* is one
+  transaction's work in a resource, and to *enlist* a resource is to begin a branch in it.
+* A *session* is an ORM's session here, such as SQLAlchemy's. One transaction at a time *owns* it, and another may use
+  it next.
+* A *callee* is a process that has joined another application's transaction, to serve an HTTP request or a call of a
+  hosted service. When its work is done it *votes* on whether it can commit, and it learns the outcome later.
+* A *hook* is a function that the application registers to run after the outcome. It may run on another thread, so
+  `HookState` and `Origin` carry values such as the current tenant from its registration to its execution.
 """
 
 from __future__ import annotations
@@ -46,16 +54,21 @@ UNCOMMITTED: Final = (
     "a session still had uncommitted changes at the end of the block or call. "
     "Commit it, roll it back or close it before then"
 )
+"""The reason why a transaction cannot commit if the application has left work unfinished in a session."""
 
 InThread = Callable[[Callable[[], object]], Awaitable[object]]
 """A function like `asyncio.to_thread`."""
 
 
 class HookState(Protocol):
-    """A store of per-request values, such as the tenant. Hooks receive the values that the application has declared."""
+    """
+    A store of per-request values such as the tenant, for example Flask's `g` or a Django project's thread-locals.
+
+    A hook receives only the values that the application has *declared*, by listing them in a setting such as `flask_g`.
+    """
 
     def capture(self) -> HookContext:
-        """Record the caller's declared values."""
+        """Record the current declared values, and return a function whose context manager restores them."""
 
     def explain_undeclared(self) -> str:
         """
@@ -66,7 +79,7 @@ class HookState(Protocol):
 
 
 process_hook_states: Final[set[HookState]] = set()
-"""The stores that every transaction of this process copies from. A request can add its own to its scope."""
+"""The stores that all hooks of this process get values from. A request can add one more, `Scope.request_state`."""
 
 
 class Origin:
@@ -74,7 +87,8 @@ class Origin:
     The context in which a hook was registered.
 
     Attributes:
-        number: Orders the hooks, including those that a framework collects and only hands over at the end.
+        number: The position of the hook in the order of registration. A framework may collect its own hooks and only
+            hand them over at the end, and this number still puts them in the right order.
     """
 
     _numbers = itertools.count()
@@ -109,10 +123,14 @@ class OrmSessions(Protocol):
         """
 
     def expire_objects(self) -> None:
-        """Leave the sessions to their next users, which must read the objects again."""
+        """Give up the sessions after a callee's vote, and expire the objects whose values may yet be rolled back."""
 
     def note_outcome(self) -> None:
-        """Make the sessions that others have used in the meantime read their objects again. This does no I/O."""
+        """
+        Expire the objects of the sessions that have passed to another user, now that this transaction has an outcome.
+
+        What such a session has loaded in the meantime may not match the outcome. This does no I/O.
+        """
 
     def reset_steps(self) -> list[Do]:
         """Return steps that roll the sessions back and expire their objects. The steps log their errors."""
@@ -120,9 +138,9 @@ class OrmSessions(Protocol):
 
 class CurrentTransaction(Protocol):
     """
-    The interface through which an ORM resource uses the caller's transaction.
+    The interface through which an ORM resource uses the transaction that the calling code is in.
 
-    See `api.transactions.enlisting.AutoEnlister`.
+    `api.transactions.enlisting.AutoEnlister` implements it.
     """
 
     @property
@@ -138,15 +156,17 @@ class CurrentTransaction(Protocol):
 
     @property
     def written_databases(self) -> dict[object, object]:
-        """The engines and aliases through which the transaction may have written, with their addresses if known."""
+        """The SQLAlchemy engines and Django aliases that may have written, each with its database's address if
+        known."""
 
     @property
     def is_current_request(self) -> bool:
-        """Whether the caller is the rest of the request that has voted, such as a streamed body."""
+        """Whether the transaction has ended here, but the caller still serves its request, as a streamed body does."""
 
     @property
     def has_independent_calls(self) -> bool:
-        """Whether the caller is in an `independent_calls()` block."""
+        """Whether the caller is in `independent_calls()`, which declares that calls need not see each other's
+        writes."""
 
     @property
     def is_callee(self) -> bool:
@@ -179,7 +199,12 @@ class CurrentTransaction(Protocol):
         """Return the transaction's record of ORM sessions, which is created on first use."""
 
     def before_lock_statement(self, statement: Statement, connection: object) -> None:
-        """Keep the advisory locks that `statement` is about to release on `connection`, or else prevent the commit."""
+        """
+        Keep the advisory locks that `statement` is about to release on `connection`, or else prevent the commit.
+
+        An advisory lock, such as `pg_advisory_lock`, is a database lock that the application takes and releases itself.
+        If it were released before the real commit, its next holder would not see the rows that were written under it.
+        """
 
     def capture_origin(self) -> Origin:
         """Record the caller's context, for a hook that is passed to `on_commit` later."""
@@ -198,7 +223,11 @@ class TransactionFinder(Protocol):
         """Return the caller's innermost transaction on any cluster object."""
 
     def peek(self) -> object:
-        """Return None only if `innermost` would too. This is a much faster test, for plain requests."""
+        """
+        Return None if the caller is certainly in no transaction. Any other result means that it may be in one.
+
+        This is much faster than `innermost`, so that code outside transactions pays very little for the check.
+        """
 
     def owns(self, transaction: CurrentTransaction) -> bool:
         """Return True if `transaction` belongs to this cluster object."""
@@ -212,24 +241,32 @@ class FrameworkResource(Resource[C]):
         """Make the ORM join the transactions of `finder`. `Cluster.resource` calls this."""
 
     def rely_on(self, successor: Recoverable) -> bool:
-        """Leave recovery to the resource that has replaced this one. Return False if it may be for another database."""
+        """
+        Return True if this resource can still be used, now that `successor` has been registered under its name.
+
+        Recovery will look for prepared branches only through `successor`, so both must certainly reach one database.
+        """
         return False
 
 
 class FrameworkBranch(Branch[Any]):
     """
-    A branch whose work involves ORM objects, so that `@transactional` does not retry its function by default.
+    A branch on an ORM's connection.
+
+    A rollback does not restore an ORM's objects, so by default `@transactional` does not retry a function that has used
+    such a branch.
 
     Attributes:
         is_callee: Whether another application will decide the outcome.
-        has_request_failed: Whether the request has failed, so that row locks alone are no reason to prepare.
+        has_request_failed: Whether the web request has failed. A branch that has only locked rows may then roll back
+            and vote READ_ONLY, instead of preparing in order to keep those locks.
     """
 
     is_callee = False
     has_request_failed = False
 
     def session_for(self, transaction: CurrentTransaction) -> object:
-        """Return the result of `Transaction.enlist` in `transaction`."""
+        """Return the object that the application gets from `Transaction.enlist`. By default, this is the connection."""
         return self.connection
 
     @property
@@ -244,10 +281,12 @@ class FrameworkBranch(Branch[Any]):
 
     def flush_step(self) -> Do | None:
         """
-        Return a step that runs application code before the vote, or None if there is nothing left to run.
+        Return a step that completes the ORM's pending work before the vote, or None if there is none left.
 
-        The step runs at the end of the block or of each call of a service, in the caller's context and inside the
-        transaction. If it raises an exception, the transaction is aborted and the caller receives that exception.
+        For example, the step flushes a SQLAlchemy session, or collects Django's `on_commit` hooks. That can run the
+        application's code, so the step runs in the caller's context and inside the transaction, at the end of the block
+        or of each call of a service. If it raises an exception, the transaction is aborted and the caller receives that
+        exception.
         """
         return None
 
@@ -258,6 +297,6 @@ class FrameworkBranch(Branch[Any]):
         """
         Hold the connection's advisory locks until the branch has finished.
 
-        Return False if that cannot protect its work.
+        Return False if that is impossible, or if the locks would not protect the branch's work even so.
         """
         return False

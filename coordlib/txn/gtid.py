@@ -1,7 +1,14 @@
 """
 The names of transactions (gtid) and branches (bqual), in binary form and in the text forms that databases use.
 
-A gtid has 16 bytes, big-endian. Gtids sort by the time at which they were minted:
+A *branch* is a transaction's work in one database, or *resource*. The terms come from X/Open XA: a *gtid* is a global
+transaction id, and a *bqual* is a branch qualifier. After a crash, recovery has only the name of a prepared branch to
+go on, so the names say which cluster, transaction and resource the branch belongs to. A *tag* is a short hash that
+stands for a cluster, a resource or a node in such a name.
+
+A gtid is *minted*, or created, by the *initiator*, the process that began the transaction. It has 16 bytes, big-endian,
+so gtids sort by age. *Transaction time* is the clock of the replicated log, and a *session* is the number under which
+the cluster knows a process:
 
 ======  ====  ==========================================================
 offset  size  field
@@ -14,8 +21,11 @@ offset  size  field
 A transaction gets a gtid only when a database or a service takes part. If it fails without one, it gets a *local id*,
 which connects its error with the log and the trace of its process. That is the byte 255 followed by 15 random bytes.
 
-A *bqual* names one branch within its transaction. It has 9 bytes, 14 more with the flag `EXECUTION`, and 1 to 16 more
-with the flag `EVIDENCE`:
+A bqual names one branch within its transaction. It has 9 bytes, and two optional parts that its flags announce:
+
+* `EXECUTION` marks a branch of a *callee*, such as an application that has joined the transaction over HTTP. Its
+  request may be delivered twice, so each *execution* gets a random number.
+* `EVIDENCE` marks data that the resource has appended while preparing, such as PostgreSQL's transaction number.
 
 ======  ====  ==========================================================
 offset  size  field
@@ -26,8 +36,12 @@ offset  size  field
 8       1     flags
 9       8     with `EXECUTION`: number of the callee's execution
 17      6     with `EXECUTION`: the deadline, in transaction time
-then    1-16  evidence: helps the resource tell how the branch ended
+then    1-16  with `EVIDENCE`: helps to tell how the branch ended
 ======  ====  ==========================================================
+
+The second half of this module converts the names to text and back. XA's *gtrid* is the cluster's tag and the gtid in
+base 32. PostgreSQL's *gid* combines the gtrid and the bqual in one string. Wherever an argument is called `cluster`, it
+is the result of `cluster_tag`.
 
 Databases store these names, so changing the format would prevent recovery from finding existing prepared branches.
 """
@@ -90,7 +104,7 @@ EXECUTION: Final = 2
 
 _COUNTER_MAX = 0xFFFF
 _MINT_MAX = (1 << 48) - 1
-_LOCAL_PREFIX = b"\xff"
+_LOCAL_PREFIX = b"\xff"  # no real mint time is large enough to begin with this byte
 _TAIL = struct.Struct(">QH")  # the session and the counter of a gtid
 
 # The offsets of the fields of a bqual.
@@ -190,7 +204,7 @@ class BranchName(NamedTuple):
     node_tag: bytes
     number: int
     evidence: bytes = b""  # appended by `prepare`
-    execution: int = 0  # a random number if the initiator did not name this branch
+    execution: int = 0  # the random number of a callee's execution, or 0 if the branch has none
     deadline_ms: int = 0  # only set together with `execution`
 
     @property
@@ -224,6 +238,7 @@ class BranchName(NamedTuple):
             execution=execution,
             deadline_ms=deadline_ms,
         )
+        # `name.flags` is derived from the fields, so it differs if a flag is unknown or does not match the contents.
         if len(name.evidence) > EVIDENCE_SIZE_MAX or len(bqual) < evidence_at or name.flags != flags:
             return None
         return name
@@ -250,13 +265,9 @@ def _from_base32(text: str) -> bytes | None:
     return data if _to_base32(data) == text else None  # coordlib only writes the canonical encoding
 
 
-@lru_cache  # each branch of a transaction needs it, and the standard library encodes base 32 in Python
+@lru_cache  # all branches of a transaction need the same result, and base 32 is slow in the standard library
 def gtrid_of(cluster: bytes, gtid: bytes) -> str:
-    """
-    Return the XA global transaction id for `gtid`, as 34 characters from [0-9A-V].
-
-    `cluster` is the result of `cluster_tag`.
-    """
+    """Return the XA global transaction id for `gtid`, as 34 characters from [0-9A-V]."""
     return _to_base32(cluster + gtid)
 
 
@@ -281,7 +292,9 @@ def parse_bqual(text: str) -> bytes | None:
 
 def parse_xa_data(cluster: bytes, data: str) -> tuple[bytes, bytes] | None:
     """
-    Parse the column `data` of XA RECOVER, with or without CONVERT XID, into (gtid, bqual).
+    Parse the column `data` of MariaDB's or MySQL's XA RECOVER into (gtid, bqual).
+
+    The column holds the gtrid followed by the bqual. With the option CONVERT XID, it is in hexadecimal, after "0x".
 
     Return None if it is not this cluster's.
     """
@@ -297,7 +310,7 @@ def parse_xa_data(cluster: bytes, data: str) -> tuple[bytes, bytes] | None:
 
 def cluster_tag_in(name: str) -> bytes:
     """Return the cluster tag in a PostgreSQL gid or in the `data` of XA RECOVER, or b"" if there is none."""
-    if name.startswith(f"{FORMAT_ID}_"):
+    if name.startswith(f"{FORMAT_ID}_"):  # a gid, whose second part is the gtrid in base 64
         try:
             name = base64.b64decode(name.split("_")[1]).decode("ascii")
         except ValueError:
@@ -332,6 +345,7 @@ def parse_postgresql_gid(cluster: bytes, gid: str) -> tuple[bytes, bytes] | None
         return None
     gtid = parse_gtrid(cluster, gtrid)
     bqual = parse_bqual(qualifier)
+    # Encoding the result again rejects a name that decodes to the same ids, but is not spelt as coordlib writes it.
     if gtid is None or bqual is None or postgresql_gid(cluster, gtid, bqual) != gid:
         return None
     return gtid, bqual

@@ -1,9 +1,14 @@
 """
 The journal for services that have no database of their own.
 
-Such a service returns a *redo* when it votes: the bytes that it needs to commit or abort. The journal keeps the redo
-from the vote until the service has finished. It is a resource like a database, so recovery finds prepared branches in
-it. ::
+In two-phase commit, a participant that has voted YES must still be able to commit after a crash. A database sees to
+that itself. A hosted service without one implements `Handler` instead, whose `prepare` returns a *redo*: the bytes that
+the service needs in order to commit or abort. The journal keeps the redo from the vote until the service has finished.
+
+A *branch* is one transaction's work in the service. It is named by a *gtid*, the id of the transaction, and a *bqual*,
+its id within the transaction. The commit protocol drives a `JournalBranch`. After a failure, recovery finds the
+prepared branches through a `JournalResource`, just as it finds those of a database. Both keep their records in a
+`MemoryJournal` or a `SqliteJournal`::
 
     record: PREPARED ──▶ COMMITTED ──handler.commit(redo) done──▶ removed
                    └──▶ ABORTED ────handler.abort(redo) done──▶ removed
@@ -11,8 +16,8 @@ it. ::
 The outcome is durable before the handler receives it, and the record is removed after the handler has returned. After a
 crash between those steps the handler runs again, so its `commit` and `abort` must be idempotent.
 
-The journal is stored in ``participants.db``, which is a `Database`. The key `id` holds a random number, which is part
-of the branches' names. Each other key is CBOR [gtid, bqual], and its value is the `JournalRecord` in CBOR.
+The journal is stored in ``participants.db``, a key-value file (see `storage.database`). The key `id` holds a random
+number that identifies the journal. Each other key is CBOR [gtid, bqual], and its value is the `JournalRecord` in CBOR.
 """
 
 from __future__ import annotations
@@ -57,7 +62,7 @@ class JournalRecord(NamedTuple):
     """
     The journal's record of a prepared or decided branch.
 
-    The transaction cannot commit after `deadline_ms`, which is in transaction time.
+    The transaction cannot commit after `deadline_ms`, which is in transaction time, the clock of the replicated log.
     """
 
     service: str
@@ -75,8 +80,10 @@ class MemoryJournal:
     It is used by `coordlib.local()` and the simulator. The subclass `SqliteJournal` also writes the records to a file.
 
     Attributes:
-        id: A unique, constant identifier of at most 16 bytes. If it is empty, the journal cannot recognise its own
-            branches in the log, so a finished branch stays pending there if its initiator dies before reporting it.
+        id: A unique, constant identifier of at most 16 bytes. It is appended to each bqual, so that a restarted process
+            can recognise its journal's branches in the replicated log, and report those that have finished. If it is
+            empty, such a branch stays listed as unfinished if the process that began the transaction dies before
+            reporting it.
     """
 
     def __init__(self, id: bytes = b"") -> None:
@@ -163,11 +170,11 @@ class SqliteJournal(MemoryJournal):
     def _store(self, key: tuple[bytes, bytes], record: JournalRecord | None) -> None:
         with self._lock:
             value = None if record is None else cbor.encode(tuple(record))
-            self._database.write({cbor.encode(key): value})
+            self._database.write({cbor.encode(key): value})  # None deletes the key
             super()._store(key, record)
 
     def decide(self, gtid: bytes, bqual: bytes, state: int) -> None:
-        with self._lock:
+        with self._lock:  # `decide` reads the record and writes it back, so it must not be removed in between
             super().decide(gtid, bqual, state)
 
     def get(self, gtid: bytes, bqual: bytes) -> JournalRecord | None:
@@ -314,7 +321,7 @@ class JournalResource(Recoverable):
         ]
 
     def deadline_ms(self, gtid: bytes, bqual: bytes) -> int | None:
-        """Return a prepared branch's deadline on the cluster's transaction clock, or None if the journal lacks it."""
+        """Return a prepared branch's deadline in transaction time, or None if the journal lacks it."""
         record = self.journal.get(gtid, bqual)
         return None if record is None else record.deadline_ms
 
@@ -325,7 +332,7 @@ class JournalResource(Recoverable):
         state = JournalState.COMMITTED if commit else JournalState.ABORTED
         if record.state == JournalState.PREPARED:
             self.journal.decide(branch.gtid, branch.bqual, state)
-        elif record.state != state:
+        elif record.state != state:  # the branch has ended the other way, which XA calls a heuristic outcome
             return Finish.HEURISTIC_ROLLBACK if commit else Finish.HEURISTIC_COMMIT
         self.deliver_outcome(record._replace(state=state))
         return Finish.DONE
@@ -342,7 +349,7 @@ class JournalBranch(Branch[None]):
         self._gtid = gtid
         self._deadline_ms = deadline_ms
         self._work = work
-        self._reserved: bytes | None = None  # the redo of the changes that are still reserved
+        self._reserved: bytes | None = None  # the redo of the changes that the handler has reserved, until it finishes
 
     def prepare(self) -> Vote:
         try:
@@ -355,13 +362,14 @@ class JournalBranch(Branch[None]):
         if redo is None:
             return Vote.READ_ONLY
         if type(redo) is not bytes:
+            # The journal cannot store this, so the vote is NO. The handler must first undo what it has reserved.
             self.resource.handler.abort(redo)
             raise BranchFailed(
                 f"prepare() of service {self.resource.service!r} returned a {type(redo).__name__}: return bytes for "
                 "commit() and abort(), or None if nothing was changed"
             )
         self._reserved = redo
-        self.bqual = with_evidence(self.bqual, self._journal.id)
+        self.bqual = with_evidence(self.bqual, self._journal.id)  # for `JournalResource.holds`
         service = self.resource.service
         self._journal.add(
             JournalRecord(service, self._gtid, self.bqual, self._deadline_ms, JournalState.PREPARED, redo)
@@ -385,6 +393,7 @@ class JournalBranch(Branch[None]):
         branch = PreparedBranch(self._gtid, self.bqual, detail="")
         if not commit and self._journal.get(self._gtid, self.bqual) is None:
             # There is no record because the branch never prepared, the journal failed to write it, or it has ended.
+            # Only in the second case does the handler still have changes reserved.
             redo, self._reserved = self._reserved, None
             if redo is not None:
                 self.resource.handler.abort(redo)

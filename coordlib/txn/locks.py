@@ -1,17 +1,22 @@
 """
 Checking and pinning a transaction's locks during its commit.
 
-A transaction commits only while it holds its locks, and they pass to another holder only when all its branches have
-finished.
+A transaction may only commit while it holds its locks. The next holder of a lock must also see the transaction's
+writes, so the lock must not pass on until every *branch*, which is the transaction's work in one database, has
+finished. To *pin* a lock is to make the cluster hold it back until then, even if its holder releases it or dies.
+`commit` and `service_branches` use this module for both purposes.
 
-* If the lock's shard makes the decision, the decision itself checks the lock as a guard, and pins it.
-* If another shard makes it, or a service holds the lock, `pin_gen` checks and pins the lock once the branches have
-  prepared. The holder's clock is checked after that.
-* If no branch has prepared, as in a direct commit, there is nothing to wait for and so no pin. Unless a decision on its
-  shard checks the lock, only the holder's clock does.
+There are two ways to check that a lock is held. The cluster can check a *guard*, which is the lock's name and fencing
+token. The holder can also check on its own clock that its right to the lock has not run out. Which is used depends on
+the *decision*, the log entry that commits the transaction, and on the *shard* whose log has that entry:
 
-A pinned lock is not granted again until the branches have finished (see `machine.locks`). Tracking which locks a
-transaction holds is the job of `api.transactions.locks`.
+* If the lock is on the same shard, the decision itself checks the guard and pins the lock.
+* If the lock is on another shard, or a called service holds it, `pin_gen` checks the guard and pins the lock once the
+  branches have prepared. `loss_of` then checks the holder's clock.
+* If no branch has prepared, as in a one-phase commit, there is nothing to wait for and so no pin. The holder's clock is
+  then the only check, unless there is a decision on the lock's shard.
+
+`machine.locks` implements pins, and `api.transactions.locks` tracks which locks a transaction holds.
 """
 
 from __future__ import annotations
@@ -36,7 +41,8 @@ class HeldLock(NamedTuple):
     Attributes:
         ensure_held: Raises `LockLost` unless the lock is still held according to the holder's own clock.
         guard: The lock's name and fencing token, or None if the lock belongs to another cluster.
-        shard: The index of the lock's shard, or None if that is the shard that holds the transaction's maps.
+        shard: The index of the lock's shard, or None if that is the shard that makes the decision, which is the one
+            that holds the transaction's maps.
     """
 
     ensure_held: Callable[[], None]
@@ -88,12 +94,14 @@ def pin_gen(
 
 def unpin_request(branches: Sequence[tuple[bytes, bytes]]) -> Request:
     """
-    Return the request that reports `branches` as finished, so that their locks and events can pass on.
+    Return the request that reports `branches`, given as (gtid, bqual) pairs, as finished.
 
-    The branches are given as (gtid, bqual) pairs.
+    This removes their pins. It also lets consumers receive the transaction's events, which are held back in the same
+    way. The request goes to all shards, because any of them may have a pin.
 
-    There is no need to wait for it, because the release of the locks follows it in the same session. If that session
-    ends before the request is applied, `recovery.sweep_gen` removes the pins.
+    The caller need not wait for the reply, because the cluster applies this process's commands in order, and the
+    release of the locks comes later. If the process dies before the request is applied, `recovery.sweep_gen` removes
+    the pins.
     """
     body = Transactions.forget.encode(branches)
     return Request(RequestKind.COMMAND, body, is_detached=True, to=ALL_HIGHEST)

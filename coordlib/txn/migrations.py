@@ -1,13 +1,19 @@
 """
 How long a schema migration waits for a prepared branch.
 
-A prepared branch holds database locks that can block a migration, so the migration first gives recovery time to finish
-it. `BranchWait` decides when to stop waiting for one branch, which is in either of two cases:
+A *branch* is a transaction's work in one database. Once it has prepared for two-phase commit, it keeps its database
+locks until it is committed or rolled back, and those locks can block a migration. If the *initiator*, the process that
+began the transaction, has died, then *recovery* finishes the branch in the background. `api.transactions.migrations`
+waits for that, and uses a `BranchWait` to decide when to stop waiting for a branch that is still prepared:
 
-* The branch is *live*: its initiator is still working on the transaction. A dead initiator counts as alive until its
-  session expires, so this is only certain once the branch has been undecided for longer than a session lasts.
-* The branch is *overdue*: recovery has had `PATIENCE_MS` and has not finished it. If the cluster has not answered, a
-  callee's branch might still be live, so it must also have outlasted its transaction's timeout.
+* The branch is *live*: its initiator is still working on the transaction, and will finish the branch itself. The
+  migration can begin. The cluster takes a dead initiator for alive until its session expires, so this is only certain
+  once the branch has been undecided for longer than the session TTL.
+* The branch is *overdue*: recovery has had `PATIENCE_MS` and has not finished it. The migration fails.
+
+A *callee*, such as an application that has joined the transaction over HTTP, prepares at the end of its request, so its
+branch may rightly stay prepared for the transaction's whole timeout. Unless the cluster has answered, such a branch is
+therefore only overdue once that timeout has passed too.
 """
 
 from __future__ import annotations
@@ -50,12 +56,12 @@ class BranchWait:
         self.why = why
 
     def note_search(self, in_doubt: Iterable[InDoubt], now_ms: int) -> None:
-        """Record the branches that recovery's latest search has left in doubt."""
+        """Update the wait from recovery's latest search of the database, which could not finish those `in_doubt`."""
         reasons = {(doubt.branch.gtid, doubt.branch.bqual): doubt.why for doubt in in_doubt}
         why = reasons.get((self.branch.gtid, self.branch.bqual))
         self.why = why or "recovery has not reached it"
         if why == UNDECIDED:
-            # Recovery can do nothing yet, so its time starts again.
+            # Recovery must wait for the initiator, so this time does not count towards `PATIENCE_MS`.
             self._deadline_ms = now_ms + PATIENCE_MS
             if self._undecided_since_ms is None:
                 self._undecided_since_ms = now_ms
@@ -76,6 +82,6 @@ class BranchWait:
 def _timeout_ms_of(branch: PreparedBranch) -> int:
     """Return the timeout of a callee's transaction, or 0 for other branches, which only prepare during the commit."""
     name = BranchName.unpack(branch.bqual)
-    if name is None or not name.execution:
+    if name is None or not name.execution:  # only a callee's branch has an execution number and a deadline
         return 0
-    return name.deadline_ms - mint_ms_of(branch.gtid)
+    return name.deadline_ms - mint_ms_of(branch.gtid)  # from the creation of the transaction's id to its deadline

@@ -1,14 +1,18 @@
 """
 Transaction outcomes in a sharded cluster. This module makes all shards appear as one log to the rest of `coordlib.txn`.
 
-A transaction is decided by the shard that holds its maps, because the decision carries the writes to those maps.
-Databases receive the gtid before that shard is known, so the gtid cannot identify it. A query for an outcome therefore
-goes to all shards. This module defines the destinations of such requests (see `Request.to`), and how their replies are
-merged.
+Each *shard* has a replicated log of its own. A transaction is committed by one log entry, DECIDE, which goes to the
+shard that holds the transaction's maps, because it carries the writes to those maps. Recovery knows only the *gtid*,
+the transaction's id, and that does not name the deciding shard, because databases receive the gtid before the shard is
+known. A query for an outcome therefore goes to all shards. So does RESOLVE, the command that aborts a transaction if it
+is still undecided.
+
+The `ALL_*` constants at the end of this module are the destinations of such requests, for use as `Request.to`. Each has
+a function that merges the shards' replies into one.
 
 Invariant: a transaction has exactly one outcome, because DECIDE is sent to only one shard. The transaction counts as
-committed if any shard has committed it. It counts as aborted only if DECIDE has failed, or if every shard, including
-the deciding shard, has aborted it.
+committed if any shard has committed it. It counts as aborted only if DECIDE itself has ended in an abort, or if every
+shard has aborted it, because the deciding shard is then among them.
 """
 
 from __future__ import annotations
@@ -31,9 +35,9 @@ class _Precedence(IntEnum):
     """What one shard knows about a transaction. Of all shards' answers, the highest is the true outcome."""
 
     ABORTED_HERE = 0  # by RESOLVE or by its age, which says nothing about the other shards
-    UNKNOWN = 1
-    UNDECIDED = 2
-    DECIDE_FAILED = 3  # this is the deciding shard, so no other shard can commit it
+    UNKNOWN = 1  # the transaction is so old that this shard may have dropped the record of its commit
+    UNDECIDED = 2  # this shard may still commit it
+    DECIDE_FAILED = 3  # DECIDE has aborted it here, so this is the deciding shard, and no other can commit it
     COMMITTED = 4
 
 
@@ -48,8 +52,9 @@ def is_presumed_abort(status: int, revision: int) -> bool:
     """
     Return True if the log calls a transaction aborted only because it has no record of it.
 
-    That is the right answer for a prepared branch, which cannot commit without a record. It proves nothing about other
-    transactions, because a commit in one phase leaves no record either.
+    `revision` is the log index of the record, or 0 if there is none. Presuming an abort is right for a transaction with
+    a prepared database branch, which cannot commit without a record. It proves nothing about other transactions,
+    because a commit in one phase leaves no record either.
     """
     return status == TxStatus.ABORTED and not revision
 
@@ -57,6 +62,7 @@ def is_presumed_abort(status: int, revision: int) -> bool:
 def _precedence(answer: TxVerdict | TxRow) -> _Precedence:
     if answer.status != TxStatus.ABORTED:
         return _PRECEDENCES[answer.status]
+    # An abort with a revision was recorded by a log entry. Unless that entry was RESOLVE, it was DECIDE.
     if answer.revision and answer.reason != "resolved":
         return _Precedence.DECIDE_FAILED
     return _Precedence.ABORTED_HERE
@@ -71,12 +77,14 @@ def _merge_outcomes(replies: Replies) -> list[Any]:
     merged = max(replies, key=lambda reply: _precedence(TxVerdict.from_fields(reply)))
     is_report = len(merged) > len(TxVerdict._fields)
     if is_report:
-        # Only shard 0 knows whether the initiator is alive, because the session in the gtid belongs to that shard.
+        # The initiator, the process that began the transaction, counts as alive while the session that the gtid names
+        # is open. That session belongs to shard 0, so only the reply of that shard can be trusted.
         merged[_IS_INITIATOR_ALIVE] = replies[0][_IS_INITIATOR_ALIVE]
     return merged
 
 
 def _merge_highest(replies: Replies) -> list[Any]:
+    """Return a reply in which each field has the highest value that any shard has reported."""
     return [max(values) for values in zip(*replies, strict=True)]
 
 
@@ -86,6 +94,7 @@ def _merge_clocks(replies: Replies) -> list[Any]:
 
 
 def _join_rows(replies: Replies) -> list[Any]:
+    """Merge replies whose only field is a list of rows."""
     joined = []
     for (rows,) in replies:
         joined += rows
@@ -111,9 +120,9 @@ ALL_OUTCOMES: Final = AllShards(_merge_outcomes, is_final=_reports_commit)
 
 ALL_CLOCKS: Final = AllShards(_merge_clocks)
 """
-Like `ALL_HIGHEST`, but for `Transactions.clock` only.
+The destination for `Transactions.clock` if the caller also needs to know how far the shards' clocks are apart.
 
-With several shards, it appends the time of the slowest shard.
+It takes each field's maximum. With several shards, it appends one more field, the time of the slowest shard.
 """
 
 ALL_HIGHEST: Final = AllShards(_merge_highest)

@@ -1,9 +1,19 @@
 """
 The interface between the commit protocol and the participants of a transaction.
 
-For each phase, a participant has one method that returns a request or an I/O step, and another that interprets the
-result. A database branch in this process is a `LocalParticipant`, and a service in another process is a
-`coordlib.txn.service.RemoteParticipant`.
+A *participant* is anything that must commit or roll back with a transaction. It is either a *branch*, which is the
+transaction's work in one database of this process (`LocalParticipant`), or a service in another process, which has
+branches of its own (`coordlib.txn.service.RemoteParticipant`). A *bqual* is the name of a branch. `commit`,
+`service_branches` and `recovery` treat both kinds alike, mostly through `prepare_all_gen` and `finish_all_gen`.
+
+Two-phase commit first asks each participant to *prepare*, and its answer is its *vote*. The *decision*, an entry of the
+replicated log, then lists the prepared branches. Finally each participant *finishes*, by committing or rolling back,
+and the log may *forget* its branches. A branch has a *heuristic* outcome if it did not end as decided, for example
+because an operator rolled it back by hand.
+
+A participant does no I/O itself. For each phase, it has one method that returns a *step*, and another that interprets
+the step's result. A step is a `Request` to another process, or a `Do` that wraps a call of a database driver. This lets
+the caller run the steps of all participants in parallel, on a thread or in an event loop.
 """
 
 from __future__ import annotations
@@ -50,7 +60,7 @@ P = TypeVar("P", bound="Participant")
 RETRY_SECONDS: Final = 0.05
 """The pause before a message of the commit protocol is sent again."""
 
-_NOT_ASKED: Final = Success(None)  # stands in for the result of the step if a participant votes unasked
+_NOT_ASKED: Final = Success(None)  # what `read_vote` receives if `prepare` has returned no step
 
 BranchKey = tuple[str, str, bytes]
 """The (resource, node, bqual) triple under which the decision lists a prepared branch."""
@@ -100,7 +110,11 @@ class Participant(Protocol):
     def prepared(self) -> tuple[BranchKey, ...]: ...
 
     def prepare(self, deadline_ms: int) -> Request | Do | None:
-        """Return the step that asks for its vote, or None if it votes unasked. `read_vote` follows in either case."""
+        """
+        Return the step that asks for its vote. `read_vote` follows even if there is no step.
+
+        An application that was called over HTTP has no step, because its vote has arrived with its response.
+        """
 
     def read_vote(self, outcome: StepResult) -> PrepareResult:
         """Interpret the result of the step from `prepare`, and update `prepared`."""
@@ -158,7 +172,7 @@ def needs_event_loop(participants: Sequence[Participant]) -> bool:
 
 
 def next_flush(participants: Sequence[Participant]) -> Do | None:
-    """Return a step that flushes one of the branches, or None if none of them needs that before it votes."""
+    """Return a step that completes one ORM branch's pending work before the vote, or None if no branch has any."""
     for branch in framework_branches(participants):
         step = branch.flush_step()
         if step is not None:
@@ -167,7 +181,7 @@ def next_flush(participants: Sequence[Participant]) -> Do | None:
 
 
 def note_failed_request(participants: Sequence[Participant]) -> None:
-    """Let the ORM branches that have only read and locked rows roll back and vote READ_ONLY."""
+    """Tell the ORM branches that the web request has failed, so that they need not prepare just to keep row locks."""
     for branch in framework_branches(participants):
         branch.has_request_failed = True
 
@@ -262,7 +276,9 @@ class LocalParticipant:
         self.node = node
         self.prepared: tuple[BranchKey, ...] = ()
         self._was_asked_to_prepare = False
-        # A step has a blocking function, and also a coroutine or stages if the branch offers them. See `Do`.
+        # Each of these is the same branch, or None if it lacks that ability. A `Do` step always has a blocking
+        # function. An `AsyncBranch` adds a coroutine for event loops. A `StagedBranch` adds *stages*, which send
+        # without waiting for the reply, so that one thread can drive several databases at once.
         self._async = branch if isinstance(branch, AsyncBranch) else None
         self._staged = branch if isinstance(branch, StagedBranch) else None
 
@@ -272,7 +288,11 @@ class LocalParticipant:
 
     @property
     def databases_read(self) -> Sequence[str]:
-        """The name of the branch's resource if it has voted without preparing. See `coordlib.txn.calls`."""
+        """
+        The name of the branch's database if the branch has voted without preparing, and so has only read.
+
+        `coordlib.txn.calls` uses this to detect a read that may have missed another participant's uncommitted writes.
+        """
         return () if self.prepared else (self.branch.resource.name,)
 
     def prepare(self, deadline_ms: int) -> Do:
@@ -282,6 +302,8 @@ class LocalParticipant:
 
     def read_vote(self, outcome: StepResult) -> PrepareResult:
         if isinstance(outcome, Failure):
+            # BranchFailed is a NO vote, after which the branch has rolled back. After any other error it may be
+            # prepared.
             return PrepareResult(error=outcome.error, is_uncertain=not isinstance(outcome.error, BranchFailed))
         if outcome.value is Vote.READ_ONLY:
             return PrepareResult()

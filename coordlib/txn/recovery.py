@@ -1,22 +1,35 @@
 """
 Recovery of prepared branches whose initiator has died or could not reach them.
 
-A *branch* is a transaction's work in one database. Once it has prepared, it holds its locks until it is told to commit
-or roll back. Normally the *initiator*, which began the transaction, does that. There are three ways to take over:
+A *branch* is a transaction's work in one database, or *resource*. A *gtid* names a transaction, and a *bqual* one of
+its branches. Once a branch has prepared, it holds its locks until it is told to commit or roll back. Normally the
+*initiator*, which began the transaction, does that, after DECIDE has recorded the commit in the replicated *log*. The
+log lists the branches of a commit as *pending* until they are reported as finished. There are three ways to take over:
 
 * `complete_gen` keeps trying to finish a transaction on which this process has given up as its initiator.
 * `recover_gen` starts from a database, and asks the log about each branch that is prepared there.
 * `sweep_gen` starts from the log, and checks each branch that is still listed there as pending.
 
-Recovery never guesses the outcome of a branch that is in doubt; it always asks the log. If nothing has been decided yet
-and the initiator is alive, the branch waits. If the initiator is dead or the deadline has passed, recovery sends
-RESOLVE, which aborts the transaction so that a later DECIDE fails.
+This module has no clock and no schedule. `api.transactions.agent` decides when each of them runs.
 
-A callee's branch commits only if the decision lists it. If it is not listed, the initiator never received its vote, and
-it is rolled back. The exception is a branch whose database has failed over since it was prepared. It may have committed
-on the old primary, after which the log stopped listing it. Such a branch is reported, and waits for an operator.
+Recovery never guesses the outcome of a branch that is in doubt; it always asks the log (`outcome_gen`). If nothing has
+been decided yet and the initiator is alive, the branch waits. A process counts as alive while its *session* with the
+cluster is open. If the initiator is dead or the deadline has passed, recovery sends RESOLVE, which aborts the
+transaction so that a later DECIDE fails. Deadlines are in *transaction time*, which is the log's own clock.
 
-This module has no clock and no schedule. An agent in `coordlib.api` decides when recovery runs.
+A *callee* is an application that has joined the transaction for one request, for example over HTTP. The request may be
+executed twice, so a callee's branch commits only if the decision lists it. If it is not listed, the initiator never
+received its vote, and it is rolled back. The exception is a branch whose database has failed over since it was
+prepared. It may have committed on the old primary, after which the log stopped listing it. Such a branch is reported,
+and waits for an operator.
+
+Other terms:
+
+* A branch has a *heuristic* outcome if it did not end as decided, for example because an operator rolled it back. The
+  log keeps a *note* about such a branch. An operator's decision about a branch in doubt is a note too.
+* A branch *pins* its transaction's locks: they do not pass to their next holders until it is reported as finished.
+* A *listener* is an empty branch that exists only in a callee's memory, so that the callee is sent the outcome.
+* A *journal* is the file in which a hosted service without a database keeps its prepared branches.
 """
 
 from __future__ import annotations
@@ -77,15 +90,15 @@ ATTEMPTS_MAX: Final = 24
 """
 The number of attempts to finish a transaction (about 90 seconds).
 
-Services and resource scans recover what is left.
+After that, services ask for the outcome themselves, and `recover_gen` finds the branches that are left in databases.
 """
 
 
 _DECIDED_BY_HAND: Final = {Finish.HEURISTIC_COMMIT.value: True, Finish.HEURISTIC_ROLLBACK.value: False}
-"""The outcomes that an operator can record for a branch. They apply when the log no longer knows the branch."""
+"""Whether to commit, by the note that an operator has recorded. It applies when the log no longer knows the branch."""
 
 IN_DOUBT: Final = "in-doubt"
-"""The heuristic record of a branch that is still prepared after a failover, and waits for an operator's decision."""
+"""The note for a branch that is still prepared after a failover, and waits for an operator's decision."""
 
 # Reasons why a branch remains in doubt.
 UNDECIDED: Final = "not decided yet, and its initiator is alive"
@@ -107,11 +120,16 @@ class LoggedOutcome(NamedTuple):
 
     status: TxStatus
     pending: frozenset[bytes] = frozenset()  # the bquals of a committed transaction's unfinished branches
-    note: str = ""  # the branch's heuristic record, if any
+    note: str = ""  # the log's note about the branch: `IN_DOUBT`, the value of a `Finish`, or "" if there is none
 
     @property
     def is_committed(self) -> bool | None:
-        """Whether the transaction has committed, or None if it is undecided, or unknown and not settled by hand."""
+        """
+        Whether the transaction has committed, or None if there is no answer.
+
+        There is none while the transaction is undecided (`NONE`). If it is so old that the log has dropped its record
+        (`UNKNOWN`), only an operator's note can give an answer.
+        """
         if self.status is TxStatus.UNKNOWN:
             return _DECIDED_BY_HAND.get(self.note)
         if self.status is TxStatus.NONE:
@@ -183,10 +201,11 @@ def _resolve_gen(gtid: bytes, recovery: Recovery) -> OpGen[TxVerdict]:
 
 def time_gen(recovery: Recovery) -> OpGen[TxClock]:
     """
-    Return the cluster's transaction time, lifetime and horizon, with values that are valid for every shard.
+    Return the cluster's transaction time and the other fields of `TxClock`, with values that are valid for every shard.
 
-    Each shard keeps its own time, which can pause independently. Because a gtid must be acceptable to all shards, any
-    shard that lags too far behind is advanced first.
+    Each shard has a log and a time of its own, and that time can pause independently. A gtid contains the time of its
+    creation, and a shard rejects a gtid that is too far in its future. Any shard that lags too far behind is therefore
+    advanced first.
     """
     fields = yield from _request_gen(RequestKind.QUERY, Transactions.clock.encode(), recovery, to=ALL_CLOCKS)
     now_ms, lifetime_ms, horizon_ms, *slowest = fields  # the time of the slowest shard follows if there are several
@@ -212,7 +231,8 @@ def outcome_gen(
     report = yield from _report_gen(gtid, recovery)
     status = report.status
     if status == TxStatus.NONE:
-        # Use the time that a new entry would get, because the last entry's time stands still while nothing is written.
+        # `report.now_ms` is the time of the last log entry, which stands still while nothing is written. So ask for the
+        # time that a new entry would get.
         clock = yield from time_gen(recovery)
         can_commit_until_ms = mint_ms_of(gtid) + clock.lifetime_ms
         if deadline_ms is not None:
@@ -222,7 +242,7 @@ def outcome_gen(
         recovery.count("resolved")
         verdict = yield from _resolve_gen(gtid, recovery)
         status = verdict.status
-        if status == TxStatus.COMMITTED:  # DECIDE came first, and this reply does not list its branches
+        if status == TxStatus.COMMITTED:  # DECIDE came first; ask again, because a verdict lists no branches
             return (yield from outcome_gen(gtid, bqual, recovery, deadline_ms=deadline_ms))
     note = next((note.outcome for note in report.notes if note.bqual == bqual), "")
     pending = frozenset(branch.bqual for branch in report.pending)
@@ -274,8 +294,9 @@ def recover_gen(resource: Recoverable, recovery: Recovery, stalled: Mapping[byte
     Return the branches that remain in doubt. One that fails to finish is among them, and does not hold up the others.
 
     Args:
-        stalled: The deadlines, by gtid, of live transactions that this process cannot work on at the moment. Their
-            branches are treated like those of another process.
+        stalled: The deadlines, by gtid, of this process's own transactions whose event loop is blocked. Its own
+            transactions are normally skipped, but these cannot finish their branches, so they are treated like those of
+            another process.
 
     Raises:
         CoordError: The cluster is currently unreachable. Branches that were already finished are not affected.
@@ -295,7 +316,11 @@ def recover_gen(resource: Recoverable, recovery: Recovery, stalled: Mapping[byte
 def _recover_branch_gen(
     resource: Recoverable, branch: PreparedBranch, recovery: Recovery, deadline_ms: int | None
 ) -> OpGen[str]:
-    """Finish a prepared branch and return "", or return the reason why it remains in doubt."""
+    """
+    Finish a prepared branch and return "", or return the reason why it remains in doubt.
+
+    `deadline_ms` is the transaction's deadline if the caller knows it.
+    """
     name = BranchName.unpack(branch.bqual)
     is_callee = name is not None and name.execution != 0
     # A journal stores the transaction's deadline, and a callee's branch has it in its name.
@@ -313,6 +338,7 @@ def _recover_branch_gen(
     if is_unlisted:
         commit = _DECIDED_BY_HAND.get(outcome.note)
     if not commit:
+        # Before rolling back or raising an alarm, make sure that the caller's list of branches is not out of date.
         still_prepared: list[PreparedBranch] = yield Do(resource.prepared)
         if branch not in still_prepared:
             # Another process has finished the branch in the meantime, which may be why the log no longer lists it.
@@ -331,7 +357,9 @@ def _recover_branch_gen(
         # For example, a connection still holds the branch, or a privilege is missing.
         return f"cannot be finished now: {error}"
     if finish is Finish.UNVERIFIED and commit:
-        return ""  # another process has just finished it, and a sweep follows up if it stays pending
+        # The branch has just vanished, so another process has finished it. This process has no proof of how it ended,
+        # so it reports nothing. A sweep follows up if the branch stays pending.
+        return ""
     if finish is Finish.DONE and is_callee and not commit:
         warn_of_unclaimed_work(branch.gtid, has_committed=is_unlisted)
     yield from _report_finish_gen(branch, finish, recovery, counter="recovered")
@@ -377,7 +405,7 @@ def sweep_gen(
     Raises:
         CoordError: The cluster is currently unreachable.
     """
-    reachable = {**resources, LISTENERS.name: LISTENERS}
+    reachable = {**resources, LISTENERS.name: LISTENERS}  # a resource that hangs is removed from this
     pending = yield from _list_pending_gen(reachable, node, recovery)
     for branch in pending:
         was_seen = (branch.gtid, branch.bqual) in seen
@@ -417,7 +445,7 @@ def _sweep_branch_gen(swept: _SweptBranch, node: str, recovery: Recovery) -> OpG
     if swept.resource is LISTENERS and was_prepared_elsewhere:
         is_listening = yield from is_listening_gen(swept.bqual, recovery)
         if is_listening:
-            return False  # the callee is only slow, and needs the record to call the right hooks
+            return False  # the callee is only slow, and would take a missing record to mean that it must roll back
     branch = PreparedBranch(swept.gtid, swept.bqual, detail="pending")
     began_ms = recovery.clock()
     try:
@@ -429,7 +457,9 @@ def _sweep_branch_gen(swept: _SweptBranch, node: str, recovery: Recovery) -> OpG
     if finish is Finish.UNVERIFIED and was_prepared_elsewhere:
         is_running = yield from _is_running_gen(swept.prepared_by, recovery)
         if is_running:
-            return False  # the process that prepared the branch may have proof, and it sweeps too
+            # The branch has vanished in a failover, and this process cannot prove that it committed. The process that
+            # prepared it may have proof, so leave the branch to that process's own sweep.
+            return False
     yield from _report_finish_gen(branch, finish, recovery, counter="swept")
     return False
 
@@ -457,7 +487,8 @@ def _sweep_pins_gen(
     """
     Find finished branches that are still keeping a lock from being granted, and report them to the cluster.
 
-    The branches in `pending` are skipped, because `sweep_gen` handles them.
+    The branches in `pending` are skipped, because `sweep_gen` handles them. A pin can also belong to a branch that is
+    not pending, for example if its transaction has aborted after pinning the lock.
     """
     body = Locks.pinning.encode(list(resources))
     (rows,) = yield from _request_gen(RequestKind.QUERY, body, recovery, to=ALL_JOINED)
@@ -512,7 +543,7 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
     Commit or roll back the remaining participants of a transaction, retrying with backoff.
 
     Return True if all of them have finished. Anything that remains is recovered later: services ask for the outcome,
-    and resource scans find prepared branches.
+    and `recover_gen` finds prepared branches.
 
     Raises:
         UsageError, FatalError: The node has stopped.
@@ -520,7 +551,9 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
     gtid = unfinished.gtid
     is_committed = unfinished.is_committed
     participants = list(unfinished.participants)
-    # An abort is recorded too, because a participant in doubt would otherwise wait until the deadline.
+    # RESOLVE finds out the outcome if it is unknown (None). It also records a known abort, because a participant in
+    # doubt would otherwise wait until the deadline. A one-phase commit has no record, so RESOLVE could wrongly declare
+    # it aborted.
     must_resolve = bool(participants) and not is_committed and not unfinished.is_one_phase
     for attempt in range(ATTEMPTS_MAX):
         if attempt:
@@ -528,7 +561,7 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
         try:
             if must_resolve:
                 verdict = yield from _resolve_gen(gtid, recovery)
-                if verdict.status == TxStatus.UNKNOWN:
+                if verdict.status == TxStatus.UNKNOWN:  # the log has dropped the record, so an operator must decide
                     recovery.count("unresolved")
                     return False
                 is_committed = verdict.status == TxStatus.COMMITTED

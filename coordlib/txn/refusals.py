@@ -2,18 +2,24 @@
 Refusals: errors that also abort the transaction, because the application may catch them or never read them.
 
 When coordlib refuses to do something inside a transaction, raising an error is not enough: the transaction must also be
-*doomed*, so that it cannot commit with part of its work missing. There are several ways to do both, depending on what
-the refusing code has at hand:
+*doomed*, which means marked as unable to commit, so that it cannot commit with part of its work missing. The error that
+reports this is a `TransactionRefused`.
 
-* `Scope.refuse` is the usual way. It logs the reason and dooms the transaction, and its caller raises the result. The
-  ORM adapters reach it as `CurrentTransaction.refuse`, and a job in a thread pool as `PoolJob.refuse`.
-* `Scope.refuse_if_callee` is for a mistake that has changed nothing. An initiator may catch that and continue, but a
-  callee is doomed, because its framework would hide the reason from the caller.
-* `databases.outside.refusal` is for a user of a session or connection who may have no transaction at all.
-* `SharedConnection.refuse` also fails the branch, so that its later statements are refused too.
+Some code raises an ordinary `UsageError` without knowing that it will abort a transaction. `as_refusal` converts such
+an error. The result is a `TransactionRefused`, but is also an instance of the original class, so that a handler such as
+`except ConfigError` still catches it.
 
-Code that has no scope calls `Work.refuse`, and raises `TransactionRefused` itself. `as_refusal` converts an error that
-was made before it was known to abort. It keeps the class and the code, so that `except ConfigError` still catches it.
+This module does not doom anything itself. Which function does depends on what the refusing code has at hand:
+
+* `Scope.refuse` is the usual way. A `Scope` is the state that the code inside one transaction shares. The method logs
+  the reason, dooms the transaction, and returns the error to raise. The ORM adapters reach it as
+  `CurrentTransaction.refuse`, and a job in a thread pool as `PoolJob.refuse`.
+* `Scope.refuse_if_callee` is for a mistake that has changed nothing. The process that began the transaction may catch
+  the error and continue. A *callee*, which has joined a remote caller's transaction, is doomed, because its web
+  framework would otherwise hide the reason from that caller.
+* `databases.outside.refusal` is for code that uses an ORM's session or connection, and may have no transaction at all.
+* `SharedConnection.refuse` also marks a SQLAlchemy connection as failed, so that its later statements are refused too.
+* Code that has only the transaction's record calls `Work.refuse`, and raises `TransactionRefused` itself.
 """
 
 from __future__ import annotations
@@ -54,10 +60,13 @@ _REFUSALS: Final[dict[type[UsageError], type[TransactionRefused]]] = {
 
 def as_refusal(reason: RefusalReason, error: UsageError) -> UsageError:
     """
-    Return the error to raise in place of `error`. For a `ConfigError`, the reason is always "configuration".
+    Return the `TransactionRefused` to raise in place of `error`, with the same message and traceback.
 
-    Other classes are returned unchanged: a refusal, an application's own subclass, and errors such as `ClusterClosed`,
-    which report that the transaction was already lost.
+    `reason` becomes the reason of the new error, except that a `ConfigError` always gets "configuration".
+
+    Only the exact classes in `_REFUSALS` are converted. Any other error is returned unchanged: one that is a refusal
+    already, an application's own subclass, or an error such as `ClusterClosed`, which reports that the transaction was
+    already lost.
     """
     kind = _REFUSALS.get(type(error))
     if kind is None:

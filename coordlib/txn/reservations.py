@@ -2,7 +2,13 @@
 The capacity that one transaction occupies in this process, and the decisions about when it takes and returns it.
 
 To keep its connection pools from running dry, a process admits only a limited number of transactions to its databases
-at a time. Each needs a *slot*, and sets aside a connection in each pool that it uses. `SlotState` tracks the slot::
+at a time. Each needs a *slot*, which is its permission to run, and sets aside a connection in each pool that it uses.
+`api.transactions.admission` does the waiting and calls this module, which only keeps the state.
+
+An *initiator* is a transaction that this process has begun. It normally waits for a slot when it first reaches a
+database. A *callee*, or *joined request*, is an HTTP request that takes part in its caller's transaction. It waits for
+a slot at the start, when it arrives. If it then does not use a database soon, it gives the slot up again, because it
+may be waiting for a lock or a slow API. `SlotState` tracks the slot::
 
         ┌────────────────────────── granted at the start ──────────────────────────┐
         │                                                                          ▼
@@ -13,7 +19,7 @@ at a time. Each needs a *slot*, and sets aside a connection in each pool that it
       │ └── continues without a slot ──▶ UNADMITTED                               ▼ │
       └────────────────────── has not used a database in time ─────────────────── IDLE
 
-Every state returns to NONE when the transaction votes or ends. `api.transactions.admission` does the waiting.
+Every state returns to NONE when the transaction ends, or when a callee has prepared and sent its vote.
 
 Invariant: a transaction has at most one slot and one connection in each pool, and each is released exactly once.
 """
@@ -44,15 +50,17 @@ class AdmissionStep(Enum):
 
     PROCEED = auto()
     RESERVE = auto()  # set aside a connection in that database's pool
-    WAIT = auto()  # wait for a slot, call `stop_waiting`, and then set aside a connection
-    ASK_AGAIN = auto()  # pause first, because another task of the transaction is already waiting
+    WAIT = auto()  # wait for a slot, call `Reservations.stop_waiting`, and then set aside a connection
+    ASK_AGAIN = auto()  # pause and repeat `reach_database`, because another task of the transaction is waiting
 
 
 class LoopBlocking(Enum):
     """
-    Which transactions in this process have used a blocking database in an event loop. It never goes back.
+    Which kinds of transaction in this process have so far used a blocking database driver in an event loop.
 
-    Such code cannot wait for a slot when it reaches the database, so it needs to have one by then.
+    Such code cannot wait for a slot when it reaches the database, because that would block the loop that the slots'
+    holders need in order to finish. Once a process has run such code, its later transactions therefore get their slots
+    in advance. The value only ever moves down this list.
     """
 
     NEVER = auto()
@@ -75,7 +83,13 @@ class Reservations:
         self._releases: dict[str | None, Callable[[], None]] = {}
 
     def reach_database(self, resource_name: str, *, can_pause: bool) -> AdmissionStep:
-        """Note that the caller is about to use a pool that has a limit, and return what it must do first."""
+        """
+        Note that the caller is about to use a pool that has a limit, and return what it must do first.
+
+        Args:
+            can_pause: False if the transaction blocks its event loop. A pause would then also stop the task that is
+                already waiting for the slot, so the result is never ASK_AGAIN.
+        """
         match self.state:
             case SlotState.NONE:
                 self.state = SlotState.WAITING
@@ -84,6 +98,7 @@ class Reservations:
                 return AdmissionStep.ASK_AGAIN if can_pause else AdmissionStep.WAIT
             case SlotState.IDLE:
                 self.state = SlotState.HELD
+        # The transaction has a slot, or runs without one. Only the connection in this pool may still be missing.
         return AdmissionStep.PROCEED if resource_name in self._releases else AdmissionStep.RESERVE
 
     def stop_waiting(self) -> None:
@@ -92,14 +107,18 @@ class Reservations:
             self.state = SlotState.NONE
 
     def add_slot(self, release: Callable[[], None], state: SlotState = SlotState.HELD) -> None:
-        """Keep a slot, or the permission to run without one. If the transaction already has either, release it."""
+        """
+        Record a slot that has been granted or, if `state` is UNADMITTED, the permission to run without one.
+
+        `release` gives it back. If the transaction already has either, the new one is given back at once.
+        """
         if self._releases.setdefault(_SLOT, release) is release:
             self.state = state
         else:
             release()
 
     def add_connection(self, resource_name: str, release: Callable[[], None]) -> None:
-        """Keep a connection that has been set aside. If the transaction already has one in that pool, release it."""
+        """Record a connection that has been set aside, or give it back if the transaction has one in that pool."""
         if self._releases.setdefault(resource_name, release) is not release:
             release()
 
@@ -109,7 +128,8 @@ class Reservations:
             self.state = SlotState.IDLE
 
     def end_idleness(self, blocking: LoopBlocking) -> None:
-        """Give up a slot that is still unused, unless the transaction might be unable to wait for another one."""
+        """Give up a slot that is still unused, unless `blocking` shows that it may be impossible to wait for
+        another."""
         if self.state is not SlotState.IDLE:
             return
         if blocking is LoopBlocking.NEVER:

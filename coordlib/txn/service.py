@@ -1,5 +1,14 @@
 """
-Calls to services that take part in a transaction: the messages, and the initiator's side.
+Calls to services that take part in a transaction: the messages, and the caller's side.
+
+A *service* is an object that a process hosts for other processes to call. Each host is a *replica*, and is addressed by
+its *session*, the number under which the cluster knows that process. The caller is usually the *initiator*, which began
+the transaction whose id is the *gtid*. It represents the service by a `RemoteParticipant`, and `service_branches` has
+the service's side.
+
+After its calls, the initiator asks the service to *prepare* its *branches*, which are its work in each database. The
+reply is the service's *vote*. The *decision*, an entry of the replicated log, then commits the transaction, and the
+initiator sends the outcome.
 
 On the wire, the body of a call is the CBOR array ``[1, verb, service, gtid, branch_number, seq, deadline_ms, operation,
 payload, may_wait]``. The reply is ``[1, status, payload]``. The first number is the format, which must match.
@@ -16,12 +25,16 @@ COMMIT_1P  commit in one phase: this is the only participant               ENDED
 =========  ==============================================================  =======================================
 
 (gtid, branch_number) names a service's part in a transaction. The number distinguishes the services of one process. The
-initiator counts from 0, whereas a participant that calls a service picks a random number of at least `EXECUTION_MIN`.
-A repeated message has the same `seq`, so the service sends the same reply instead of running it again.
+initiator counts from 0. If a participant calls a service itself, it cannot know which numbers are taken, so it picks a
+random one of at least `EXECUTION_MIN`.
+
+`seq` numbers the calls and the request for the vote, from 1. A repeated message has the same `seq`, so the service
+sends the same reply instead of running it again.
+
 In a transaction, CONFLICT replaces RAISED and NO if the transaction may succeed when it runs again.
 
-A vote may have a fourth item, `ServiceReply.databases_read`. A service of version 0.3 only sends it if the `operation`
-of the PREPARE is `_REPORT_DATABASES`.
+A vote may have a fourth item, `ServiceReply.databases_read`. A service of version 0.3 only sends that item if the
+`operation` of the PREPARE is `_REPORT_DATABASES`, so every PREPARE sets it.
 """
 
 from __future__ import annotations
@@ -58,7 +71,7 @@ EXECUTION_MIN: Final = 1 << 8
 
 _REPORT_DATABASES: Final = "databases"
 _TEXT_MAX: Final = 255  # characters in the name of a service or an operation
-_INT_MAX: Final = 1 << 62
+_INT_MAX: Final = 1 << 62  # the numbers in a call must be below this
 _CALL_FIELD_TYPES: Final = [int, str, bytes, int, int, int, str, bytes, bool]  # in the order of `ServiceCall`
 
 
@@ -79,15 +92,18 @@ class Status(IntEnum):
     RAISED = 2  # payload: an `ErrorReport`; the service will vote NO
     REFUSED = 3  # payload: the reason, as text; nothing was done
     BUSY = 4  # another call of this branch is running: repeat the call
-    VOTED = 5  # payload: [[resource, node, bqual], ...]
+    VOTED = 5  # the vote is YES; payload: a [resource, node, bqual] for each prepared branch, as in `BranchKey`
     READ_ONLY = 6  # nothing was written; the branch has ended
     NO = 7  # payload: the reason, as text; the branch has rolled back
-    ENDED = 8  # payload: [[bqual, ...], [[bqual, finish], ...]]: ended as decided, and ended by hand
+    # All branches have finished. The payload is two lists. The first has the bquals (names) of the branches that ended
+    # as decided. The second has a [bqual, value of `Finish`] for each that did not, such as one rolled back by hand.
+    ENDED = 8
     PENDING = 9  # payload as for ENDED; the other branches are finished later
     CONFLICT = 10  # payload: the reason, as text
-    # A nested callee did not vote, and may have committed independently. The payload is the reason, as text.
+    # An application that the service has called answered without a vote, and may have committed independently. The
+    # payload is the reason, as text.
     UNSURE = 11
-    LATE = 12  # only in the vote of an exported call: like NO, because the transaction has timed out
+    LATE = 12  # like NO, because the transaction has timed out; only in the vote of a request, as over HTTP
 
 
 _VERBS: Final = tuple(Verb)
@@ -103,14 +119,15 @@ class ServiceCall(NamedTuple):
     gtid: bytes = b""
     branch_number: int = 0
     seq: int = 0
-    deadline_ms: int = 0  # in transaction time
+    deadline_ms: int = 0  # in transaction time, which is the clock of the replicated log
     operation: str = ""
     payload: bytes = b""
-    # True if the call may queue for a thread, because its transaction holds nothing that other calls could wait for.
+    # True if the call may queue for one of the host's threads. That is only safe if its transaction holds nothing yet,
+    # such as locked rows, because the calls that occupy the threads could be waiting for what it holds.
     may_wait: bool = False
 
     def request(self, target: int, deadline_ms: int) -> Request:
-        """Return a request that sends this message to the session `target`."""
+        """Return a request that sends this message to the session `target`. `deadline_ms` is on the local clock."""
         if self.may_wait:
             return QueuedCall(self.encode(), deadline_ms, target, self.service)
         return Request(RequestKind.CALL, self.encode(), deadline_ms, target=target)
@@ -139,7 +156,7 @@ class ErrorReport(NamedTuple):
 
     type_name: str
     message: str
-    class_names: Sequence[str] = ()  # the declared classes that it is an instance of, the most specific first
+    class_names: Sequence[str] = ()  # its classes that the service has declared with `@raises`, most specific first
     state: bytes = b""  # its encoded arguments and attributes, if there are such classes
 
     @classmethod
@@ -173,7 +190,7 @@ def decode_service_call(body: bytes) -> ServiceCall:
     Raises:
         RemoteProtocolError: The body is malformed or uses a different format version.
     """
-    call = ServiceCall(*_decode(body, sizes=(10,), kind="call to a service"))
+    call = ServiceCall(*_decode(body, sizes=(10,), kind="call to a service"))  # the format and nine fields
     if [type(item) for item in call] != _CALL_FIELD_TYPES or call.verb not in _VERBS:
         raise RemoteProtocolError("malformed call to a service")
     # Only a CALL can be sent outside a transaction.
@@ -236,7 +253,9 @@ class RemoteParticipant:
         Create a participant for the replica of `service` whose session is `target`.
 
         Args:
-            is_first: True if the transaction has no other participants yet.
+            deadline_ms: The transaction's deadline in transaction time. In all other methods, `deadline_ms` is the time
+                on the local clock until which to wait for the reply.
+            is_first: True if the transaction has no other participants yet, so that the first call may queue.
         """
         self.label = f"service {service!r}"  # for errors
         self.target = target  # session of the replica
@@ -245,7 +264,7 @@ class RemoteParticipant:
         # The fields that all messages share.
         self._call = ServiceCall(Verb.CALL, service, gtid, branch_number, deadline_ms=deadline_ms)
         self._is_first = is_first
-        self._seq = 0  # of the last numbered message
+        self._seq = 0  # of the last CALL, PREPARE or COMMIT_1P
         self._early_commit: EarlyCall | None = None
         self._was_asked_to_prepare = False
         self._is_uncertain = False  # a reply was lost, or did not say whether the branch has ended
@@ -254,7 +273,7 @@ class RemoteParticipant:
         return f"<{self.label} at session {self.target}>"
 
     def _step(self, verb: Verb, deadline_ms: int, operation: str = "", payload: bytes = b"") -> Request:
-        # The very first call of a transaction holds nothing yet.
+        # Before its very first call, a transaction holds nothing that other calls could be waiting for.
         may_wait = self._is_first and verb is Verb.CALL and self._seq == 1
         call = self._call._replace(verb=verb, seq=self._seq, operation=operation, payload=payload, may_wait=may_wait)
         return call.request(self.target, deadline_ms)
@@ -282,7 +301,7 @@ class RemoteParticipant:
             self._call.gtid, TransactionFault("conflict", f"{self.label} had a conflict: {reply.payload}")
         )
 
-    # -- phases, see `Participant`
+    # -- the methods of `Participant`: each phase has one that builds the request, and one that reads the reply
 
     def prepare(self, deadline_ms: int) -> Request | None:
         return self._ask_for_vote(Verb.PREPARE, deadline_ms, _REPORT_DATABASES)
@@ -303,6 +322,11 @@ class RemoteParticipant:
         return self._read_vote(outcome, Verb.COMMIT_1P)
 
     def _read_vote(self, outcome: StepResult, verb: Verb) -> PrepareResult:
+        """
+        Interpret the reply to `verb`, which is PREPARE or COMMIT_1P.
+
+        An error is marked `is_uncertain` if the service may have prepared or committed, or still needs the outcome.
+        """
         try:
             reply = self._reply(outcome)
             self.databases_read = reply.databases_read
@@ -311,8 +335,8 @@ class RemoteParticipant:
                 self.prepared = tuple((resource, node, bqual) for resource, node, bqual in rows)
                 return PrepareResult(self.prepared)
         except DefiniteError as error:
-            # This message was not delivered, but the calls were, and an earlier attempt may have been. The service
-            # therefore still needs to receive the outcome.
+            # This message was certainly not delivered. After PREPARE, the service still has the work of its calls, so
+            # it must be sent ABORT. After COMMIT_1P, it can only have committed if an earlier attempt reached it.
             return PrepareResult(error=error, is_uncertain=verb is Verb.PREPARE or self._is_uncertain)
         except CoordError as error:
             self._is_uncertain = True
@@ -331,8 +355,13 @@ class RemoteParticipant:
         return PrepareResult(error=BranchFailed(f"{self.label} refused: {reply.payload}"), is_uncertain=True)
 
     def commit_early(self, deadline_ms: int) -> EarlyCall:
-        """Build the COMMIT that travels with the decision. The next `finish` takes its answer."""
-        _resource, _node, bqual = self.prepared[0]  # a decision lists all of a participant's branches, or none
+        """
+        Build a COMMIT to send along with the decision, which saves a round trip.
+
+        The leader passes it on only if the decision commits the transaction and lists the service's branches. The next
+        `finish` then waits for the reply to this message, and only sends another COMMIT if no reply can be expected.
+        """
+        _resource, _node, bqual = self.prepared[0]  # any will do: a decision lists all of them, or none
         body = self._step(Verb.COMMIT, deadline_ms).body
         self._early_commit = EarlyCall(body, deadline_ms, self.target, self._call.gtid, bqual)
         return self._early_commit
@@ -355,9 +384,10 @@ class RemoteParticipant:
             if type(finished) is not list or not all(type(bqual) is bytes for bqual in finished):
                 raise RemoteProtocolError("malformed reply of a service")
             rows = _checked_rows(heuristic_rows, bytes, str)
+            # A value that this version does not know counts as HAZARD, which means that the outcome is unproven.
             heuristics = tuple((bqual, _FINISHES_BY_NAME.get(name, Finish.HAZARD)) for bqual, name in rows)
         except CallLost:
-            return FinishResult(is_done=False)  # another member may be able to relay the next attempt
+            return FinishResult(is_done=False)  # the connection broke, but the next attempt may take another route
         except CoordError:
             # A service that has not prepared rolls back when the transaction times out.
             return FinishResult(is_done=not commit and not self._was_asked_to_prepare)

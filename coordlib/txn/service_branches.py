@@ -1,20 +1,36 @@
 """The participant's side: services of this process that take part in other applications' transactions.
 
-A *service branch* is one transaction's work in one hosted service, named by (gtid, branch_number). ::
+The *initiator*, which began a transaction, calls a service that this process hosts. Later it sends PREPARE, to which
+the service replies with its *vote*, and then COMMIT or ABORT. If the service is the only participant, COMMIT_1P
+replaces both steps. `coordlib.txn.service` defines these messages, which may be late, repeated or lost.
+`api.transactions.hosting` passes each of them to `ServiceBranches`, and manages the handlers and threads.
+
+A *service branch*, here just "branch", is one transaction's work in one service. It is named by the transaction's id,
+the *gtid*, and a `branch_number`. Its *participants* are its own *database branches*, each named by a *bqual*, and the
+services and applications that it calls. Its vote lists the database branches of all of them::
 
     ACTIVE ──PREPARE──▶ PREPARED ──COMMIT──▶ committed ─┐
        │        │            └─────ABORT───▶ aborted    ├─▶ ended, and remembered: a late message is refused,
        │        ├─ NO, READ_ONLY ─────────────────────▶ │   a repeated one gets the same reply
        ├─COMMIT_1P, ABORT, timeout ───────────────────▶ ┘
 
-The callee of an exported transaction has a branch, too. It has no service and one call, and votes at its end
-(`vote_gen`). A branch may call services and callees itself. They are among its participants, and its vote lists their
-branches.
+A *callee* is an application that joins a transaction for one request, for example over HTTP. It has a branch too, which
+has no service, and votes at the end of the request (`vote_gen`).
+
+Other terms:
+
+* The *log* is the cluster's replicated log. Its record of a commit *lists* the database branches of the votes that the
+  initiator has received. They are *pending* there until they are reported as finished.
+* A *session* is the number under which the cluster knows a process. It ends when the process dies or loses contact.
+* To *pin* a lock is to keep it from passing to its next holder until the database branches have finished.
+* A *hook* is a function of the application that runs after the outcome. A branch that needs the outcome has a
+  *listener*,
+  an empty database branch that votes YES, so that the outcome is sent to it even if it wrote nothing.
 
 The following invariants make a branch end as its transaction does.
 
 1. Only one task works on a branch at a time. It sets `is_busy` in `_begin`, `due` or `add`, and only it may prepare or
-   end the branch. In the meantime, messages get BUSY and are repeated, and other tasks can only mark the branch.
+   end the branch. In the meantime, messages get BUSY and are repeated, and other tasks can only request an abort.
 2. Calls run in order and at most once. A repeat of the last call gets the stored reply, and a call that is out of order
    is refused. Only the first CALL begins a branch, so a restarted process cannot vote YES for work that it has lost.
 3. An ACTIVE branch has promised nothing, so it is rolled back at its timeout, or when a caller's session has ended. It
@@ -23,16 +39,14 @@ The following invariants make a branch end as its transaction does.
    locks are pinned (`_prepare_gen`). Any other vote ends the branch.
 5. Once its vote may have been sent, a PREPARED branch never decides for itself. It waits without a time limit for
    COMMIT or ABORT, or for the log's answer (`inquire_gen`). Its `is_abort_requested` can only mean that ABORT has
-   arrived, because preparing clears the mark, and `check_callers_gen` marks only ACTIVE branches, under the same lock.
+   arrived, because preparing clears the flag, and `check_callers_gen` sets it only while ACTIVE, under the same lock.
 6. `decision` never changes once it is set. After a commit, the branch stays live and repeats the decision until all its
    participants have finished.
 7. A request may be executed twice, but only the execution whose vote reached the initiator may commit. A branch with an
    `execution` that learns of a commit from the log therefore checks that the log lists it (`_apply_outcome_gen`).
    If it is not listed and its database has failed over, it is left to recovery, which asks an operator.
 8. An ended branch never begins again. The newest `ENDED_MAX` ended branches are remembered. If older ones were
-   forgotten, no transaction that was minted before them may begin here. This needs no clock.
-
-Handlers and threads are managed outside this module.
+   forgotten, no transaction as old as those may begin here. Gtids sort by age, so this needs no clock.
 """
 
 from __future__ import annotations
@@ -97,7 +111,7 @@ ASK_AFTER_MS: Final = 1000
 """The delay between a branch's vote and its first query for the outcome. The delay doubles after each query."""
 
 CHECK_CALLERS_AFTER_MS: Final = 1000
-"""The age from which an unprepared branch's callers are checked, so that short transactions cost no queries."""
+"""The age from which an unprepared branch checks that its callers are alive. Shorter transactions cost no queries."""
 
 ASK_EVERY_MS_MAX: Final = 5000
 """The longest delay between a branch's queries for the outcome, and the longest wait for participants to finish."""
@@ -128,16 +142,22 @@ class ServiceBranch(Work):
 
     A branch that is still ACTIVE at `expires_ms` is rolled back.
 
-    Attributes:
-        execution: A random number if the initiator did not call the branch directly, and otherwise 0. See `BranchName`.
-        sessions: The sessions without which a service's branch cannot be asked to vote: those of the initiator, of
-            the process that called it, and of its host.
-        is_busy: Whether one of the branch's calls is running.
+    Who is calling it:
+        execution: A random number that tells two executions of a repeated request apart, or 0 if the initiator has
+            called the service directly. It is part of the bquals.
+        sessions: The sessions of the initiator, of the process that called the service, and of this process. If any of
+            them ends, the branch can no longer be asked to vote.
+
+    Its work:
+        is_busy: Whether a task is working on the branch. See invariant 1.
         is_abort_requested: Whether ABORT arrived while the branch was busy, or one of its `sessions` has ended.
         has_conflict: Whether the branch must abort because of a conflict with another transaction.
         locks: The locks that the handlers have acquired, which are held until the branch ends.
+
+    Its outcome:
         decision: True to commit, False to roll back, or None while the outcome is unknown.
-        is_left_to_recovery: Whether the branch is unlisted, and waits for recovery to finish it in its databases.
+        is_left_to_recovery: Whether the branch waits for recovery to finish it in its databases, because the log does
+            not list it and one of them may have failed over. See invariant 7.
         on_outcome: The function that runs the application's hooks once the branch has ended, if there are any. It
             receives True after a commit, False after a rollback, or None if the outcome is unknown. It is not called if
             `vote_gen` ends the branch, because that request is still running and calls its own hooks.
@@ -179,7 +199,9 @@ class ServiceBranch(Work):
         """Set the time at which this prepared branch next asks for its outcome, using exponential backoff."""
         self.questions += 1
         pause_ms = backoff(self.questions, ASK_AFTER_MS, ASK_EVERY_MS_MAX)
-        if now < self.expires_ms + ASK_AFTER_MS:  # ask as soon as the deadline allows an abort
+        # After the deadline, a question can abort an undecided transaction, so the pause ends there at the latest.
+        # `expires_ms` only estimates the log's deadline, so there is no pause for a short time after it either.
+        if now < self.expires_ms + ASK_AFTER_MS:
             pause_ms = min(pause_ms, max(0, self.expires_ms - now))
         self.next_question_ms = now + pause_ms
 
@@ -209,7 +231,7 @@ class _Ended:
     """What is remembered of a branch that has ended."""
 
     is_committed: bool
-    seq: int  # of the last call
+    seq: int  # the sequence number of the last call
     reply: ServiceReply  # the reply to the last call
 
 
@@ -225,8 +247,8 @@ def _report_as_undeclared(call: ServiceCall, error: Exception) -> ErrorReport:
 
 
 def _explain_no(branch: ServiceBranch, why: str) -> str:
-    """Log why a branch votes NO, which its handler has no way to find out, and return the reason for the caller."""
-    if not branch.logged:  # otherwise the log has the original cause
+    """Log a warning about a NO vote, which the handler never sees, and return the reason to send to the caller."""
+    if not branch.logged:  # otherwise the original cause has been logged, and `why` is only its consequence
         branch.log_refusal(why)
     return branch.with_veto(why)
 
@@ -243,6 +265,8 @@ def _refusal_to_prepare(branch: ServiceBranch) -> ServiceReply | None:
 
 def _secure_locks_gen(branch: ServiceBranch, prepared: list[BranchKey]) -> OpGen[Exception | None]:
     """Make sure that the branch's locks are held, and stay held until `prepared` have finished, or return the error."""
+    # A connection outside the transaction holds an advisory lock of the database, which it could release before the
+    # prepared writes are visible.
     if prepared and branch.advisory_locks.outside_holders:
         return BranchFailed(HELD_OUTSIDE)
     locks = [] if branch.locks is None else branch.locks.held()
@@ -274,8 +298,15 @@ class ServiceBranches:
     """
     The table of this process's service branches, which runs the participant's side of the commit protocol.
 
+    It has three groups of callers:
+
+    * The host of a service passes each message to `handle_gen`.
+    * A callee calls `add` when its request begins, and `vote_gen` or `give_up` when the request ends.
+    * A background agent polls `due` and `callers_to_check`, and passes their results to `inquire_gen` and
+      `check_callers_gen`. This ends the branches whose initiator has fallen silent.
+
     Args:
-        node: The name under which decisions list this process.
+        node, node_tag: The name under which the log lists this process, and its short hash for use in bquals.
         recovery: Provides the clock, the counters and access to the log.
         lock: Protects the tables. It is never held during I/O.
         is_conflict: Returns True if a transaction that failed with the given error could succeed when retried.
@@ -322,7 +353,7 @@ class ServiceBranches:
         with self._lock:
             return {branch.gtid for branch in self.live.values() if branch.state is BranchState.PREPARED}
 
-    # -- calls
+    # -- messages and requests
 
     def handle_gen(
         self, call: ServiceCall, budget_ms: int, execute: Execute, caller: int = 0, host: int = 0
@@ -361,7 +392,8 @@ class ServiceBranches:
                         ended.seq = call.seq
                         ended.reply = reply
                 if ended is not None and branch.on_outcome is not None:
-                    # A branch with hooks only commits after voting YES, so this one has been rolled back.
+                    # This message has ended the branch without running its hooks. A branch with hooks only commits
+                    # after voting YES and receiving the outcome, so this one has been rolled back.
                     yield Do(partial(branch.on_outcome, False))
 
             # Carry out an abort that was requested while the branch was busy.
@@ -396,10 +428,12 @@ class ServiceBranches:
         Args:
             failure: The reason why the request failed, or "". After a failure, a branch that wrote nothing still votes
                 READ_ONLY, and any other branch is rolled back and does not vote YES.
-            explain_oversize: Returns an error message if a vote is too large to send, in which case the vote is NO.
+            explain_oversize: Returns an error message if a vote is too large to send, or else "". A vote that is too
+                large becomes NO.
         """
         try:
             is_late = self._recovery.clock() >= branch.expires_ms
+            # A timeout or a conflict makes the branch vote against the commit even if it wrote nothing.
             if is_late or branch.has_conflict:
                 branch.doom(failure or "its timeout expired")
             if failure:
@@ -429,14 +463,15 @@ class ServiceBranches:
         If the branch has not voted, it is rolled back soon.
         """
         if branch.state is BranchState.ACTIVE:
-            branch.expires_ms = 0
+            branch.expires_ms = 0  # it has timed out from now on, so `due` returns it
         branch.is_busy = False
 
     def _begin(self, call: ServiceCall, budget_ms: int, sessions: set[int]) -> ServiceBranch | ServiceReply:
         """
         Find or create the branch for `call` and mark it as busy.
 
-        Return a reply instead if there is nothing to run.
+        Return a reply instead if the message must not run, for example because it is repeated, late or out of order.
+        `sessions` are added to those of a new branch.
         """
         key = (call.gtid, call.branch_number)
         with self._lock:
@@ -492,7 +527,7 @@ class ServiceBranches:
         if call.verb == Verb.COMMIT:
             if not ended.is_committed:
                 return ServiceReply(Status.REFUSED, "it was rolled back")
-            # The first reply may have been lost, along with its list of the branches that were ended by hand.
+            # The first reply may have been lost, so repeat it. It may list branches that did not end as decided.
             return ended.reply if ended.reply.status == Status.ENDED else _ENDED
         if call.verb == Verb.ABORT:
             return ServiceReply(Status.REFUSED, "it was committed") if ended.is_committed else _ENDED
@@ -526,11 +561,12 @@ class ServiceBranches:
             invariant(removed is branch, "a service branch ended twice")
             self._remember(branch.key, _Ended(is_committed, branch.seq, reply))
         branch.reservations.release()
+        # A read-only branch ends before the decision, so it does not know whether the transaction has committed.
         branch.conclude(has_committed=is_committed and reply.status != Status.READ_ONLY)
         if branch.locks is not None:
             branch.locks.abandon()
 
-    # -- phases
+    # -- the phases of a branch, which the caller has marked as busy
 
     def _call_gen(self, branch: ServiceBranch, call: ServiceCall, execute: Execute) -> OpGen[ServiceReply]:
         """Run one of the service's operations in the branch, and return its result or its error as a reply."""
@@ -539,7 +575,7 @@ class ServiceBranches:
         except Exception as error:
             # The operation may be half done. The transaction must abort even if the caller ignores this error.
             branch.doomed = f"{call.service}.{call.operation} raised {quote_error(error)}"
-            branch.logged.append(branch.doomed)  # by the host, with its traceback
+            branch.logged.append(branch.doomed)  # the host has logged the error already, with its traceback
             if branch.missing_vote:
                 return ServiceReply(Status.UNSURE, branch.missing_vote)
             if self._is_conflict(error):
@@ -563,6 +599,7 @@ class ServiceBranches:
         local = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
         databases_read = branch.calls.databases_read(local)
         if error is None:
+            # Each call has its own database transaction, so it may have read stale rows that another has changed.
             missed_write = branch.calls.explain_missed_write(local)
             if missed_write:
                 branch.refuse(missed_write)
@@ -594,6 +631,7 @@ class ServiceBranches:
             loss = loss_of(branch.locks.held())
             if loss is not None:
                 branch.doom(str(loss))
+        # Callees and services that this branch has called, and its own hooks, all wait for an outcome from the log.
         has_dependants = branch.is_exported or branch.services or branch.on_outcome
         is_alone = len(branch.participants) == 1 and not has_dependants
         if not is_alone or branch.doomed or branch.is_abort_requested:
@@ -604,6 +642,8 @@ class ServiceBranches:
         if vote.error is None:
             return self._end(branch, _ENDED, is_committed=True)
         if vote.is_uncertain:
+            # The database may have committed. NO would claim a rollback, whereas the initiator takes REFUSED to mean
+            # that the outcome is unknown.
             return self._end(branch, ServiceReply(Status.REFUSED, text_of_error(vote.error)), is_committed=False)
         return self._end(branch, self._vote_no(vote.error), is_committed=False)
 
@@ -618,10 +658,11 @@ class ServiceBranches:
         branch.decision = commit
         waiting, finished, heuristics = yield from self._send_outcome_gen(branch, commit)
         heuristic_rows = [[bqual, finish.value] for bqual, finish in heuristics]
-        payload = [finished, heuristic_rows]
+        payload = [finished, heuristic_rows]  # see `Status.ENDED`
         if not commit:
-            # Remote participants ask for the outcome themselves.
+            # A rollback need not wait for remote participants, because they ask the log for the outcome themselves.
             waiting = [participant for participant in waiting if not participant.is_remote]
+        # A prepared branch stays live, so that `inquire_gen` can try the remaining participants again.
         if waiting and branch.state is BranchState.PREPARED:
             branch.participants = waiting
             return ServiceReply(Status.PENDING, payload)
@@ -642,9 +683,16 @@ class ServiceBranches:
         """
         End a branch whose transaction has committed, but which the log does not list as pending.
 
-        Either the initiator never received the branch's vote, or recovery in another process has already committed the
-        branch. Rolling back is correct in the first case, and detects the second, unless a failover has undone that
-        commit. Services and callees further down the call chain learn the outcome independently.
+        There are two possible reasons:
+
+        1. The initiator never received the branch's vote, so the branch must roll back.
+        2. Recovery in another process has already committed its database branches, and reported them as finished.
+
+        This method rolls back. That is correct in the first case. In the second, it changes nothing, and the database
+        reports that the branch had committed. The exception is a failover that has undone that commit and left the
+        branch prepared, so such a branch is left to recovery instead.
+
+        Services and callees further down the call chain learn the outcome independently.
         """
         local = [participant for participant in branch.participants if isinstance(participant, LocalParticipant)]
         for participant in local:
@@ -656,14 +704,15 @@ class ServiceBranches:
         listeners = {participant.branch.bqual for participant in local if participant.branch.resource is LISTENERS}
         was_never_listed = False
         if listeners:
-            # While a listener's session is open, no other process can have removed it from the log.
+            # While a listener's session is open, no other process can have removed it from the log. So if it is open,
+            # the log has never listed this branch. One listener is enough, because a vote is listed as a whole.
             was_never_listed = yield from is_listening_gen(min(listeners), self._recovery)
 
         branch.participants = list(local)
         waiting, finished, heuristics = yield from self._send_outcome_gen(branch, commit=False)
         branch.participants = waiting
         if waiting:
-            return
+            return  # the branch stays live, so the next inquiry tries again
 
         has_rolled_back_a_database = not listeners.issuperset(finished)
         is_committed: bool | None
@@ -686,9 +735,11 @@ class ServiceBranches:
             yield unpin_request([(branch.gtid, bqual) for bqual in finished])
         is_unprepared_service = branch.state is BranchState.ACTIVE and not branch.execution
         if is_unprepared_service and any(not participant.is_remote for participant in waiting):
-            # A database may still be prepared, but the initiator will hear that this branch has ended, and so will not
-            # record the abort. Record it here: without an execution, the bqual does not tell recovery the deadline, and
-            # the rows would stay locked for a transaction's maximum lifetime.
+            # The rollback has failed in a database, which may have prepared although the service never voted YES. The
+            # initiator is told that this branch has ended, so it will not record the abort in the log. Record it here,
+            # so that recovery can roll the database back at once. Otherwise the rows would stay locked for a
+            # transaction's maximum lifetime, because only a bqual with an `execution` tells recovery the actual
+            # deadline.
             body = Transactions.resolve.encode(branch.gtid)
             yield Request(RequestKind.COMMAND, body, is_detached=True, to=ALL_OUTCOMES)
         return waiting, finished, heuristics
@@ -767,6 +818,7 @@ class ServiceBranches:
 
     def _ask_gen(self, branch: ServiceBranch) -> OpGen[LoggedOutcome]:
         """Ask the log about the branch's transaction, which counts as undecided while the cluster is unreachable."""
+        # `outcome_gen` needs the name of one database branch, to look up an operator's decision about it.
         _resource, _node, bqual = branch.participants[0].prepared[0]
         try:
             return (yield from outcome_gen(branch.gtid, bqual, self._recovery, deadline_ms=branch.deadline_ms))
@@ -774,10 +826,12 @@ class ServiceBranches:
             return LoggedOutcome(TxStatus.NONE)
 
     def _apply_outcome_gen(self, branch: ServiceBranch, outcome: LoggedOutcome) -> OpGen[None]:
-        """Finish a prepared branch if its transaction has ended, unless the log shows a commit that left it out."""
+        """Commit or roll back a prepared branch according to the log's `outcome`. Do nothing if it is still in
+        doubt."""
         if outcome.status is TxStatus.COMMITTED:
             listed = [participant for participant in branch.participants if _is_listed(participant, outcome)]
             if not listed and branch.execution and branch.decision is None:
+                # The commit may belong to another execution of the same request. See invariant 7.
                 yield from self._end_unlisted_gen(branch)
                 return
             # Drop remote participants that are no longer pending. They have finished, and cannot confirm that if their
@@ -785,6 +839,7 @@ class ServiceBranches:
             branch.participants = [
                 participant for participant in branch.participants if participant in listed or not participant.is_remote
             ]
+        # Both `decision` and `is_committed` are None while the outcome is unknown.
         if branch.decision or outcome.is_committed:
             yield from self._finish_and_report_gen(branch, commit=True)
         elif branch.is_abort_requested:  # ABORT arrived while the branch was busy, and may not be sent again

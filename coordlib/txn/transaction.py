@@ -1,22 +1,45 @@
 """A process's record of a transaction, and the states that the transaction goes through on its initiator.
 
-`Work` holds what every process that takes part needs to know: the participants, the deadline, and any reason why the
-transaction is *doomed*, which means that it can no longer commit. `TransactionRecord` adds what only the initiator
-needs, including its `State`::
+The process that begins and commits a transaction is its *initiator*. A *callee* is a process that joins it, because the
+initiator has called one of its hosted services, or has *exported* the transaction to it, for example with an HTTP
+request. `coordlib.api` fills in the record while the application works. `commit` and `service_branches` then run the
+commit protocol on it. This module does no I/O apart from logging.
 
-    ACTIVE ──commit──▶ PREPARING ──all YES──▶ DECIDING ──COMMITTED──▶ COMMITTED ──all finished──▶ ENDED
-      │                  │    │                 │  │
-      │                  │    └─all READ_ONLY───┼──┼────────────────▶ COMMITTED
-      │ rollback         │ a NO, a timeout      │  └─no answer──▶ UNKNOWN ──asked again──▶ COMMITTED or ABORTED
-      ▼                  ▼                      ▼ ABORTED
-    ABORTED ◀────────────┴──────────────────────┘
-      │
-      └──all rolled back──▶ ENDED
-    ACTIVE ──commit, one branch and nothing else──▶ ONE_PHASE ──▶ COMMITTED, ABORTED or UNKNOWN
+Terms:
+
+* A *branch* is the transaction's work in one database. A *gtid* names a transaction, and a *bqual* one of its branches.
+* A *participant* is a branch, or a service or callee that has been called. It *votes* on whether it can commit.
+* The *decision* is the entry of the replicated log that commits or aborts the transaction. A transaction with one
+  participant and nothing else needs no decision, and commits *directly*, in one phase.
+* *Transaction time* is the clock of the replicated log, in milliseconds. It is the same for all processes.
+* A transaction is *doomed* if it is still running, but can no longer commit.
+
+`Work` holds what both an initiator and a callee need to know. `TransactionRecord` adds what only the initiator needs,
+including its `State`. A successful two-phase commit goes through ACTIVE, PREPARING, DECIDING, COMMITTED and ENDED.
+These are all the transitions:
+
+=========  ====================================================================  ====================
+from       event                                                                 to
+=========  ====================================================================  ====================
+ACTIVE     commit, with participants that must vote                              PREPARING
+ACTIVE     commit directly                                                       ONE_PHASE
+ACTIVE     commit, with only replicated changes or checks                        DECIDING
+ACTIVE     commit, with nothing to do                                            COMMITTED
+ACTIVE     rollback, or a commit that is refused                                 ABORTED
+PREPARING  all have voted YES or READ_ONLY                                       DECIDING
+PREPARING  all have voted READ_ONLY, and the log has nothing to write or check   COMMITTED
+PREPARING  a NO, or a timeout                                                    ABORTED
+ONE_PHASE  the participant answers                                               COMMITTED or ABORTED
+ONE_PHASE  the participant is a service with several branches, and has prepared  DECIDING
+ONE_PHASE  no answer                                                             UNKNOWN
+DECIDING   the log answers                                                       COMMITTED or ABORTED
+DECIDING   no answer                                                             UNKNOWN
+UNKNOWN    the outcome is learnt later                                           COMMITTED or ABORTED
+COMMITTED  all participants have committed                                       ENDED
+ABORTED    all participants have rolled back                                     ENDED
+=========  ====================================================================  ====================
 
 The invariants of transactions are in docs/internals/transaction-protocol.md.
-
-The steps of the protocol are implemented in `commit`, `service_branches` and `recovery`.
 """
 
 from __future__ import annotations
@@ -55,10 +78,14 @@ __all__ = [
 
 log = logging.getLogger("coordlib")
 
-_LOGGED_MAX: Final = 16  # an older reason is logged again if it recurs
+_LOGGED_MAX: Final = 16  # the size of `Work.logged`; a reason that has dropped out of it can be logged again
 
 BRANCHES_MAX: Final = 64
-"""The maximum number of branches in a transaction. It fits the replicated limit, and the one-byte number in a bqual."""
+"""
+The maximum number of branches in a transaction.
+
+It must not exceed the number that a decision can list (`tx_participants_max`), and must fit in one byte of a bqual.
+"""
 
 Stage = Literal["active", "preparing", "prepared", "one-phase", "deciding", "committed", "aborted", "unknown", "ended"]
 """The values of `State`, and of a callee's `BranchState`."""
@@ -96,7 +123,14 @@ class CommitResult(NamedTuple):
 
 
 class StateChange(NamedTuple):
-    """The replicated writes, conditions and lock guards that a decision carries. See `Transactions.decide`."""
+    """
+    What a decision checks and changes in the replicated state, such as maps. See `Transactions.decide`.
+
+    Attributes:
+        guards: The name and fencing token of each lock that must still be held.
+        conditions: The checks that must pass, for example that a value has not changed since it was read.
+        writes: The changes to apply.
+    """
 
     guards: tuple[tuple[bytes, int], ...] = ()
     conditions: tuple[Any, ...] = ()
@@ -122,7 +156,7 @@ class StateChange(NamedTuple):
 
     @property
     def has_events(self) -> bool:
-        """True if any of the writes appends events to a stream. A write begins with the number of its method."""
+        """True if any of the writes appends events to a stream. A write is (method number, *arguments)."""
         return any(write[0] == Streams.append_events.number for write in self.writes)
 
 
@@ -137,36 +171,57 @@ class Work(ABC):
 
     This is a `TransactionRecord` on the initiator, and a `ServiceBranch` on a callee.
 
-    Attributes:
-        gtid: The global id of the transaction.
-        node, node_tag: The name under which the decision lists this process, and the short form of that name.
-        deadline_ms: The latest time at which the transaction can commit, in transaction time as estimated when it
-            began.
+    Something that goes wrong before the commit can be recorded in three independent ways. `doomed` prevents the commit.
+    `veto` and `fault` prevent nothing, and only keep the original cause for the report of the abort, because the
+    application may catch or wrap the first error. Choose a method by what has happened:
+
+    * `doom` prevents the commit and does nothing else. `fail` does the same, and also accepts an exception.
+    * `refuse` is for an operation that coordlib does not allow. It dooms, sets the veto, and logs a warning.
+    * `abort_later` is for an operation that has failed, for example by timing out. It dooms, sets the fault, and
+      returns the error to raise. The rollback itself comes later.
+    * `note_veto`, `note_fault` and `note_expiry` only record a cause, when the commit will fail in any case.
+
+    Its identity and its time:
+        gtid: The global id of the transaction, or b"" while an initiator has not needed one.
+        local_id: The id under which a failure is reported if there is no gtid, or b"". See `identify`.
+        node, node_tag: The name under which the decision lists this process, and its short hash for use in bquals.
+        deadline_ms: The latest transaction time at which the transaction can commit, as estimated when it began.
         expires_ms: The same deadline on this process's monotonic clock.
         timeout_ms: The time that the transaction was given. In a callee, this is the time that its caller had left.
-        local_id: The id of a transaction that has failed without a gtid. See `identify`.
+
+    What takes part in it:
         participants: The database branches, and the services and callees that have been called.
         services: The participants that are services, by name.
-        calls: The calls that have been made, for detecting one that has missed the writes of another.
+        calls: The calls that have been made, for detecting a call that cannot see the uncommitted writes of another.
         calls_in_progress: A marker for each service that is being called, because calls to one service must not
             overlap.
         advisory_locks: The session-level database locks that the application has used.
-        doomed: The reason why the transaction cannot commit, or "".
-        fault: The first timeout or failure of a callee, which is reported even if the application catches its error.
-        veto: The first refusal by coordlib or by a callee, or "". It is reported along with any other failure, which is
-            often just a framework's wrapper for it.
-        logged: The latest reasons for not committing that have been logged.
-        missing_vote: A description of the callee that answered without a vote, or "".
-        is_declined: Whether a service has raised an exception that it has declared.
         is_exported: Whether callees may have branches that this process is unaware of, which rules out a direct commit.
-        has_pins: Whether locks may be waiting for the branches to finish.
-        has_orm: Whether an ORM has taken part. A rollback does not restore an ORM's objects.
-        written_databases: The engines and aliases through which an ORM may have written, with their addresses.
+        has_pins: Whether the cluster may have *pinned* locks for the transaction, which keeps them from passing to
+            their next holders. If so, this process must report each finished branch at once, to free the locks.
+        has_orm: Whether an ORM has taken part. A rollback does not restore an ORM's objects, so the transaction is then
+            not retried by default.
+        written_databases: The SQLAlchemy engines and Django aliases through which an ORM may have written. Each maps to
+            the address of its database, if that is known.
+
+    Why it cannot commit:
+        doomed: The reason why the transaction cannot commit, or "".
+        veto: The text of the first refusal by coordlib or by a callee, or "". It is reported along with any other
+            failure, which is often just a framework's wrapper for it.
+        fault: The first timeout or failure of a callee, which is reported even if the application catches its error.
+        missing_vote: A description of the callee that answered without a vote, or "".
+        logged: The latest reasons for not committing that have been logged, so that they are not logged twice.
+        is_declined: Whether a service has raised an exception that it has declared with `@raises`. That service votes
+            NO, but its vote is then not reported as a fault.
+
+    How it has ended:
         has_committed: None until this process has finished its share, and then whether that is known to have committed.
         observers: Functions that are called once `has_committed` is set. They must not block or raise.
         unfinished: The labels of the participants that the commit could not finish in time.
-        rank: Its precedence when it waits for capacity. See `api.context.ranks`.
-        reservations: The capacity that it occupies in this process.
+
+    Its share of this process's database connections, and the application's data:
+        rank: Its priority when it queues for those connections. Higher ranks go first. See `api.context.ranks`.
+        reservations: What it has been granted after that wait, and must give back.
         notes: The application's own data.
     """
 
@@ -246,6 +301,8 @@ class Work(ABC):
             observer = self.observers.pop()
             observer()
 
+    # -- recording why the transaction cannot commit; the docstring of the class compares these methods
+
     def doom(self, why: str) -> None:
         """Mark the transaction as unable to commit. If this is called more than once, the first reason is kept."""
         if not self.doomed:
@@ -255,7 +312,8 @@ class Work(ABC):
         """Prevent the commit, for a reason that must reach both the log and the initiator."""
         self.note_veto(why)
         self.doom(why)
-        self.log_refusal(why)  # last, because another thread may be about to commit
+        # Logging can be slow, so it comes last. Otherwise another thread could commit before `doom` is called.
+        self.log_refusal(why)
 
     def log_refusal(self, why: str) -> None:
         """Log `why`, unless it has been logged already."""
@@ -269,7 +327,11 @@ class Work(ABC):
             self.veto = why
 
     def with_veto(self, failure: str) -> str:
-        """Add the veto, if any, to the description of a failure. It goes first, because a vote may be truncated."""
+        """
+        Add the veto to the description of a failure, unless the veto is empty or the description contains it already.
+
+        The veto goes first, because the end of the text may be cut off when it is sent in a vote.
+        """
         return failure if self.veto in failure else f"{self.veto}. Also, {failure}"
 
     def fail(self, why: BaseException | str) -> None:
@@ -277,7 +339,7 @@ class Work(ABC):
         self.doom(why if isinstance(why, str) else f"an inner block raised {type(why).__name__}")
 
     def fail_request(self, error: Exception) -> None:
-        """Record that a view has raised `error`, which its web framework may turn into an ordinary response."""
+        """Record that a web view has raised `error`, which its framework may turn into an ordinary response."""
         self.doom(f"a view raised {type(error).__name__}")
 
     @property
@@ -303,7 +365,11 @@ class Work(ABC):
     def error_for(
         self, fault: TransactionFault, now_ms: int, kind: type[TransactionAborted] | None = None
     ) -> TransactionAborted:
-        """Return the error that reports `fault` to the application. This does not prevent the commit."""
+        """
+        Return the error that reports `fault` to the application. This does not prevent the commit.
+
+        `kind` is the class of the error. By default, the class follows from the reason of the fault.
+        """
         times = self._describe_times(now_ms) if fault.reason == "deadline" else ""
         return abort_error(self.identify(), fault, times, kind)
 
@@ -319,7 +385,7 @@ class Work(ABC):
         """
         Mark the transaction as unable to commit, and return the error to raise to the application.
 
-        See `timeout_fault` for `since_ms`.
+        See `error_for` for `kind`, and `timeout_fault` for `since_ms`.
         """
         fault = self.timeout_fault(why, since_ms) if reason == "deadline" else TransactionFault(reason, why)
         self.doom(why)
@@ -328,7 +394,10 @@ class Work(ABC):
 
     def timeout_fault(self, why: str = "", since_ms: int | None = None) -> TransactionFault:
         """
-        Return the cause of a timeout. If something earlier has used most of the time, the cause opens with that.
+        Return the cause of a timeout.
+
+        The operation that was running when the time ran out may not be to blame. If an earlier wait or earlier work has
+        used more than half of the time, the cause therefore names that first.
 
         Args:
             why: What the transaction was waiting for when the time ran out, if anything.
@@ -360,14 +429,15 @@ class TransactionRecord(Work):
     The state of a transaction that this process has initiated. Not thread-safe.
 
     Args:
-        random_bytes: The source of its local id. The default returns zeros.
+        random_bytes: Returns the given number of random bytes, for `local_id`. The default returns zeros.
 
     Attributes:
         change: The replicated changes and checks, which are set before the commit.
         locks: The locks that were acquired inside or around the transaction, which are set before the commit.
         outcome: COMMITTED or ABORTED once the outcome is certain, and None until then.
         failed_condition: After a conflict, the index in `change.conditions` of the condition that failed. Otherwise -1.
-        request_error: An exception that a view raised inside the transaction. If there is one, nothing may be written.
+        request_error: An exception that a web view raised inside the transaction. If there is one, the transaction
+            aborts unless it has written nothing.
         is_read_only: Whether a write by any participant makes the transaction roll back.
     """
 
@@ -418,6 +488,7 @@ class TransactionRecord(Work):
         return "committed" if self.outcome is State.COMMITTED else "rolled back"
 
     def fail_request(self, error: Exception) -> None:
+        # This does not doom the transaction. If it has written nothing, a response such as a 404 can still be sent.
         if self.request_error is None:
             self.request_error = error
 
@@ -438,6 +509,7 @@ class TransactionRecord(Work):
         return BranchName(resource_tag, self.node_tag, self._branch_count).pack()
 
     def check_can_enlist(self, resource: Recoverable) -> None:
+        # Only a resource that is alone in its transaction can do without two-phase commit.
         if self.participants or self.is_exported:
             check_all_can_prepare(self.participants)
             check_can_prepare(resource)

@@ -1,13 +1,16 @@
 """
 The batches of a projection into a database, whose handlers may write only through the cursor that they are given.
 
-A *projection* keeps a view up to date by passing events to the application's handlers, one batch at a time. Each batch
-is one database transaction.
+A *projection* keeps a *view*, such as a table, up to date by passing a stream's events to the application's handlers,
+one batch at a time. Each batch is one database transaction. A write on any other connection commits separately, so it
+would be repeated whenever its batch is retried.
 
-A write on any other connection commits separately, so it would be repeated whenever its batch is retried.
+`api.consumers.tables` therefore runs each batch inside `only_writing_through`. Code that is about to write calls
+`running_batch` to find out whether it is in a batch.
 
-Invariant: such a write through a registered resource is refused, and fails the batch even if the handler catches the
-error. An ORM's statements are checked by `databases.outside`, and a handler's own transaction just before it commits.
+Invariant: such a write to a database that is registered with coordlib is refused, and fails the batch even if the
+handler catches the error. `databases.outside` checks each statement of an ORM. If a handler begins a coordlib
+transaction of its own, `ViewBatch.check_transaction` checks it just before it commits.
 """
 
 from __future__ import annotations
@@ -29,9 +32,9 @@ __all__ = ["ViewBatch", "current_batch", "only_writing_through", "running_batch"
 class ViewBatch:
     """A batch of events that a projection is applying to its view on the driver's `connection`."""
 
-    projection: str
+    projection: str  # its name
     connection: object
-    refusal: UsageError | None = None
+    refusal: UsageError | None = None  # kept so that it can be raised again if the handler catches it
     has_finished: bool = False
 
     def refuse(self) -> UsageError:
@@ -50,6 +53,8 @@ class ViewBatch:
             if not isinstance(participant, LocalParticipant):
                 continue
             branch = participant.branch
+            # `has_written` is True whenever a write cannot be ruled out. An ORM's branch may know better, because it
+            # has seen the text of its statements.
             has_only_read = isinstance(branch, FrameworkBranch) and branch.has_only_read
             if not has_only_read and branch.has_written():
                 raise self.refuse()

@@ -1,5 +1,8 @@
 """
-The wire protocol, which turns messages between nodes into sealed frames and back.
+The wire protocol, which turns messages between nodes into frames and back.
+
+A *frame* is the string of bytes that a transport carries. To *seal* a batch of messages is to encrypt and authenticate
+it, so that only the intended peer can read it, and any change to it is detected.
 
 Start reading at `messages.py`, which lists the messages (Raft's own are in `raft/messages.py`). On its way to the
 transport, a message passes through these modules:
