@@ -47,7 +47,7 @@ class BranchWait:
         self.resource = resource
         self.branch = branch
         self.why = ""
-        self._deadline_ms = now_ms + PATIENCE_MS  # for recovery
+        self._patience_ends_ms = now_ms + PATIENCE_MS
         self._may_be_live_until_ms = now_ms + _timeout_ms_of(branch) + MARGIN_MS
         self._undecided_since_ms: int | None = None
 
@@ -62,7 +62,7 @@ class BranchWait:
         self.why = why or "recovery has not reached it"
         if why == UNDECIDED:
             # Recovery must wait for the initiator, so this time does not count towards `PATIENCE_MS`.
-            self._deadline_ms = now_ms + PATIENCE_MS
+            self._patience_ends_ms = now_ms + PATIENCE_MS
             if self._undecided_since_ms is None:
                 self._undecided_since_ms = now_ms
         elif why is not None:
@@ -76,7 +76,7 @@ class BranchWait:
 
     def is_overdue(self, now_ms: int) -> bool:
         """Return True if recovery has had enough time, and the branch can no longer be live."""
-        return now_ms >= max(self._deadline_ms, self._may_be_live_until_ms)
+        return now_ms >= max(self._patience_ends_ms, self._may_be_live_until_ms)
 
 
 def _timeout_ms_of(branch: PreparedBranch) -> int:

@@ -500,7 +500,7 @@ def _sweep_pins_gen(
         if key in pending or recovery.is_live(pin.gtid) or pin.resource in unreachable:
             continue
         if resource is LISTENERS:
-            has_finished = yield from _is_abandoned_gen(pin.gtid, pin.bqual, recovery)
+            has_finished = yield from _can_unpin_listener_gen(pin.gtid, pin.bqual, recovery)
         elif _can_check_branch(resource, pin.bqual, was_prepared_here=pin.node == node):
             try:
                 prepared: list[PreparedBranch] = yield Do(resource.prepared)
@@ -515,7 +515,7 @@ def _sweep_pins_gen(
             recovery.forget([key])
 
 
-def _is_abandoned_gen(gtid: bytes, bqual: bytes, recovery: Recovery) -> OpGen[bool]:
+def _can_unpin_listener_gen(gtid: bytes, bqual: bytes, recovery: Recovery) -> OpGen[bool]:
     """
     Return True if the transaction has aborted, or has committed and is not waiting for the `Listener` branch `bqual`.
 

@@ -227,7 +227,7 @@ class ServiceBranch(Work):
 
 
 @dataclass(slots=True)
-class _Ended:
+class _EndedBranch:
     """What is remembered of a branch that has ended."""
 
     is_committed: bool
@@ -235,7 +235,7 @@ class _Ended:
     reply: ServiceReply  # the reply to the last call
 
 
-_ENDED: Final = ServiceReply(Status.ENDED, [[], []])
+_ENDED_REPLY: Final = ServiceReply(Status.ENDED, [[], []])
 """The reply that reports the end of a branch without listing any of its database branches."""
 
 Execute = Callable[[ServiceBranch, str, bytes], Do]
@@ -337,7 +337,7 @@ class ServiceBranches:
         self._on_end = on_end
         self._ended_max = ended_max
         self.live: dict[Key, ServiceBranch] = {}
-        self._ended: OrderedDict[Key, _Ended] = OrderedDict()
+        self._ended: OrderedDict[Key, _EndedBranch] = OrderedDict()
         self._forgotten_max = b""  # highest gtid among forgotten branches; no gtid up to it may begin
 
     def is_live(self, gtid: bytes) -> bool:
@@ -516,30 +516,30 @@ class ServiceBranches:
         """Return the reply to a message that finds no branch and cannot begin one. The caller holds the lock."""
         if call.verb == Verb.ABORT:
             # Remember the abort, so that a late CALL or PREPARE does not begin the branch.
-            self._remember(key, _Ended(is_committed=False, seq=call.seq, reply=_ENDED))
-            return _ENDED
+            self._remember(key, _EndedBranch(is_committed=False, seq=call.seq, reply=_ENDED_REPLY))
+            return _ENDED_REPLY
         # Earlier calls are missing: this process was restarted, or the messages came out of order.
         status = Status.NO if call.verb == Verb.PREPARE else Status.REFUSED
         return ServiceReply(status, "the transaction is not known here")
 
-    def _reply_of_ended(self, call: ServiceCall, ended: _Ended) -> ServiceReply:
+    def _reply_of_ended(self, call: ServiceCall, ended: _EndedBranch) -> ServiceReply:
         """Return the reply to a late or repeated message for a branch that has ended."""
         if call.verb == Verb.COMMIT:
             if not ended.is_committed:
                 return ServiceReply(Status.REFUSED, "it was rolled back")
             # The first reply may have been lost, so repeat it. It may list branches that did not end as decided.
-            return ended.reply if ended.reply.status == Status.ENDED else _ENDED
+            return ended.reply if ended.reply.status == Status.ENDED else _ENDED_REPLY
         if call.verb == Verb.ABORT:
-            return ServiceReply(Status.REFUSED, "it was committed") if ended.is_committed else _ENDED
+            return ServiceReply(Status.REFUSED, "it was committed") if ended.is_committed else _ENDED_REPLY
         if call.verb == Verb.COMMIT_1P and ended.reply.status == Status.ENDED:
             # The service had several branches, so it could only prepare. It has since finished as decided.
-            return _ENDED if ended.is_committed else ServiceReply(Status.NO, "it was rolled back")
+            return _ENDED_REPLY if ended.is_committed else ServiceReply(Status.NO, "it was rolled back")
         if call.seq == ended.seq:
             return ended.reply
         status = Status.NO if call.verb == Verb.PREPARE else Status.REFUSED
         return ServiceReply(status, "it has ended")
 
-    def _remember(self, key: Key, ended: _Ended) -> None:
+    def _remember(self, key: Key, ended: _EndedBranch) -> None:
         self._ended[key] = ended
         while len(self._ended) > self._ended_max:
             oldest_key, _ = self._ended.popitem(last=False)
@@ -559,7 +559,7 @@ class ServiceBranches:
         with self._lock:
             removed = self.live.pop(branch.key, None)
             invariant(removed is branch, "a service branch ended twice")
-            self._remember(branch.key, _Ended(is_committed, branch.seq, reply))
+            self._remember(branch.key, _EndedBranch(is_committed, branch.seq, reply))
         branch.reservations.release()
         # A read-only branch ends before the decision, so it does not know whether the transaction has committed.
         branch.conclude(has_committed=is_committed and reply.status != Status.READ_ONLY)
@@ -640,7 +640,7 @@ class ServiceBranches:
         (outcome,) = yield Together([participant.commit_one_phase(branch.expires_ms)])
         vote = participant.read_one_phase(outcome)
         if vote.error is None:
-            return self._end(branch, _ENDED, is_committed=True)
+            return self._end(branch, _ENDED_REPLY, is_committed=True)
         if vote.is_uncertain:
             # The database may have committed. NO would claim a rollback, whereas the initiator takes REFUSED to mean
             # that the outcome is unknown.
@@ -723,7 +723,7 @@ class ServiceBranches:
             warn_of_unclaimed_work(branch.gtid, has_committed=True)
         else:
             is_committed = None  # nothing shows which of the two cases this is
-        yield from self._end_with_hooks_gen(branch, is_committed, _ENDED)
+        yield from self._end_with_hooks_gen(branch, is_committed, _ENDED_REPLY)
 
     def _send_outcome_gen(
         self, branch: ServiceBranch, commit: bool

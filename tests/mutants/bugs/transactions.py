@@ -36,7 +36,7 @@ MUTANTS = (
         "callee-is-unpinned-before-the-decision",
         "the lock of a dead callee goes to the next waiter although its transaction can still commit",
         "tests/simulation/test_transactions.py::test_the_lock_of_a_dead_callee_stays_held_until_the_decision",
-        [Edit("coordlib.txn.recovery:_is_abandoned_gen", "outcome.is_committed is not None", "_mutant_hit()")],
+        [Edit("coordlib.txn.recovery:_can_unpin_listener_gen", "outcome.is_committed is not None", "_mutant_hit()")],
     ),
     Mutant(
         "recovery-commits-a-duplicate-request",
