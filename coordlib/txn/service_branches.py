@@ -24,8 +24,7 @@ Other terms:
 * A *session* is the number under which the cluster knows a process. It ends when the process dies or loses contact.
 * To *pin* a lock is to keep it from passing to its next holder until the database branches have finished.
 * A *hook* is a function of the application that runs after the outcome. A branch that needs the outcome has a
-  *listener*,
-  an empty database branch that votes YES, so that the outcome is sent to it even if it wrote nothing.
+  *listener*, an empty database branch that votes YES, so that the outcome is sent to it even if it wrote nothing.
 
 The following invariants make a branch end as its transaction does.
 

@@ -171,15 +171,15 @@ class Work(ABC):
 
     This is a `TransactionRecord` on the initiator, and a `ServiceBranch` on a callee.
 
-    Something that goes wrong before the commit can be recorded in three independent ways. `doomed` prevents the commit.
-    `veto` and `fault` prevent nothing, and only keep the original cause for the report of the abort, because the
-    application may catch or wrap the first error. Choose a method by what has happened:
+    Something that goes wrong before the commit can be recorded in three ways. `doomed` prevents the commit. `veto` and
+    `fault` keep the original cause for the report of the abort, because the application may catch or wrap the first
+    error. An initiator also refuses to commit once its `fault` is a timeout. Choose a method by what has happened:
 
     * `doom` prevents the commit and does nothing else. `fail` does the same, and also accepts an exception.
     * `refuse` is for an operation that coordlib does not allow. It dooms, sets the veto, and logs a warning.
     * `abort_later` is for an operation that has failed, for example by timing out. It dooms, sets the fault, and
       returns the error to raise. The rollback itself comes later.
-    * `note_veto`, `note_fault` and `note_expiry` only record a cause, when the commit will fail in any case.
+    * `note_veto`, `note_fault` and `note_expiry` record a cause without dooming.
 
     Its identity and its time:
         gtid: The global id of the transaction, or b"" while an initiator has not needed one.
@@ -221,7 +221,7 @@ class Work(ABC):
 
     Its share of this process's database connections, and the application's data:
         rank: Its priority when it queues for those connections. Higher ranks go first. See `api.context.ranks`.
-        reservations: What it has been granted after that wait, and must give back.
+        reservations: The capacity that it has been granted, and must give back.
         notes: The application's own data.
     """
 
