@@ -3,6 +3,9 @@ The errors that are raised for invalid frames from a peer.
 
 Each class has its own `code`, under which the receiver counts the error (see the table in docs/internals/formats.md).
 The input is dropped, and the connection stays open.
+
+A *session* is the set of keys that one handshake yields, and to *seal* a frame is to encrypt and authenticate it with
+them. An *incarnation* is one run of a node's process.
 """
 
 from __future__ import annotations
@@ -52,7 +55,7 @@ class UnknownSession(RemoteProtocolError):
 
 
 class ReplayedFrame(RemoteProtocolError):
-    """A frame has been received before, or is older than the replay window."""
+    """A frame has been received before, or is so old that the receiver can no longer tell whether it has."""
 
     code = "replayed"
 

@@ -1,22 +1,27 @@
 """
 Derivation of all keys, including client keys, from the cluster secret.
 
+An operator configures one secret, but a node needs separate keys for the transport's encryption (CURVE), for its own
+handshake (channel.py), and for signing transactions that are *exported* to another service. `ClusterKeys.from_secrets`
+derives them all. The keys of one secret form an *epoch*, and a node has several epochs while the secret is rotated.
+
 The secret authenticates *the cluster*: any holder of it can pose as any node. It must be random, because anyone who
 has recorded one handshake can test guesses offline, and would soon find a secret that a person had chosen.
 
 A *client key* is restricted. Its handshake keys are derived from the secret and from its claims: a name, a role and an
-expiry date. The holder states the claims in its HELLO, and the member derives the same keys again. So members store
-nothing, and a holder that changes its claims no longer has the matching keys.
+expiry date. The holder states the claims in its HELLO, the first frame of the handshake, and the member derives the same
+keys again. So members store nothing, and a holder that changes its claims no longer has the matching keys.
 
-The keys are derived as follows. Changing a label or a parameter makes new nodes incompatible with old nodes::
+The keys are derived as follows, where `ikm` is HKDF's input key material and `|` joins bytes. Changing a label or a
+parameter makes new nodes incompatible with old nodes::
 
     secret        "coord1-" base64url(ikm), ikm = 32 random bytes
     every key     HKDF-SHA256(ikm, salt = SHA-256("coordlib 1" | 0 | cluster),
                               info = "coordlib 1 " label, 32 bytes)
     labels        "curve server", "curve client"     X25519 private keys
-                  "handshake mac"                    Mac0 key of HELLO and WELCOME
-                  "handshake psk"                    enters every session's keys
-                  "export mac"                       MAC key of exported transactions and their votes
+                  "handshake mac"                    authenticates the frames of a handshake
+                  "handshake psk"                    pre-shared key, mixed into the keys that a handshake yields
+                  "export mac"                       signs exported transactions, and the services' votes on them
                   "epoch id"                         first 4 bytes; public, names the secret
                   "client keys"                      the root of all client keys
 
@@ -64,6 +69,7 @@ CLIENT_KEY_PREFIX: Final = "coordkey1-"
 EPOCH_ID_SIZE: Final = 4
 
 _CHECKSUM_SIZE: Final = 4
+# Claims in their packed form. The role is 1 for a read-only key, and 2 for any other client key.
 _CLAIMS: Final = re.compile(rb"(?P<role>[\x01\x02])(?P<expiry>.{8})(?P<name>[\w.-]{1,63})", re.DOTALL)
 
 
@@ -172,7 +178,7 @@ class CurveKeys(NamedTuple):
 
 
 class _Delegated(NamedTuple):
-    """The parts of a client key that cannot be derived from its seed."""
+    """The parts of a client key that its holder cannot derive from the key's seed, and so is given ready-made."""
 
     epoch_id: bytes
     claims: bytes
@@ -185,9 +191,13 @@ class EpochKeys:
     """
     The set of keys derived from one cluster secret or one client key.
 
-    An *epoch* is the period during which a particular secret is in use.
+    Args:
+        ikm: The 32 bytes of the cluster secret, or the seed of a client key.
+        delegated: The other parts of the client key, or None for the cluster secret.
 
     Attributes:
+        epoch_id: The public id of the secret. A client key has the id of the secret from which it was made.
+        handshake_mac: The key that authenticates the frames of a handshake.
         claims: The claims of the client key, or None if the keys come from the cluster secret.
         export_mac: The key that signs exported transactions, or None for a read-only key.
     """
@@ -213,15 +223,16 @@ class EpochKeys:
 
         self._cluster = cluster
         self.handshake_mac = MACKey(derive("handshake mac"))
-        self._psk = bytearray(derive("handshake psk"))
+        self._psk = bytearray(derive("handshake psk"))  # mutable, so that `wipe` can overwrite it
         if delegated is None:
             self.epoch_id: bytes = derive("epoch id")[:EPOCH_ID_SIZE]
             self.claims: Claims | None = None
             self._client_root = derive("client keys")
             self._export_key = derive("export mac")
             self._curve_secrets = derive("curve server"), derive("curve client")
-            self._curve_server_public = b""
+            self._curve_server_public = b""  # `curve` computes it from the server's secret key
         else:
+            # A client key can neither make other client keys nor listen, so the keys for those two purposes are empty.
             self.epoch_id = delegated.epoch_id
             self.claims = Claims.unpack(delegated.claims)
             self._client_root = b""
@@ -271,6 +282,7 @@ class EpochKeys:
         return seed, _Delegated(self.epoch_id, packed, public_key(server), client, export_key)
 
     def wipe(self) -> None:
+        """Discard the secret keys. See `ClusterKeys.wipe`."""
         self._psk[:] = bytes(len(self._psk))
         self.handshake_mac = MACKey(b"")
         self.export_mac = None
@@ -316,6 +328,7 @@ class ClusterKeys:
                 "`coordlib keys new` makes one"
             )
         epochs = [_read_keys(secret, cluster_name) for secret in secrets]
+        # The role None stands for the cluster secret.
         roles = {None if epoch.claims is None else epoch.claims.role for epoch in epochs}
         if len(roles) > 1:
             raise ConfigError("secret: give only secrets, only client keys or only read-only keys, not a mixture")
@@ -398,6 +411,7 @@ def _read_keys(secret: str | bytes, cluster: str) -> EpochKeys:
 
 
 def _read_client_key(data: bytes, cluster: str) -> EpochKeys:
+    """Return the keys of a client key, given its bytes after base64 decoding."""
     body = data[:-_CHECKSUM_SIZE]
     if not body or data[-_CHECKSUM_SIZE:] != _checksum(body):
         raise ConfigError(

@@ -1,8 +1,8 @@
 """
 Convert records to CBOR and back, in a fixed layout that is derived from their declarations.
 
-A *record* is a message, or a tuple inside one. Every message passes through this module, so it is written for speed:
-it converts and checks several fields at once, instead of one at a time.
+schema.py uses this module to encode and decode messages. A *record* is a message, or a tuple inside one. Every message
+passes through here, so the code is written for speed: it converts and checks several fields at once.
 
 In CBOR, each value begins with a *head*, which gives its type and then its length or, for an integer, its value.
 CBOR (RFC 8949) allows several encodings of a value. We use only one for each type, and its head has a fixed width::
@@ -41,8 +41,8 @@ The length 2 then says how much content follows. The single comparison with the 
 * A truncated run. It makes a smaller integer, which has zeros where the first type byte should be.
 
 If the content is an array or a nested record, it has a `RecordLayout` of its own. `Replies(replies, client)` thus has
-two runs. The first holds the record's head and the number of replies, and is followed by each `Reply` as above. The
-second holds only the length of `client`, and is followed by its bytes.
+two runs. The first holds only the number of replies, because schema.py writes the head of a whole message. It is
+followed by each `Reply` as above. The second holds only the length of `client`, and is followed by its bytes.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ for the elements of an array is stored under "field[]".
 
 
 class _Slot(NamedTuple):
-    """The encoding of one fixed-width field: its `struct` format, its CBOR head, and the bits that must not vary."""
+    """One item of a run, such as an integer or a length, with its share of the run's format, template and mask."""
 
     format: str  # for `struct`
     template: bytes
@@ -77,7 +77,7 @@ class _Slot(NamedTuple):
 
 
 def _int_slot(maximum: int) -> _Slot:
-    # Of the nine bytes, only the bits that are set in `maximum` may vary.
+    # The slot has nine bytes, or 72 bits. All are fixed, except for those that are set in `maximum`, which is 2^n - 1.
     return _Slot("xQ", b"\x1b" + bytes(8), (2**72 - 1 - maximum).to_bytes(9))
 
 
@@ -95,7 +95,8 @@ class _Content:
 
     Attributes:
         kind: `bytes`, `str`, `list` for an array, or `tuple` for a nested record.
-        layout: The layout of the array's elements, or of the nested record.
+        limit: The maximum length. It is not used for a nested record.
+        layout: The layout of the array's elements, or of the nested record. It is not set for bytes or a string.
     """
 
     __slots__ = ("kind", "layout", "limit", "name")
@@ -145,6 +146,7 @@ class RecordLayout:
         self._name = name
         self._cls = cls
         self._runs: list[_Run] = []
+        # A record's own head is a constant byte: that of a CBOR array with one element for each field.
         slots = [_Slot("x", bytes([0x80 + len(fields)]), b"\xff")] if has_head else []
         start = 0
         # Collect slots until a field of variable size ends the run.
@@ -182,7 +184,7 @@ class RecordLayout:
                 bits = int.from_bytes(run.pack(*values)) | run.template
                 parts.append(bits.to_bytes(run.size))
                 if content is None:
-                    break
+                    break  # only the last run can lack content
                 if content.kind is bytes or content.kind is str:
                     parts.append(value)
                 elif content.kind is list:
@@ -213,7 +215,7 @@ class RecordLayout:
                 values += run.unpack(bits.to_bytes(run.size))
                 content = run.content
                 if content is None:
-                    break
+                    break  # only the last run can lack content
                 if content.kind is tuple:
                     nested, offset = content.layout.read(data, offset, 1)
                     values += nested
@@ -262,6 +264,7 @@ def _field(owner: str, name: str, hint: Any, limits: FieldLimits) -> _Slot | _Co
     if get_origin(hint) is tuple and parts[-1] is Ellipsis:  # tuple[X, ...] is an array
         array = _Content(where, list, limits[owner, name])
         element = _field(owner, f"{name}[]", parts[0], limits)
+        # If the elements are not records, each is treated as a record that has a single field and no head.
         if isinstance(element, _Content) and element.kind is tuple:
             array.layout = element.layout
         else:
@@ -270,7 +273,7 @@ def _field(owner: str, name: str, hint: Any, limits: FieldLimits) -> _Slot | _Co
     record = _Content(where, tuple, limit=0)
     if get_origin(hint) is tuple:  # tuple[X, Y] is a record without names
         record.layout = RecordLayout(where, tuple, [_field(owner, name, part, limits) for part in parts], has_head=True)
-    elif hasattr(hint, "_fields"):
+    elif hasattr(hint, "_fields"):  # a NamedTuple
         record.layout = layout_of(hint, limits)
     else:
         raise TypeError(f"{where} has the type {hint!r}, which cannot be sent")

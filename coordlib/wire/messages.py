@@ -2,7 +2,21 @@
 The messages that nodes and clients exchange, apart from Raft's own. This module contains only data definitions.
 
 Every message is a NamedTuple, and `wire/schema.py` derives its decoder from the annotations. Messages do not name their
-sender, because the authenticated channel already provides the sender's node, role and incarnation.
+sender, because the authenticated channel already identifies it.
+
+The comments use these terms:
+
+* A *member* is a node that stores the replicated log, and the *machine* is the state that results from applying the
+  log. A *command* changes that state, and a *query* reads it.
+* A *client* is the node inside an application's process. Its *session* is its registration with the cluster, which owns
+  its locks and expires unless the client sends *keep-alives*. A *route* identifies a client's connection at a member.
+* An *incarnation*, or *run*, is one lifetime of a process.
+* A *disk id* identifies a member's data directory, so that the other members notice when it has been wiped or replaced.
+* *Events* are the records of streams. They are numbered by *position*, and are transferred separately from snapshots.
+* *Eventual maps* bypass the log. Nodes exchange their changes by *gossip*.
+
+The messages are grouped by purpose: requests and replies, clients and their sessions, membership, snapshots and events,
+status, calls between applications, local queries, and gossip.
 
 The order and meaning of the fields are part of the wire format; see docs/internals/formats.md.
 """
@@ -62,30 +76,45 @@ __all__ = [
 ]
 
 
+# -- requests and replies ----------------------------------------------------------------------------
+
+
 TRANSACTION_COUNTS: Final = Struct(">III")
 """The body of a keep-alive: the client's commit and abort counts since the last keep-alive, and its interval in ms."""
 
 
 class RequestKind(IntEnum):
-    """What a request asks for, which determines the meaning of its body."""
+    """
+    What a request asks for, which determines the meaning of its body.
+
+    An application also uses these kinds to hand requests to its own client. The client handles some of them itself, or
+    turns them into other messages, so those kinds never appear in a `WireRequest`.
+    """
 
     COMMAND = 1  # body: a command; applied exactly once, through the log
     QUERY = 2  # body: a query; linearizable, without a log entry
-    COPY_QUERY = 3  # body: a query of `Maps`, answered from this process's copies of the maps; never sent
+    COPY_QUERY = 3  # body: a query of `Maps`; the client answers it from its own copies of the maps
     # Body: `TRANSACTION_COUNTS`, or empty. The leader replies once a quorum has confirmed its leadership after the
     # request arrived. The reply contains the leader's applied log index.
     KEEP_ALIVE = 4
     WAIT = 5  # body: a query that is answered when its condition holds (lock granted or released)
-    CALL = 6  # body: a call to another application's service; sent as ServiceCall, not as WireRequest
+    CALL = 6  # body: a call to another application's service; sent as RoutedCall
     LOCAL_QUERY = 7  # body: a query that one member answers from its own state; sent as LocalQuery
-    FLUSH = 8  # no body; waits until a write to eventual maps is safe; never sent
-    RECEIPT = 9  # answers WANTS_RECEIPT; sequence: its number; body: its member; has no reply
+    FLUSH = 8  # the client waits until its writes to eventual maps are stored durably
+    # The answer to `ReplyStatus.WANTS_RECEIPT`. Its `sequence` is the number from that notice, and its body is the name
+    # of the member that asked. It has no reply.
+    RECEIPT = 9
     TRANSFER = 16  # body: CBOR [term, member]; see `node.member.leadership.Leadership.transfer`
     BACKUP = 17  # body: CBOR [number of a piece, name of the backup]; see `node.member.backup.Backups.piece`
 
 
 class Piece(IntEnum):
-    """The type tag that starts each piece of a backup. The pieces appear in this order."""
+    """
+    The type tag that starts each piece of a backup.
+
+    A backup is a sequence of CBOR arrays, called pieces, which a client fetches with `RequestKind.BACKUP`. The pieces
+    of one shard appear in the order of their tags. The comments say what follows the tag.
+    """
 
     HEADER = 0  # cluster id, log index, date in ms
     STATE = 1  # bytes of a snapshot
@@ -102,9 +131,11 @@ class ReplyStatus(IntEnum):
     NOT_LEADER = 1  # body: the leader's node id in UTF-8, empty if unknown; the request was not appended
     ERROR = 2  # body: CBOR [code, message, details]; a definite error
     UNKNOWN = 3  # the leader stepped down with the request in its log; send it again with the same sequence
-    # The next two are notices, which are never batched with replies. See `node.network.scheduler`.
-    BUSY = 4  # the member has queued this client's work
-    WANTS_RECEIPT = 5  # body: CBOR [0, member, number]
+    # The next two are notices (see `NOTICE_ID`), which are never batched with replies.
+    BUSY = 4  # the member has queued this client's work, so the client should neither resend it nor try another member
+    # The member asks the client to confirm that it has read all replies so far, in order to limit the memory that
+    # unread replies occupy. Body: CBOR [0, the member's name, the number of the receipt].
+    WANTS_RECEIPT = 5
 
 
 BUSY_MS: Final = 250
@@ -126,8 +157,8 @@ class WireRequest(NamedTuple):
     request_id: int  # chosen by the sender to match the reply; never reused within an incarnation
     kind: int  # a `RequestKind`
     session: int  # 0 if the request opens a session
-    sequence: int  # 0, except for a COMMAND
-    acknowledged: int  # the session has received the replies to all lower sequences
+    sequence: int  # the number of a COMMAND within its session, or the number of a RECEIPT; otherwise 0
+    acknowledged: int  # the session has received the replies to all commands with a lower sequence than this
     body: bytes
 
 
@@ -141,10 +172,11 @@ BODY_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
 
 NOTICE_ID: Final = 0
 """
-The request id that marks a reply as an unsolicited notice from the leader.
+The request id of a *notice*, which is a `Reply` that answers no request. No request uses this id.
 
-The wire protocol reserves this id, so no request uses it. A notice concerns a lock that has been granted, and its body
-is [0, session, sequence, token, demand].
+A notice with the status OK comes from the leader, and says that a lock has been granted to the session, or has been
+broken (taken away from it). Its body is CBOR [0, session, sequence, token, is_broken], where the 0 means success. The
+other notices have the status BUSY or WANTS_RECEIPT.
 """
 
 
@@ -156,7 +188,10 @@ class Reply(NamedTuple):
 
 class Replies(NamedTuple):
     replies: tuple[Reply, ...]
-    client: bytes = b""  # as in the requests
+    client: bytes = b""  # the `client` of the `Requests` that these replies answer
+
+
+# -- clients and their sessions ----------------------------------------------------------------------
 
 
 class LeaderInfo(NamedTuple):
@@ -170,7 +205,7 @@ class LeaderInfo(NamedTuple):
     leader: str  # "" if unknown
     endpoints: tuple[tuple[str, str], ...]  # (node id, endpoint) of every member
     cluster_uuid: bytes  # empty if the sender is not in a cluster yet
-    has_few_clients: bool = False  # if the sender leads, the client may send its local queries there
+    has_few_clients: bool = False  # if True and the sender is the leader, it has room for the client's `LocalQuery`s
 
 
 class ClientInfo(NamedTuple):
@@ -184,7 +219,7 @@ class ClientInfo(NamedTuple):
     cluster_uuid: bytes
     session: int  # 0 if the client has no session
     process: str  # the session's process, as named by `system.identify_process`; "" if unknown
-    wants_log: bool  # the receiver is the member of this client's host
+    wants_log: bool  # True if the receiver is the member on the client's host, and so may send it `LogLine`s
 
 
 class SessionsEnded(NamedTuple):
@@ -201,6 +236,9 @@ class LogLine(NamedTuple):
     fields: bytes  # CBOR map: the attributes that `extra` gave the record
 
 
+# -- membership --------------------------------------------------------------------------------------
+
+
 class Announce(NamedTuple):
     """
     A message in which a member describes its cluster, disk and log to another member.
@@ -211,15 +249,17 @@ class Announce(NamedTuple):
     cluster_uuid: bytes  # empty if the sender is not in a cluster yet
     disk_id: bytes
     members_digest: bytes  # of the founding members' names, which must be the same for a cluster to form
-    wants_bootstrap: bool
-    last_index: int  # highest position that the sender's log has reached, even if it was truncated since
+    wants_bootstrap: bool  # the sender's settings allow a quorum to form the cluster without waiting for all members
+    # The index and term of the furthest entry that the sender's log has reached, even if it was truncated since.
+    last_index: int
     last_term: int
     known_disks: tuple[tuple[str, bytes], ...]  # (node id, disk id) as known to the sender; b"" if unknown
     # The last log entry that the *receiver* has acknowledged to the sender as durable. Both are 0 if there is none.
+    # If the receiver's log has not reached this entry, its disk has lost data.
     remembered_term: int
     remembered_index: int
     wants_answer: bool  # the sender has not received the receiver's announcement yet
-    # The candidate that the sender supports to form the cluster; "" if undecided or already formed.
+    # The member that should form the cluster, in the sender's view; "" if it is undecided or the cluster has formed.
     backs: str
 
 
@@ -230,7 +270,7 @@ class Profile(NamedTuple):
     It is sent before each `Announce`, and whenever it changes.
     """
 
-    priority: int
+    priority: int  # the member with the highest priority should lead
     is_fit: bool  # False if the sender keeps stalling, or is closing
     features: tuple[Feature, ...]
 
@@ -243,7 +283,7 @@ class Form(NamedTuple):
     """
 
     cluster_uuid: bytes
-    disks: tuple[tuple[str, bytes], ...]
+    disks: tuple[tuple[str, bytes], ...]  # (node id, disk id) of each founding member
 
 
 class MemberList(NamedTuple):
@@ -251,12 +291,12 @@ class MemberList(NamedTuple):
     A message containing the sender's view of the cluster's membership.
 
     Members exchange it only after a membership change, or when one of them lacks an endpoint or has moved. It is also
-    the only reply that is sent to a node that has no member record.
+    the only reply that is sent to a node that is not listed in `records`.
     """
 
     cluster_uuid: bytes
-    founders: tuple[tuple[str, bytes], ...]  # as in Form
-    version: int
+    founders: tuple[tuple[str, bytes], ...]  # (node id, disk id) of each member that formed the cluster
+    version: int  # of `records`; 0 until the membership first changes
     records: tuple[MemberRecord, ...]
     endpoints: tuple[tuple[str, str], ...]  # (node id, the endpoint that the sender uses for it)
 
@@ -280,9 +320,12 @@ class MemberStatus(NamedTuple):
     """
 
     applied_index: int
-    wall_ms: int
-    late_ms: int  # longest delay of the node thread since the last report
+    wall_ms: int  # the sender's wall clock, in ms since 1970
+    late_ms: int  # the longest delay of the member's event loop since the last report
     room_bytes: int  # the disk space available for new events
+
+
+# -- snapshots and events ----------------------------------------------------------------------------
 
 
 class SnapshotChunk(NamedTuple):
@@ -311,7 +354,7 @@ class SnapshotAck(NamedTuple):
     index: int  # type: ignore[assignment]  # of the snapshot; hides tuple.index()
     offset: int
     is_refused: bool  # stop sending: the receiver has a newer state, or the transfer failed
-    # The snapshot is complete, but the events from this position on are missing; 0 if none are.
+    # Once the snapshot is complete: the position of the first event that the receiver still needs, or 0 if it has all.
     lacks: int = 0
 
 
@@ -335,7 +378,12 @@ class EventsReply(NamedTuple):
     events: tuple[bytes, ...]  # empty if the sender has no intact event at this position
 
 
+# -- status ------------------------------------------------------------------------------------------
+
+
 class StatusQuery(NamedTuple):
+    """A request for a member's status, which it answers with a `StatusReply`."""
+
     request_id: int
     checks_events: bool = False  # if True, the member first starts verifying all its events at full speed
 
@@ -352,6 +400,8 @@ class DigestQuery(NamedTuple):
 
 
 class DigestStage(IntEnum):
+    """How far a member has got with a `DigestQuery`. It is the value of "stage" in the body of the answer."""
+
     WAITING = 0  # the member has not reached the index yet
     HASHING = 1
     DONE = 2
@@ -362,6 +412,9 @@ class DigestStage(IntEnum):
 class StatusReply(NamedTuple):
     request_id: int
     body: bytes  # CBOR map for people and tools. New keys may appear; ignore unknown ones
+
+
+# -- calls between applications ----------------------------------------------------------------------
 
 
 class Serving(NamedTuple):
@@ -375,12 +428,18 @@ class Serving(NamedTuple):
 
 
 class RoutedCall(NamedTuple):
-    """A call from one application to another, which is forwarded by at most two members."""
+    """
+    A call from one application to another, which is forwarded by at most two members.
+
+    No application has session 0, so the target 0 marks two special messages. From a member, it says that the member is
+    about to stop. From a client, it wraps a call that the leader holds back until the call's transaction has committed.
+    See `node.network.calls`.
+    """
 
     call_id: int  # chosen by the sender; rises on each connection
-    target: int  # session of the called application, or 0 in a stop notice or an early call
+    target: int  # session of the called application, or 0 (see above)
     caller: int  # session of the calling application, or 0 if it currently has none
-    budget_ms: int  # after this time the caller no longer waits
+    budget_ms: int  # the time that remains until the caller stops waiting
     body: bytes
 
 
@@ -388,6 +447,9 @@ class RoutedReply(NamedTuple):
     call_id: int
     status: int  # a `CallStatus`
     body: bytes
+
+
+# -- local queries -----------------------------------------------------------------------------------
 
 
 WAIT_MS: Final = 1000
@@ -408,11 +470,15 @@ class LocalReply(NamedTuple):
     body: bytes
 
 
+# -- gossip ------------------------------------------------------------------------------------------
+
+
 class GossipQuery(NamedTuple):
     """
     A request for the keys of eventual maps that have changed.
 
-    The receiver replies as soon as there are changes, or after `wait_ms` if there are none.
+    The receiver replies as soon as there are changes, or after `wait_ms` if there are none. Each node numbers its own
+    changes, and a `Place` is such a number together with the run of that node.
     """
 
     number: int  # identifies this query in its reply
@@ -427,19 +493,19 @@ class GossipReply(NamedTuple):
     """
     The reply to a `GossipQuery`, with a batch of changes and the position at which the next query should continue.
 
-    The time fields are explained in `coordlib.node.gossip`.
+    A change is *safe* once it is stored durably, and a *flush* is a client's wait for its own changes to be safe.
     """
 
     number: int  # of the query
-    time_ms: int  # now
-    horizon_ms: int
-    synced_ms: int
-    since: Place
+    time_ms: int  # the sender's current time
+    horizon_ms: int  # deletions from before this time may have been forgotten, and so may be missing from `changes`
+    synced_ms: int  # the sender has every change that a majority of the members had at this time
+    since: Place  # the `since` for the next query
     is_complete: bool  # there are no more changes
     changes: tuple[KeyChange, ...]
-    is_flushing: bool  # to a member: a flush waits until the sender's changes are safe
-    safe: Place  # from a member: how far the receiver's changes are stored on disk
-    elsewhere: Usage  # from a member: the memory used by the maps that the query did not name
+    is_flushing: bool  # only in a reply to a member: a flush is waiting for the sender's changes to be safe
+    safe: Place  # only in a reply from a member: the receiver's changes are safe up to this place
+    elsewhere: Usage  # only in a reply from a member: the memory used by the maps that the query did not name
 
 
 NodeMessage: TypeAlias = (

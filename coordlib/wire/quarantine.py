@@ -1,6 +1,9 @@
 """
 Quarantine for peers that keep failing authentication, and rate limiting for log messages.
 
+Both limit what a faulty or hostile peer can cost a node. `node.network` drops the frames of a quarantined connection
+without trying to decrypt them, and uses `LogLimiter` so that a repeated fault does not flood the log.
+
 This module does no I/O. The caller passes `now_ms` from any monotonic clock, and does the logging itself.
 """
 
@@ -23,14 +26,14 @@ class Quarantine:
     """
     A tracker that temporarily blocks peers after repeated authentication failures.
 
-    A *peer* is any identifying string.
+    A *peer* is any string that identifies the source of the failures, such as the id of a connection.
     """
 
     __slots__ = ("_failures", "_until_ms")
 
     def __init__(self) -> None:
         self._failures: dict[str, deque[int]] = {}  # failure times by peer; the most recent peer is last
-        # The end of each quarantine. Invariant: its peer is in `_failures`.
+        # When the quarantine of each peer ends. Every peer in here is also in `_failures`, so `PEERS_MAX` bounds both.
         self._until_ms: dict[str, int] = {}
 
     def record(self, peer: str, now_ms: int) -> bool:
@@ -43,7 +46,7 @@ class Quarantine:
             self._until_ms.pop(forgotten, None)
         if self.is_quarantined(peer, now_ms):
             return False
-        failures.append(now_ms)
+        failures.append(now_ms)  # the deque keeps only the latest `FAILURES_MAX` times, oldest first
         if len(failures) < FAILURES_MAX or now_ms - failures[0] > WINDOW_MS:
             return False
         failures.clear()

@@ -8,11 +8,14 @@ connection arrive in order, but there is no ordering across connections.
 A forked child must not use its parent's transport. A transport that owns file descriptors closes them automatically in
 the child (see `coordlib.system.fork.register`), so that peers notice when the parent dies.
 
-As with ZeroMQ's DEALER and ROUTER sockets, there are two kinds of endpoint:
+A connection is identified in one of two ways, depending on which side opened it, as with ZeroMQ's DEALER and ROUTER:
 
-* A *connection* is opened by this side (`connect`, `send`).
-* A *route* is our end of a connection that a peer has opened (`reply`). It is an opaque value that is only valid while
-  that connection lasts.
+* One that this side has opened has a positive id, which methods and events call `connection` (`connect`, `send`).
+* One that a peer has opened has a *route* (`reply`), an opaque value that is only valid while that connection lasts.
+  Events about such a connection have 0 as their `connection`.
+
+An *endpoint* is an address to listen at or connect to, such as `tcp://10.0.0.1:7400`. In this module, a *handshake* is
+the transport's own check of keys. The node performs another one afterwards, inside the frames (channel.py).
 
 The implementations are separate packages in `transports/`: `coordlib_zmq` for real networks, and `coordlib_memory` for
 clusters within one process. Other packages can provide one through the entry-point group `coordlib.transports`.
@@ -96,15 +99,21 @@ class RouteEnded(NamedTuple):
 
 class HandshakeFailed(NamedTuple):
     """
-    An event reporting that a handshake failed or a host name could not be resolved, so no frames were exchanged.
+    An event reporting that a connection could not be established, or was closed because the peer sent too much.
 
     A positive `connection` identifies the outgoing connection that failed. If `connection` is 0, a peer tried to
-    connect to us, and `address` is the peer's address if it is known.
+    connect to us, and `address` is the peer's address if it is known. `reason` is one of these:
+
+    * "wrong-key": The listener does not have the server key that the connecting side expects.
+    * "refused-key": The listener does not accept the client key of the connecting side.
+    * "no-handshake": The peer did not complete the handshake in time.
+    * "protocol": The peer speaks another protocol.
+    * "oversize", "flood": The peer sent more data than a handshake or a frame may hold.
+    * "no-address": The host name could not be resolved.
     """
 
     connection: int
     address: str
-    # "wrong-key" | "refused-key" | "no-handshake" | "protocol" | "oversize" | "flood" | "no-address"
     reason: str
 
 
@@ -123,6 +132,8 @@ class TransportSettings:
 
     A connection is probed every `heartbeat_interval_ms`, and counts as lost if no answer arrives within
     `heartbeat_timeout_ms`. Routes may be probed less often.
+
+    The built-in transports do not read `options`.
     """
 
     keys: Sequence[TransportKeys] = ()

@@ -1,11 +1,14 @@
 """
 The memory transport, which puts frames directly into the inbox of another transport in the same process.
 
-Each transport has a *port*, which holds its inbox. A *link* is a connection from the port of the *dialler* to that of
-the *acceptor*.
+`coordlib.local()` and tests use it to run nodes without sockets. It has three parts:
 
-The hub stands in for the network, and is the only global state. Its lock guards everything except `wake`, and is not
-held while `poll` waits.
+* A *port* is the part of a transport that other transports can reach. It holds the *inbox* of events for `poll`.
+* A *link* is a connection from the port of the *dialler*, which called `connect`, to that of the *acceptor*, which
+  called `bind`. The dialler knows the link by a positive `connection` id. The acceptor knows it by a byte string, the
+  *route*, and its events have 0 as their `connection`.
+* The *hub* stands in for the network, and is the only global state. Its lock guards all ports and links. `wake` does
+  not take that lock, and `poll` does not hold it while it waits.
 
 Frames are passed by reference rather than copied. Frames that were sent before a connection ended are still delivered,
 and always before the event that reports the end.
@@ -37,7 +40,9 @@ FRAMES_MAX: Final = 1000  # the maximum number of frames that one poll returns
 BYTES_MAX: Final = 8 * 1024 * 1024  # the approximate maximum number of bytes that one poll returns
 
 _SCHEME: Final = "memory://"
-_WAIT_SECONDS_MAX: Final = 3600.0
+_WAIT_SECONDS_MAX: Final = 3600.0  # `Lock.acquire` does not accept an infinite timeout
+
+# The names mean the same as in `coordlib_zmq.counters`. Those for malformed and oversized frames always stay at 0.
 _COUNTERS: Final = (
     "connection_lost",
     "disconnected",
@@ -54,7 +59,7 @@ _COUNTERS: Final = (
 
 
 class _Queue:
-    """A counter that limits the number of unread frames in one direction of a connection."""
+    """The number of unread frames in one direction of a link, and its limit. The frames themselves are in the inbox."""
 
     __slots__ = ("count", "count_max")
 
@@ -69,16 +74,18 @@ class _Port:
     def __init__(self, settings: TransportSettings) -> None:
         self.settings = settings
         self.counters = dict.fromkeys(_COUNTERS, 0)
+        # Each frame is paired with the queue that counts it until it is polled. Other events are paired with None.
         self.inbox: deque[tuple[_Queue | None, TransportEvent]] = deque()
         self.routes: dict[bytes, _Link] = {}
-        self.bell = threading.Lock()  # released when `poll` has a reason to stop waiting
+        # This lock is a signal, and guards nothing: `poll` waits by acquiring it, and `ring` releases it.
+        self.bell = threading.Lock()
 
     def ring(self) -> None:
         """Wake the thread that waits in `poll`, or make its next wait return at once."""
         try:
             self.bell.release()
         except RuntimeError:
-            pass  # it is already ringing
+            pass  # the lock is already released, so the wait will return anyway
 
     def deliver(self, event: TransportEvent, queue: _Queue | None = None) -> bool:
         """Add an event to the inbox and wake the poller. Return False, without adding the event, if `queue` is full."""
@@ -91,6 +98,7 @@ class _Port:
         return True
 
     def shares_key_with(self, other: _Port) -> bool:
+        """Return True if the two transports have a set of keys in common, or if neither has any keys."""
         ours = self.settings.keys
         theirs = other.settings.keys
         return any(keys in theirs for keys in ours) or not (ours or theirs)
@@ -116,8 +124,9 @@ class _Link:
         self.acceptor: _Port | None = None
         self.is_up = False  # the dialler has received ConnectionUp
         self.route = b""
-        self.sent = _Queue(queue_max)
-        self.replies = _Queue(queue_max)
+        # `_Hub.dial` replaces the route and both queues each time the link connects.
+        self.sent = _Queue(queue_max)  # from the dialler to the acceptor
+        self.replies = _Queue(queue_max)  # from the acceptor to the dialler
 
 
 class _Hub:
@@ -131,10 +140,11 @@ class _Hub:
         self.lock = threading.RLock()
         self.listeners: dict[str, _Port] = {}
         self._waiting: dict[str, list[_Link]] = {}  # the links that have no suitable listener yet, by endpoint
-        self._name_last = 0
-        self._route_last = 0
+        self._name_last = 0  # the last number that was tried as an endpoint's name
+        self._route_last = 0  # the last number that was given out as a route
 
     def free_name(self) -> str:
+        """Return an endpoint at which no transport is listening."""
         while True:
             self._name_last += 1
             endpoint = f"{_SCHEME}{self._name_last}"
@@ -150,7 +160,7 @@ class _Hub:
         """Connect a link to the listener at its endpoint, or queue the link until a suitable listener appears."""
         acceptor = self.listeners.get(link.endpoint)
         if acceptor is None or not link.dialler.shares_key_with(acceptor):
-            # The keys of a transport never change, so only another listener can help.
+            # The keys of a transport never change, so a link with a wrong key also waits for the next listener.
             self._waiting.setdefault(link.endpoint, []).append(link)
             if acceptor is not None:
                 link.dialler.report_wrong_key(link.connection, link.endpoint)
@@ -250,6 +260,7 @@ class MemoryTransport:
             link = self._links.pop(connection, None)
             if link is not None:
                 self._hub.unlink(link)
+                # Discard the connection's unread events, so that `poll` never reports on a closed connection.
                 self._port.inbox = deque(
                     (queue, event) for queue, event in self._port.inbox if event.connection != connection
                 )
@@ -328,7 +339,8 @@ class MemoryTransport:
         return events
 
     def wake(self) -> None:
-        # Do not take the hub's lock: a signal handler may interrupt this method and wait for the polling thread.
+        # Do not take the hub's lock. A signal handler may interrupt this method and then wait for the polling thread,
+        # which needs that lock, so the two would deadlock.
         self._is_woken = True
         self._port.ring()
 

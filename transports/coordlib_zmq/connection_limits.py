@@ -1,8 +1,12 @@
 """
 Limits on the number of accepted connections, and on the data that a peer may send before it has authenticated.
 
-libzmq accepts every connection on its own thread, and buffers a handshake command of any size up to the frame limit.
-Both limits can therefore only be enforced afterwards, by closing connections.
+Without them, any process that can reach the port could use up a member's file descriptors or memory. libzmq accepts
+every connection on its own thread, and buffers a handshake command of any size up to the frame limit. Both limits can
+therefore only be enforced afterwards: `Room` and `HandshakeGuard` choose connections, and `ZmqTransport` closes them.
+
+In the CURVE handshake (ZeroMQ RFC 26), each side first sends a greeting. The peer then sends HELLO, we answer WELCOME,
+and the peer sends INITIATE. Finally we either *admit* the peer with READY, or refuse it with ERROR.
 """
 
 from __future__ import annotations
@@ -14,17 +18,19 @@ from coordlib_zmq.raw import RawConnection
 
 __all__ = ["HandshakeGuard", "Room"]
 
-STRANGERS_MAX: Final = 256
+STRANGERS_MAX: Final = 256  # the most connections that may be open without having sent a frame
 
 HANDSHAKE_BYTES_MAX: Final = 4096
 """The most that a peer may send before it is admitted. The greeting, HELLO and INITIATE take about 600 bytes."""
 
-# The server's greeting and WELCOME take 234 bytes, and an ERROR 12 more.
-# Only READY, which admits the peer, goes beyond this.
+# Our greeting and WELCOME take 234 bytes, and an ERROR 12 more. Only READY brings the total to this number, so a peer
+# whose TCP stack has acknowledged this number of bytes has been admitted.
 _ADMITTED_BYTES_MIN: Final = 256
 
+# The interval between checks of unfinished handshakes. It grows with each watched connection, so that the checks take
+# only a small share of the thread's time.
 _CHECK_SECONDS: Final = 0.002
-_CHECK_SECONDS_PER_CONNECTION: Final = 0.0001  # keeps the checks to a small share of the thread's time
+_CHECK_SECONDS_PER_CONNECTION: Final = 0.0001
 
 
 class Room:
@@ -36,8 +42,8 @@ class Room:
     connections are never closed to make room.
 
     Args:
-        descriptors: The number of files that this process can open. Clients may use at most half of them, and all
-            connections together at most three quarters.
+        descriptors: The number of files that this process can open. Strangers may use at most an eighth of them, and
+            all connections together three quarters. New clients are turned away at one half: see `has_room`.
     """
 
     __slots__ = ("_clients_max", "_connections_max", "_strangers", "_strangers_max")
@@ -55,23 +61,24 @@ class Room:
         `connections` is the total number of connections, including the new one.
         """
         strangers = self._strangers
-        strangers.pop(newcomer.fd, None)
+        strangers.pop(newcomer.fd, None)  # a reused descriptor must not keep the old connection's place in the order
         strangers[newcomer.fd] = newcomer
         if len(strangers) <= self._strangers_max and connections <= self._connections_max:
             return None
-        return strangers.pop(next(iter(strangers)))
+        return strangers.pop(next(iter(strangers)))  # the newcomer itself, if it is the only stranger
 
     def has_room(self, connections: int) -> bool:
+        """Return True if the `connections`, apart from strangers, are within the limit. The rest is for members."""
         return connections - len(self._strangers) <= self._clients_max
 
     def leave(self, fd: int) -> None:
-        """Stop treating a connection as unauthenticated, because it has closed or has sent its first frame."""
+        """Stop treating a connection as a stranger, because it has closed or has sent its first frame."""
         self._strangers.pop(fd, None)
 
 
 class HandshakeGuard:
     """
-    A detector for peers that send more data than the CURVE handshake needs (ZeroMQ RFC 26).
+    A detector for peers that send more data than the CURVE handshake needs.
 
     libzmq does not report which connection has completed its handshake, but the system's traffic counters reveal it: a
     peer has been admitted once it has acknowledged our READY command. An honest peer sends no frames before that.
@@ -100,7 +107,7 @@ class HandshakeGuard:
         watched, self._watched = self._watched, {}
         for fd, raw in watched.items():
             traffic = raw.traffic()
-            if traffic is None:
+            if traffic is None:  # the connection has closed, or the system has no counters for it
                 continue
             acknowledged, received = traffic
             if acknowledged >= _ADMITTED_BYTES_MIN:

@@ -1,4 +1,8 @@
-"""The names of the transport's counters."""
+"""
+The names under which `ZmqTransport.counters` reports lost connections, and input or output that it has dropped.
+
+An *outgoing* connection is one that this node has opened, and an *incoming* connection is one that a peer has opened.
+"""
 
 from __future__ import annotations
 
@@ -7,25 +11,25 @@ from typing import Final
 __all__ = ["COUNTERS"]
 
 COUNTERS: Final = (
-    "accept_failed",  # no free descriptor for an incoming connection
-    "connection_lost",  # connections that we had opened
-    "dial_failed",  # no socket could be opened to connect; retried
-    "disconnected",  # connections that peers had opened
-    "dropped_full",  # send: the queue is full because the peer is slow
+    "accept_failed",  # incoming connections for which there was no free descriptor
+    "connection_lost",  # outgoing connections that were lost
+    "dial_failed",  # attempts to connect for which no socket could be opened; they are retried
+    "disconnected",  # incoming connections that have ended
+    "dropped_full",  # frames that `send` dropped because the peer is slow and its queue is full
     "flood_cut",  # connections closed because of an endless message, or an oversized handshake
-    "handshake_failed",  # all failed handshakes, of both sides
-    "hung_up",  # connections that peers closed before the end of the handshake
+    "handshake_failed",  # the sum of no_handshake, protocol, refused_key and wrong_key, for both kinds of connection
+    "hung_up",  # incoming connections that the peer closed before the end of the handshake
     "malformed_empty",  # empty frames
     "malformed_multipart",  # messages of more than one frame
     "no_address",  # lookups of host names that found nothing, when no earlier answer was known
-    "no_handshake",  # handshake_failed: the peer was silent
-    "oversize",  # frames above the limit
-    "protocol",  # handshake_failed: the peer speaks another protocol
-    "refused_full",  # connections closed because there are too many
-    "refused_key",  # handshake_failed: an unknown client key
-    "reply_dropped_full",  # reply: the queue is full because the peer is slow
-    "reply_dropped_gone",  # reply: the route has ended
-    "route_dropped",  # drop_route
-    "stale_frame",  # frames of a connection that had ended
-    "wrong_key",  # handshake_failed: an unknown server key
+    "no_handshake",  # handshakes that failed because the peer was silent
+    "oversize",  # frames above the size limit
+    "protocol",  # handshakes that failed because the peer speaks another protocol
+    "refused_full",  # incoming connections that were closed because there were too many
+    "refused_key",  # handshakes that failed because the listener does not accept the client key
+    "reply_dropped_full",  # frames that `reply` dropped because the peer is slow and its queue is full
+    "reply_dropped_gone",  # frames that `reply` dropped because the incoming connection had ended
+    "route_dropped",  # incoming connections that the node closed with `drop_route`
+    "stale_frame",  # frames that were read after their connection had ended
+    "wrong_key",  # handshakes that failed because the listener does not have the expected server key
 )

@@ -1,13 +1,18 @@
 """
 Parsing of endpoints, and the sockets that listen at them.
 
-A CURVE listener has one server key, and a peer that expects another key cannot connect to it. During a change
-of secret (`secret=[new, old]`) some peers know only the old key, and later some know only the new one. So
-each key gets its own listener *on the same port* (SO_REUSEPORT). The kernel distributes connections among
-them at random, and a peer that reaches the wrong listener tries again from another port.
+`ZmqTransport` uses these functions to bind and to connect. An *endpoint* is an address such as `tcp://10.0.0.1:7400`,
+or `ipc:///run/app/node.sock` for a Unix socket. A variable called `where` holds an endpoint in parsed form.
 
-This works only on Linux. Elsewhere, and for `ipc`, there is one listener with the first key, and a change of
-secret takes three rounds: `[old, new]`, `[new, old]`, `[new]`.
+Listening is harder while the cluster secret is being changed (`secret=[new, old]`). With CURVE, ZeroMQ's encryption, a
+listener has one server key, and a peer that expects another key cannot connect to it. But at first some peers know only
+the old key, and later some know only the new one. So each key gets its own listener *on the same port* (SO_REUSEPORT).
+The kernel distributes connections among them at random, and a peer that reaches the wrong listener tries again from
+another port.
+
+This works only on Linux. Elsewhere, and for `ipc`, there is one listener, with the key of the first secret. Every node
+must then know the new secret before any node listens with it, so a change of secret takes three rounds of
+configuration: `[old, new]`, `[new, old]`, `[new]`.
 """
 
 from __future__ import annotations
@@ -42,7 +47,7 @@ __all__ = [
 
 KEY_ATTEMPTS: Final = 8
 """
-The number of handshakes to attempt before backing off.
+The number of handshakes that may fail with a wrong server key before the connecting side backs off.
 
 With two listeners on a port, the chance that every attempt reaches the wrong one is 1 in 256.
 """
@@ -128,10 +133,14 @@ def short_endpoint(endpoint: str, cleanup: contextlib.ExitStack) -> str:
 
 
 def is_other_end(where: Endpoint, twin: socket.socket) -> bool:
-    """Return True if the socket `twin` is connected to the endpoint `where`. A host name matches any address."""
+    """
+    Return True if `twin`, a duplicate of a socket that libzmq may own, is connected to the endpoint `where`.
+
+    If `where` has a host name or an IPv6 address, only the port is compared.
+    """
     peer = twin.getpeername()
     if isinstance(peer, str):  # a Unix socket
-        # The listener may have another path to the same folder: see `short_endpoint`.
+        # Compare only the file names, because `short_endpoint` may give each side its own path to the same folder.
         return where.scheme == "ipc" and os.path.basename(peer) == os.path.basename(where.path)
     if where.scheme != "tcp" or twin.family not in (socket.AF_INET, socket.AF_INET6):
         return False
@@ -155,7 +164,7 @@ def addresses_of(where: Endpoint) -> list[Endpoint]:
     if where.host == "*":
         any_host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
         return [where._replace(host=any_host)]
-    # libzmq also takes the names of network interfaces.
+    # The name of a network interface, such as eth0, is not a host name. libzmq can bind it as it is.
     if where.is_name and where.host not in dict(socket.if_nameindex()).values():
         return [where._replace(host=address) for address in find_addresses(where.host)]
     return [where]
@@ -220,7 +229,7 @@ def clear_stale_path(path: str) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
         error_number = probe.connect_ex(path)
-    if error_number != errno.ECONNREFUSED:
+    if error_number != errno.ECONNREFUSED:  # only a refusal proves that no process is listening
         raise StartError(
             f"cannot listen at ipc://{path}: another process listens there; stop it or choose another path"
         )

@@ -1,4 +1,10 @@
-"""Access to the connection events that libzmq reports for a socket, in the order in which they occur."""
+"""
+Access to the connection events that libzmq reports for a socket, in the order in which they occur.
+
+A ZeroMQ socket hides its connections: sending and receiving do not reveal that a peer has connected, failed its
+handshake or gone. libzmq reports these events only through a *monitor*, a second socket that receives one message for
+each event. `ZmqTransport` attaches a `Monitor` to each of its sockets.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +40,10 @@ HANDSHAKE_SUCCEEDED: Final = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
 _FAILED_AUTH: Final = int(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
 _FAILED_PROTOCOL: Final = int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
 _FAILED_NO_DETAIL: Final = int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
-HANDSHAKE_FAILED: Final = _FAILED_AUTH | _FAILED_PROTOCOL | _FAILED_NO_DETAIL
+HANDSHAKE_FAILED: Final = _FAILED_AUTH | _FAILED_PROTOCOL | _FAILED_NO_DETAIL  # a mask, to be tested with `&`
 
-# Each event costs a message, so subscribe only to those that are used.
+# The events to report for the accepting socket, and for the socket of an outgoing connection. Each event costs a
+# message, so these include only the events that the transport uses.
 ROUTER_EVENTS: Final = LISTENING | ACCEPTED | ACCEPT_FAILED | DISCONNECTED | HANDSHAKE_SUCCEEDED | HANDSHAKE_FAILED
 CONNECTION_EVENTS: Final = CONNECTED | CONNECT_RETRIED | DISCONNECTED | HANDSHAKE_SUCCEEDED | HANDSHAKE_FAILED
 
@@ -46,23 +53,32 @@ _HEADER: Final = struct.Struct("=HI")  # event, value; the second frame is the e
 
 
 class Monitor:
-    """A non-blocking reader of the connection events that libzmq reports for one socket."""
+    """
+    A non-blocking reader of the connection events that libzmq reports for one socket.
+
+    Args:
+        mask: The events of `watched` to report.
+        number: Makes the monitor's address unique. It must never be reused in the same context, because libzmq
+            releases an address only some time after its socket has closed.
+
+    Attributes:
+        fileno: A descriptor that becomes readable when there are new events.
+    """
 
     __slots__ = ("_pair", "fileno")
 
     def __init__(
         self, context: zmq.Context[zmq.Socket[bytes]], watched: zmq.Socket[bytes], mask: int, number: int
     ) -> None:
-        # The number must be new in this context, because libzmq releases an address only some time after close().
         address = f"inproc://monitor-{number}"
         watched.monitor(address, mask)
         pair = context.socket(zmq.PAIR)
         pair.setsockopt(zmq.LINGER, 0)
-        # Use no limit, because libzmq's I/O thread would block inside the monitored socket on reaching it, and closing
-        # that socket would then wait forever.
+        # Do not limit the queue of events. If it were full, libzmq's I/O thread would block inside the monitored
+        # socket, and closing that socket would then wait forever.
         pair.setsockopt(zmq.RCVHWM, 0)
         pair.connect(address)
-        # libzmq signals the descriptor only after a reader has once found the socket empty.
+        # libzmq signals the descriptor only after a reader has once found the socket empty. Reading EVENTS does that.
         pair.getsockopt(zmq.EVENTS)
         self._pair = pair
         self.fileno: int = pair.getsockopt(zmq.FD)  # type: ignore[assignment]
@@ -71,13 +87,14 @@ class Monitor:
         """
         Yield all pending (event, value) pairs.
 
-        Once they are exhausted, `fileno` becomes readable on the next event.
+        The value depends on the event: it is a descriptor for a connection that begins or ends, and an error code for a
+        failed handshake. Once all pairs have been read, `fileno` becomes readable on the next event.
         """
         recv = self._pair.recv
         while True:
             try:
                 header = recv(_NOBLOCK)
-                recv(_NOBLOCK)
+                recv(_NOBLOCK)  # the endpoint, which is not needed
             except zmq.Again:
                 return
             event, value = _HEADER.unpack(header)
@@ -92,13 +109,16 @@ def failure_reason(event: int, value: int, *, is_ours: bool) -> str:
     Translate libzmq's event for a failed handshake to a `HandshakeFailed` reason, as precisely as possible.
 
     Return "hung-up" if the peer closed a connection that it had opened, before anything was found to be wrong with it.
+
+    Args:
+        is_ours: True if this node opened the connection, and False if the peer did.
     """
     if event == _FAILED_AUTH:
         return "refused-key"
     if event == _FAILED_PROTOCOL:
         return "wrong-key" if value == _PROTOCOL_ERROR_CRYPTOGRAPHIC else "protocol"
-    # No detail: the connection ended. A peer with another server key cannot decrypt our first CURVE command
-    # and closes the connection at once. A silent peer runs into the timeout.
+    # libzmq gives no detail, so only the way in which the connection ended is known. A listener with another server key
+    # cannot decrypt our first CURVE command, and closes the connection at once. A silent peer runs into the timeout.
     if value in (errno.EPIPE, errno.ECONNRESET):
         return "wrong-key" if is_ours else "hung-up"
     return "no-handshake"

@@ -2,7 +2,8 @@
 Host name resolution in background threads.
 
 A lookup takes many seconds to fail when the name server is down. libzmq would resolve names in its only I/O thread,
-which would stall every connection for that time, so it is only ever given numeric addresses.
+which would stall every connection for that time, so it is only ever given numeric addresses. `ZmqTransport` gets
+them from `Names`: it calls `look_up`, waits for `fileno` together with its sockets, and then reads `known`.
 """
 
 from __future__ import annotations
@@ -22,13 +23,14 @@ def find_addresses(host: str) -> tuple[str, ...]:
     Raises:
         socket.gaierror: The host has no address, or the name server does not answer.
     """
-    # Pass bytes, because a str makes Python import a codec in this thread. A child that was forked during the import
-    # would wait for it forever.
+    # Pass bytes, because a str makes Python import the IDNA codec in this thread. If the process forked during that
+    # import, the child would wait forever for an import that none of its threads is running.
     name = host.encode() if host.isascii() else host
     try:
         found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except UnicodeError as exc:
         raise socket.gaierror(socket.EAI_NONAME, str(exc)) from exc
+    # Each result ends with a socket address, whose first item is the IP address. The dict removes duplicates.
     return tuple(dict.fromkeys(str(address[0]) for *_, address in found))
 
 
@@ -36,7 +38,7 @@ class Names:
     """
     A background resolver that caches the last successful lookup of each host.
 
-    Only the polling thread may call its methods.
+    Only the thread that polls the transport may call its methods.
 
     Attributes:
         known: The addresses of each host that has been resolved.

@@ -1,4 +1,9 @@
-"""Translation of the transport's settings to socket options, and checks for settings that libzmq would misinterpret."""
+"""
+Translation of the transport's settings to socket options, and checks for settings that libzmq would misinterpret.
+
+The *router* is the one socket that accepts connections, and a *dealer* is the socket of one outgoing connection. Both
+use CURVE, which is ZeroMQ's encryption.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +17,18 @@ from coordlib_zmq.zap import DOMAIN
 
 __all__ = ["BACKLOG", "FRAME_OVERHEAD", "check", "set_dealer_options", "set_router_options"]
 
-BACKLOG: Final = 512
+BACKLOG: Final = 512  # the most connections that the system queues for a listener until they are accepted
 
-# The bytes that CURVE adds to a frame: at most 9 for the ZMTP header and 33 for the MESSAGE command. libzmq compares
-# the total with MAXMSGSIZE, and closes the connection without giving a reason. Its limit is therefore set a little
-# above ours, so that it delivers slightly oversized frames and we can count them.
+# The bytes that ZeroMQ adds to a frame on the wire: at most 9 for its header, and 33 for CURVE's MESSAGE command.
 FRAME_OVERHEAD: Final = 42
+
+# If a frame and its overhead exceed MAXMSGSIZE, libzmq closes the connection without giving a reason. MAXMSGSIZE is
+# therefore set this far above our own limit, so that slightly oversized frames are delivered and we can count them.
 _OVERSIZE_SLACK: Final = 64 * 1024
 
 _KEY_SIZE: Final = 32
 
-# A router may have thousands of connections, so it pings them less often. Pings carry no HEARTBEAT_TTL: for each one,
-# the receiver would start a timer and cancel it again, and libzmq finds a timer by searching those of all connections.
+# A router may have thousands of connections, so its interval between pings is longer than a dealer's by this factor.
 _ROUTER_HEARTBEAT_FACTOR: Final = 5
 
 
@@ -37,10 +42,10 @@ def set_router_options(socket: zmq.Socket[bytes], settings: TransportSettings) -
     _set_options(socket, settings, settings.control_queue_frames_max, heartbeat_ms)
     for option, value in (
         (zmq.ROUTER_MANDATORY, 1),  # an error for a reply to an unknown route, instead of silence
-        (zmq.ROUTER_HANDOVER, 0),
+        (zmq.ROUTER_HANDOVER, 0),  # a new connection cannot take over the route of an existing one
         (zmq.BACKLOG, BACKLOG),
         (zmq.CURVE_SERVER, 1),
-        (zmq.ZAP_ENFORCE_DOMAIN, 1),
+        (zmq.ZAP_ENFORCE_DOMAIN, 1),  # admit no client unless `zap.KeyAdmission` has approved its key
     ):
         socket.setsockopt(option, value)
     socket.setsockopt(zmq.ZAP_DOMAIN, DOMAIN)
@@ -55,7 +60,8 @@ def set_dealer_options(
         (zmq.IMMEDIATE, 1),  # queue nothing before the connection is up
         (zmq.RECONNECT_IVL, settings.reconnect_interval_ms),
         (zmq.RECONNECT_IVL_MAX, settings.reconnect_interval_ms_max),
-        # If packets are lost, the system's own timeout is minutes, long after the network has recovered.
+        # If packets are lost, the system would let an attempt to connect run for minutes, long after the network has
+        # recovered.
         (zmq.CONNECT_TIMEOUT, max(settings.reconnect_interval_ms_max, 1000)),
         (zmq.IPV6, int(is_ipv6)),
     ):
@@ -74,8 +80,11 @@ def _set_options(
         (zmq.RCVHWM, settings.control_queue_frames_max),
         (zmq.MAXMSGSIZE, settings.frame_size_bytes_max + _OVERSIZE_SLACK),
         (zmq.HANDSHAKE_IVL, settings.handshake_timeout_ms),
+        # HEARTBEAT_TTL is deliberately not set. The receiver would start and cancel a timer for each ping, and libzmq
+        # finds a timer by searching those of all connections, which is slow on a router with thousands of them.
         (zmq.HEARTBEAT_IVL, heartbeat_ms),
         (zmq.HEARTBEAT_TIMEOUT, settings.heartbeat_timeout_ms),
+        # TCP probes a connection that has been idle for 10 s, and gives up after 3 unanswered probes, 5 s apart.
         (zmq.TCP_KEEPALIVE, 1),
         (zmq.TCP_KEEPALIVE_IDLE, 10),
         (zmq.TCP_KEEPALIVE_INTVL, 5),

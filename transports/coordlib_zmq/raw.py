@@ -3,7 +3,12 @@ Direct access to the operating system's sockets, for the things that libzmq has 
 
 libzmq limits neither the number of frames in a message nor the memory that they occupy before the last frame arrives.
 It cannot disconnect a single peer of a ROUTER, and it leaves its descriptors open in a forked child. This module fills
-those gaps by working on each connection's own descriptor, whose number libzmq reports.
+those gaps by working on each connection's own descriptor, whose number libzmq reports. `ZmqTransport` keeps a
+`RawConnection` for each one.
+
+To detect an endless message, the transport compares two counts: the bytes that libzmq has read from the socket, which
+the system reports, and the bytes that libzmq has *delivered* as complete frames. The difference is *undelivered*, and
+is memory that libzmq holds for an unfinished message.
 
 A descriptor number alone does not identify a connection, because libzmq may have closed the descriptor and the system
 may have reused the number. Every function therefore works on a duplicate (a *twin*), and checks its inode first. On
@@ -23,24 +28,26 @@ from coordlib import system
 
 __all__ = ["RawConnection", "close_inherited", "identify"]
 
-# An idle connection receives heartbeats and acknowledgements. An unfinished message that grows more slowly
-# than this is harmless.
+# Even an idle connection receives heartbeats, which are never delivered as frames. This allowance is subtracted so that
+# they do not add up to a false alarm. An unfinished message that grows more slowly than this is harmless.
 _IDLE_BYTES_PER_SECOND: Final = 256
 
-_NO_LINGER: Final = struct.pack("ii", 1, 0)
+_NO_LINGER: Final = struct.pack("ii", 1, 0)  # SO_LINGER on, with a timeout of 0: closing resets the connection
 
 
 class RawConnection:
     """
     A TCP or Unix connection underneath libzmq, with a count of the bytes received but not yet delivered as frames.
 
-    The owner must add the size of every frame it receives, including the overhead, to `delivered`.
+    The owner must add the size of every frame it receives, plus `options.FRAME_OVERHEAD`, to `delivered`.
 
     Attributes:
-        address: The peer's address, for messages.
+        address: The peer's address, for error reports.
         connection: The id of the outgoing connection, or 0 if the peer opened this one.
-        route: The route of an accepted connection, or b"" until its first frame has arrived.
+        route: The ROUTER's id for an accepted connection, or b"" until its first frame has arrived.
         successes_before: The number of handshakes that the router had completed when it accepted this connection.
+            If the number is unchanged when the connection ends, this connection's handshake must have failed.
+        sampled_at: The time of the last call of `sample`, or of this object's creation.
         delivered: The bytes that have arrived as frames since `take_delivered` was last called.
         undelivered: An estimate of the bytes that libzmq has read and is still holding.
     """
@@ -124,8 +131,8 @@ class RawConnection:
         if twin is None:
             return False
         try:
-            # Close with a reset.
-            # Otherwise a peer that has filled our window would wait, and the system would keep the socket.
+            # Close with a reset. After an orderly close, a peer that has filled our TCP receive window would keep
+            # waiting to send, and the system would keep the socket.
             twin.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
             twin.shutdown(socket.SHUT_RDWR)
         except OSError:
@@ -169,6 +176,10 @@ def close_inherited(inodes: Collection[int], belongs: Callable[[socket.socket], 
 
     If the child kept them open, the connections would survive the parent's death and its port would stay in use. The
     descriptor numbers stay allocated, so that inherited objects cannot interfere with newly opened descriptors.
+
+    Args:
+        inodes: The inodes of the sockets that are known to be the transport's.
+        belongs: Recognises its other sockets by their addresses, such as a connection that libzmq has not reported yet.
     """
     for fd in system.open_descriptors():
         try:

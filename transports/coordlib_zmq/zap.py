@@ -1,4 +1,11 @@
-"""Admission of clients by their CURVE key (ZAP, ZeroMQ RFC 27), answered in the transport's own loop."""
+"""
+Admission of connecting peers by their public key.
+
+CURVE, ZeroMQ's encryption, proves that a peer owns some key, but leaves it to the application to decide whether that
+key is allowed. During each handshake, libzmq therefore sends a request to a *ZAP handler* (ZeroMQ Authentication
+Protocol, RFC 27), which is a socket at a fixed in-process address. `KeyAdmission` is that handler. It needs no thread,
+because `ZmqTransport` calls it from its own loop whenever `fileno` is readable.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +16,13 @@ import zmq
 
 __all__ = ["DOMAIN", "KeyAdmission"]
 
-# Needed together with ZAP_ENFORCE_DOMAIN. Without a domain libzmq skips ZAP. Without the option it admits
-# every client when no ZAP handler answers.
+# The accepting socket needs both a ZAP domain and the option ZAP_ENFORCE_DOMAIN. Without a domain, libzmq would not ask
+# the handler. Without the option, it would admit every client when no handler answers.
 DOMAIN: Final = b"coordlib"
 
 _ENDPOINT: Final = "inproc://zeromq.zap.01"
 _NOBLOCK: Final = int(zmq.NOBLOCK)
-_REQUEST_FRAMES_MIN: Final = 8
+_REQUEST_FRAMES_MIN: Final = 8  # the frames of a request that precede its credentials
 
 
 class KeyAdmission:
@@ -23,6 +30,9 @@ class KeyAdmission:
     The ZAP handler, which admits or refuses each connecting peer according to its CURVE key.
 
     Each ZeroMQ context needs exactly one, which must be created before any listener is bound.
+
+    Args:
+        admitted: The public keys of the peers that may connect.
     """
 
     __slots__ = ("_admitted", "_socket", "fileno")
@@ -49,7 +59,7 @@ class KeyAdmission:
                 and mechanism == b"CURVE"
                 and domain == DOMAIN
                 and len(credentials) == 1
-                and credentials[0] in self._admitted
+                and credentials[0] in self._admitted  # for CURVE, the only credential is the peer's public key
             )
             status = b"200" if is_admitted else b"400"
             user_id = b"member" if is_admitted else b""
