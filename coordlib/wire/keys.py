@@ -9,8 +9,8 @@ The secret authenticates *the cluster*: any holder of it can pose as any node. I
 has recorded one handshake can test guesses offline, and would soon find a secret that a person had chosen.
 
 A *client key* is restricted. Its handshake keys are derived from the secret and from its claims: a name, a role and an
-expiry date. The holder states the claims in its HELLO, the first frame of the handshake, and the member derives the same
-keys again. So members store nothing, and a holder that changes its claims no longer has the matching keys.
+expiry date. The holder states the claims in its HELLO, the first frame of the handshake, and the member derives the
+same keys again. So members store nothing, and a holder that changes its claims no longer has the matching keys.
 
 The keys are derived as follows, where `ikm` is HKDF's input key material and `|` joins bytes. Changing a label or a
 parameter makes new nodes incompatible with old nodes::
@@ -253,8 +253,9 @@ class EpochKeys:
 
         They are computed on demand, because an in-process transport does not need them.
         """
-        server, client = self._curve_secrets
-        return CurveKeys(self._curve_server_public or public_key(server), server, public_key(client), client)
+        server_secret, client_secret = self._curve_secrets
+        server_public = self._curve_server_public or public_key(server_secret)
+        return CurveKeys(server_public, server_secret, public_key(client_secret), client_secret)
 
     @property
     def handshake_psk(self) -> bytes:
@@ -275,11 +276,11 @@ class EpochKeys:
         """Return the seed and the other parts of the client key that has these claims."""
         if self.claims is not None:
             raise self.claims.denial("deriving keys", KeyRole.MEMBER)
-        server, client = self._curve_secrets
+        server_secret, client_secret = self._curve_secrets
         packed = claims.pack()
         export_key = self._export_key if claims.role >= KeyRole.CLIENT else b""
         seed = MACKey(self._client_root).mac(packed)
-        return seed, _Delegated(self.epoch_id, packed, public_key(server), client, export_key)
+        return seed, _Delegated(self.epoch_id, packed, public_key(server_secret), client_secret, export_key)
 
     def wipe(self) -> None:
         """Discard the secret keys. See `ClusterKeys.wipe`."""

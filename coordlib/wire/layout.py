@@ -150,15 +150,15 @@ class RecordLayout:
         slots = [_Slot("x", bytes([0x80 + len(fields)]), b"\xff")] if has_head else []
         start = 0
         # Collect slots until a field of variable size ends the run.
-        for place, field in enumerate(fields):
+        for index, field in enumerate(fields):
             if isinstance(field, _Slot):
                 slots.append(field)
                 continue
             if field.kind is not tuple:  # a nested record has its head in its own first run
                 slots.append(_LENGTH_SLOTS[field.kind])
-            self._runs.append(_Run(slots, start, place, field))
+            self._runs.append(_Run(slots, start, index, field))
             slots = []
-            start = place + 1
+            start = index + 1
         if slots:
             self._runs.append(_Run(slots, start, len(fields), None))
 
@@ -220,14 +220,16 @@ class RecordLayout:
                     nested, offset = content.layout.read(data, offset, 1)
                     values += nested
                 elif content.kind is list:
-                    # Here and for strings, the last value is the content's length, and the content replaces it.
-                    if values[-1] > content.limit:
-                        raise content.too_long(values[-1])
-                    elements, offset = content.layout.read(data, offset, values[-1])
+                    # The run's last value is the length of its content. Here and below, the content replaces it.
+                    length = values[-1]
+                    if length > content.limit:
+                        raise content.too_long(length)
+                    elements, offset = content.layout.read(data, offset, length)
                     values[-1] = tuple(elements)
                 else:
+                    length = values[-1]
                     start = offset
-                    offset += values[-1]
+                    offset += length
                     value = data[start:offset] if content.kind is bytes else data[start:offset].decode()
                     if len(value) > content.limit:
                         raise content.too_long(len(value))
@@ -252,7 +254,7 @@ def layout_of(cls: type[Any], limits: FieldLimits, *, has_head: bool = True) -> 
 def _field(owner: str, name: str, hint: Any, limits: FieldLimits) -> _Slot | _Content:
     """Describe how to encode the field `name` of the class `owner`, whose annotation is `hint`."""
     where = f"{owner}.{name}"
-    parts = get_args(hint)
+    arguments = get_args(hint)
     if hint is bool:
         return _BOOL_SLOT
     if hint is int:
@@ -261,9 +263,9 @@ def _field(owner: str, name: str, hint: Any, limits: FieldLimits) -> _Slot | _Co
         if name.endswith("[]"):  # the elements of an array have a default limit
             return _Content(where, hint, limits.get((owner, name), NAME_MAX))
         return _Content(where, hint, limits[owner, name])
-    if get_origin(hint) is tuple and parts[-1] is Ellipsis:  # tuple[X, ...] is an array
+    if get_origin(hint) is tuple and arguments[-1] is Ellipsis:  # tuple[X, ...] is an array
         array = _Content(where, list, limits[owner, name])
-        element = _field(owner, f"{name}[]", parts[0], limits)
+        element = _field(owner, f"{name}[]", arguments[0], limits)
         # If the elements are not records, each is treated as a record that has a single field and no head.
         if isinstance(element, _Content) and element.kind is tuple:
             array.layout = element.layout
@@ -272,7 +274,8 @@ def _field(owner: str, name: str, hint: Any, limits: FieldLimits) -> _Slot | _Co
         return array
     record = _Content(where, tuple, limit=0)
     if get_origin(hint) is tuple:  # tuple[X, Y] is a record without names
-        record.layout = RecordLayout(where, tuple, [_field(owner, name, part, limits) for part in parts], has_head=True)
+        fields = [_field(owner, name, argument, limits) for argument in arguments]
+        record.layout = RecordLayout(where, tuple, fields, has_head=True)
     elif hasattr(hint, "_fields"):  # a NamedTuple
         record.layout = layout_of(hint, limits)
     else:

@@ -112,8 +112,8 @@ class Piece(IntEnum):
     """
     The type tag that starts each piece of a backup.
 
-    A backup is a sequence of CBOR arrays, called pieces, which a client fetches with `RequestKind.BACKUP`. The pieces
-    of one shard appear in the order of their tags. The comments say what follows the tag.
+    A backup is a sequence of CBOR arrays, called pieces, which a client fetches with `RequestKind.BACKUP`. Apart from
+    `SHARDS`, the pieces of a shard appear in the order of their tags. The comments say what follows the tag.
     """
 
     HEADER = 0  # cluster id, log index, date in ms

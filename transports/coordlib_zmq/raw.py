@@ -45,7 +45,7 @@ class RawConnection:
         address: The peer's address, for error reports.
         connection: The id of the outgoing connection, or 0 if the peer opened this one.
         route: The ROUTER's id for an accepted connection, or b"" until its first frame has arrived.
-        successes_before: The number of handshakes that the router had completed when it accepted this connection.
+        handshakes_before: The number of handshakes that the router had completed when it accepted this connection.
             If the number is unchanged when the connection ends, this connection's handshake must have failed.
         sampled_at: The time of the last call of `sample`, or of this object's creation.
         delivered: The bytes that have arrived as frames since `take_delivered` was last called.
@@ -59,10 +59,10 @@ class RawConnection:
         "connection",
         "delivered",
         "fd",
+        "handshakes_before",
         "inode",
         "route",
         "sampled_at",
-        "successes_before",
         "undelivered",
     )
 
@@ -72,7 +72,7 @@ class RawConnection:
         self.address = address
         self.connection = 0
         self.route = b""
-        self.successes_before = 0
+        self.handshakes_before = 0
         self.delivered = 0
         self.undelivered = 0
         self.sampled_at = now
