@@ -4,7 +4,7 @@ Id generators that create (*mint*) unique ids locally, without asking the cluste
 An id consists of a time, a *worker* number and a sequence number, and the generator's *layout* says how many bits each
 has. The time is counted in *units*, whose length the layout sets, since the layout's *epoch*. Ids are unique because
 the cluster gives each process a *lease*: a worker number, together with a *window*, which is the range of units in
-which no other process may use that number.
+which no other process may use that number. It is unrelated to the leases of `Cluster.lease`.
 
 A generator has one lease and one `Minter`, which produces the ids for all threads or tasks of the process. This module
 keeps the minter supplied with windows. It renews the lease in the background as long as ids are being minted, so

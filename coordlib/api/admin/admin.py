@@ -274,8 +274,8 @@ def backup_gen(node: Node, path: str | os.PathLike[str]) -> OpGen[Revision]:
     """
     Write a backup of the cluster to `path`. See `Admin.backup`.
 
-    If the leader changes, the backup fails with `ConditionFailed` and is started again. Only the last attempt raises
-    that error.
+    If the leader changes or abandons the backup, the attempt fails with `ConditionFailed` and the backup is started
+    again. Only the last attempt raises that error.
     """
     for _ in range(BACKUP_ATTEMPTS_MAX - 1):
         with suppress(ConditionFailed):

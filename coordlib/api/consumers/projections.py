@@ -10,8 +10,9 @@ Projections, which keep data such as a table of balances up to date with the eve
 * A *worker* runs the projection in one process. The worker that holds the projection's lock applies the events, and any
   others are *standbys* that wait for the lock.
 
-The view and the checkpoint change in one transaction, so each event is applied exactly once. The lock only avoids
-duplicate work: a process that has unknowingly lost the lock finds an unexpected checkpoint and changes nothing.
+If there is a view, it changes in the same transaction as the checkpoint, so each event is applied exactly once. The
+lock then only avoids duplicate work: a process that has unknowingly lost the lock finds an unexpected checkpoint and
+changes nothing. Without a view, the checkpoint is stored after the handler has returned, so a handler may be repeated.
 
 Before a worker applies events, it checks for three rare cases in which the view would become wrong:
 

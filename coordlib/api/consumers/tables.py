@@ -317,7 +317,7 @@ class DatabaseView:
             self._move_row(row, Mark(old), Mark(new))
 
     def around_handlers(self) -> AbstractContextManager[None]:
-        """Return a context manager in which handlers are refused writes on other connections, which a retry repeats."""
+        """Return a context manager that refuses writes on other connections, because a retry would repeat them."""
         VIEW_BATCH.fire()  # lets `coordlib.integrations` install that check in Django, if it is in use
         return only_writing_through(self._connection, self._name)
 

@@ -9,7 +9,7 @@ A map with a `value_type` is *typed*. Processes may run different versions of th
 map read the stored value first. A write then keeps the fields that this version does not know (`_merge`), and a
 comparison recognises an equal value that another version has encoded differently (`_is_equal`).
 
-A *revision* is the position of a change in the cluster's log. A *guard* is the grant of a lock, which must still be
+A *revision* is the index of the log entry that made a change. A *guard* is the grant of a lock, which must still be
 held for a write to succeed.
 """
 

@@ -116,7 +116,7 @@ class _CounterBase:
 
     @property
     def _backend(self) -> CounterBackend:
-        """The backend for the transaction that created this object, or else the caller's, or else for the cluster."""
+        """The backend of this object's own transaction or the caller's, or else the one that talks to the cluster."""
         buffer = self._within or current_buffer(self._node)
         return self._replicated if buffer is None else TransactionCounter(buffer, self._replicated.name)
 

@@ -11,6 +11,9 @@ Inherited event methods are the exception. If `Order` and `Invoice` both inherit
 it as "Document.cancelled". Selecting `Order.cancelled` therefore also requires the stream to belong to `Order` or to
 one of its subclasses. The stream's class is known from its *category*, which is the "Order" in "Order-17". If both
 `Order.cancelled` and `Document.cancelled` are selected, the type from the class nearest to the stream's class wins.
+
+A reader that names its stream or category is trusted to know what it contains. If no known aggregate has that category,
+the reader receives an inherited event anyway, provided that it has selected the event through only one class.
 """
 
 from __future__ import annotations
