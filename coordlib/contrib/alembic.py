@@ -2,7 +2,7 @@
 Alembic integration: finish abandoned branches before a migration. This module only needs SQLAlchemy.
 
 A *branch* is a distributed transaction's work in one database. Once it is *prepared* for the two-phase commit, it keeps
-its locks even if its process dies, so a migration of the same tables would wait for ever.
+its locks even if its process dies, so a migration of the same tables would wait until the branch is finished.
 """
 
 from __future__ import annotations

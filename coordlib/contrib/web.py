@@ -3,7 +3,7 @@ Transactions over HTTP: the ASGI and WSGI middlewares, and the code that the ada
 
 The *caller* is the service that sends a request inside its transaction. Its HTTP client *exports* the transaction, by
 adding the signed header `Coordlib-Transaction`. The *callee* receives the request, and its middleware *joins* that
-transaction: it runs the handler, prepares the handler's work (its *branch*) for the commit, and adds the header
+transaction: it runs the handler, prepares the handler's work for the commit, and adds the header
 `Coordlib-Vote` to the response. That *vote* tells the caller whether the callee can commit. Because the vote is a
 header, the middleware *holds back* the response until the vote is known, and then *releases* it. *Hooks* are the
 application's functions that run later, once the transaction has committed or aborted.

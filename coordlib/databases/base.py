@@ -411,7 +411,7 @@ class AdapterBranch(BranchBase[R, C], StagedBranch[C]):
         """
         Stop sharing the connection of this prepared branch. Return True if the application can still use it.
 
-        A service calls this after it has voted, so that it can serve other requests while it waits for the decision.
+        An ORM calls this after a callee's vote, so that it can serve other requests until the decision arrives.
         """
 
 

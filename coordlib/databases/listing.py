@@ -26,7 +26,7 @@ CANNOT_RECOVER: Final = (1227, 1401)
 """
 MySQL's error codes for a user who may not run XA RECOVER, the statement that lists prepared transactions.
 
-1227 is "access denied". 1401 is the general error XAER_RMERR, as which MySQL also reports the missing privilege.
+1227 is "access denied". 1401 is the general error XAER_RMERR, which MySQL also uses for the missing privilege.
 """
 
 Query = Callable[[str], Sequence[Sequence[Any]]]

@@ -1,7 +1,7 @@
 """
 Holding back Dramatiq's messages until the transaction that sends them has committed.
 
-Otherwise, a worker could run a task before the transaction's rows are visible, or although it aborts.
+Otherwise, a worker could run a task before the transaction's rows are visible, or even if it aborts.
 `coordlib.defer_until_commit("dramatiq")` installs the patches in this module. A message that is sent in a transaction
 is then *deferred*: it is *published* to the broker after the commit, and dropped after an abort.
 

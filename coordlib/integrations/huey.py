@@ -5,8 +5,8 @@ Such a task is *deferred*: it is written to huey's storage after the commit, and
 serialises it when the application sends it. The storage sees nothing but bytes, so one patch notes which task is being
 sent, and another defers the write.
 
-Further patches defer the revoking and restoring of tasks. The last three refuse to wait for the result of a deferred
-task, because the task cannot start before the commit, and the commit cannot happen while the caller waits.
+Further patches defer the revoking and restoring of tasks. Others refuse to wait for the result of a deferred task,
+because the task cannot start before the commit, and the commit cannot happen while the caller waits.
 
 Each `_wrap_*` function receives one of huey's methods, and returns its replacement.
 """

@@ -169,7 +169,7 @@ def _wrap_enqueue(enqueue: Function) -> Function:
         _refuse_pipeline(pipeline)
         job.origin = queue.name
         if _has_unmet_dependencies(job):
-            status = JobStatus.DEFERRED  # RQ's word for a job that waits for other jobs, and not for the commit
+            status = JobStatus.DEFERRED  # in RQ, this means waiting for other jobs, not for the commit
         else:
             status = JobStatus.QUEUED
             job.enqueued_at = now()

@@ -33,7 +33,7 @@ Wrap = Callable[[Function], Function]
 """A function that takes the original function and returns its replacement."""
 
 # Patches apply to the whole process, so this state does too.
-_installed: Final[set[Patch]] = set()  # the patches that are in effect for the whole process
+_installed: Final[set[Patch]] = set()
 _verified: Final[set[Patch]] = set()  # the patches that are known to fit
 _misfits: Final[dict[PrivateName | Patch, str]] = {}  # each with its error message
 

@@ -6,7 +6,8 @@ its locks, and `ALTER TABLE` would wait for them. *Recovery* is the background t
 branches. It runs for each *resource*, the object that represents a database, once that is registered with a cluster.
 
 This module selects the resources whose branches could block the migration. `finish_abandoned` then waits for those
-branches, and registers a resource only if one of them stays. See "Migrations" in docs/reference/databases.md.
+branches, and registers a resource only if one of its branches is still prepared after a grace period. See "Migrations"
+in docs/reference/databases.md.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ private attributes that the replacement relies on. Declaring a patch changes not
 docs/reference/patches.md is generated from them. See `coordlib.patches.Patch` for the other fields.
 
 A *branch* is one transaction's work in one database. A patch with `When.BRANCH` is applied to the single connection or
-pool that a branch uses, instead of its class.
+pool that a branch uses, and not to its class.
 """
 
 from __future__ import annotations

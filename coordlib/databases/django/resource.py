@@ -283,8 +283,9 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         """
         Replace broken connections when a callback first uses them, and apply `CONN_MAX_AGE` to them afterwards.
 
-        `_look_up` does the first check, because only then is the connection known: a coroutine's statements run on
-        another thread. The connection of that thread is not closed afterwards, because other tasks share it.
+        `_look_up` checks each connection at its first use, because a coroutine's statements run on another thread,
+        whose connection is not known before then. That connection is not closed afterwards, because other tasks share
+        it.
         """
         outer = _used_by_callback.get()
         used = set[Connection]()
@@ -738,8 +739,8 @@ def _look_up(guard: Guard, alias: str) -> Connection:
     """Return the connection for `connections[alias]`."""
     own = Connection.of_thread(alias)
     own.guard = guard
-    # coordlib's own statements must not enlist anything. Nor must a lookup in an event loop, where Django runs no
-    # statements, and only looks at the features of a connection.
+    # coordlib's own statements must not enlist anything. The same goes for a lookup in an event loop, where Django
+    # runs no statements, and only looks at the features of a connection.
     if own.is_internal or asyncio._get_running_loop() is not None:
         return own
     last_used = _last_used.get({})

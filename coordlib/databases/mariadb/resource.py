@@ -540,7 +540,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             connection = self._call_connect(self._custom_connect, self._parameters)
         session = session_of(connection)
         # `_lost` is the error class by which the pool recognises a broken connection. The application's `connect` may
-        # use another driver than `_DEFAULT_DRIVER`, so take the class from the connection.
+        # use a driver other than `_DEFAULT_DRIVER`, so take the class from the connection.
         self._lost = session.connection.OperationalError
         try:
             with watching(session.descriptor, ANSWER_S):

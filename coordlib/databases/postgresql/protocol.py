@@ -442,7 +442,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
             raise ConfigError(f"{self.name!r} is PostgreSQL {int(version) // 10000}: 13 or later is needed")
         if is_standby == "true":
             raise ConfigError(f"{self.name!r} is a standby: connect to the primary (target_session_attrs=read-write)")
-        # `fsync` matters only for prepared branches. A resource that is not registered with a cluster never has any.
+        # This check protects prepared branches. A resource without a cluster, as in a projection, never has any.
         if self._cluster is not None and fsync != "on" and self._is_durable:
             raise ConfigError(
                 f"{self.name!r} runs with fsync = {fsync} and may lose prepared branches in a power failure: set it to "

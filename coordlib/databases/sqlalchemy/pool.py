@@ -10,8 +10,8 @@ The module uses these terms:
 
 * A *transaction* is one of coordlib's distributed transactions, and its *branch* is its part in this database. A
   *database transaction* is what a session believes it has, from its first statement to its commit or rollback.
-* The *caller* is the current transaction of the running code, or None. A checkout *follows the caller*: before each
-  statement, it leaves any other transaction and joins that one.
+* The *caller* is not a calling service here, but the current transaction of the running code, or None. A checkout
+  *follows the caller*: before each statement, it leaves any other transaction and joins that one.
 * A `Borrower` records what a checkout has done, as `Impact` flags such as writes, locks and settings. Its `impact`
   covers the time since its last commit or rollback, and its `history` covers everything. It is *busy* while it has
   unfinished work other than plain reads.
@@ -396,7 +396,7 @@ class Checkout:
         """Return the driver's own cursor if nothing needs checking, and otherwise one that checks each statement."""
         # A server-side cursor is requested by a name in PostgreSQL, and by a class in MySQL. Either can be positional.
         is_server_side = arguments or (options and (options.get("name") or options.get("server_side")))
-        # While a projection applies a batch of events, writes on other connections than its own must be refused.
+        # While a projection applies a batch of events, writes on connections other than its own must be refused.
         if self._can_pass_through() and running_batch() is None:
             if is_server_side:
                 self.note(Impact.STREAMS)

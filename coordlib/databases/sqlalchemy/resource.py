@@ -8,7 +8,7 @@ which means that it moves a savepoint forward. At the end of the transaction the
 commit protocol decides the fate of everything before that savepoint.
 
 The *enlisted session* is the one that `Transaction.enlist` returns. The application never commits it, so coordlib
-*flushes* it before the vote, by committing it provisionally. A *callee* is a process that has joined the transaction of
+*flushes* it before the vote, by committing it provisionally. A *callee* is a service that has joined the transaction of
 another process. A *hosted service* is an object whose methods other processes call in their transactions, possibly
 several times in the same one.
 
@@ -441,7 +441,7 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
         if self._enlisted is None:
             refuse = partial(self.connection.refuse, "discarded-work")
             self._enlisted = self.resource.open_session(owner=transaction, refuse=refuse)
-        # Each call of a hosted service passes another object for the same transaction, so update the owner every time.
+        # Each call of a hosted service passes a new object for the same transaction, so update the owner every time.
         self._session.owner = transaction
         return self._enlisted
 

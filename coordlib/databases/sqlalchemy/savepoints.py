@@ -65,7 +65,7 @@ _IS_CUSTOMIZED: Final = (
 _HAS_DEFERRED_TRIGGERS: Final = "(EXISTS (SELECT FROM pg_trigger WHERE tginitdeferred AND NOT tgisinternal))::text"
 
 _NEEDS_PLAIN_BEGIN: Final = Impact.UNDOES | Impact.SETS_TRANSACTION | Impact.LOCKS_TABLE
-"""The first statements that the usual savepoint and query must not precede. See `PostgreSQLSavepoint.before`."""
+"""The kinds of first statement for which BEGIN is sent without a query. See `PostgreSQLSavepoint.before`."""
 
 _UNKNOWN_SETTINGS: Final = (
     "coordlib cannot tell which search path, role or other settings should apply after this session's commit(), "
@@ -154,8 +154,8 @@ class PostgreSQLSavepoint:
     To save round trips, the savepoint is normally set in the same message as BEGIN, and a commit is a single message.
 
     A *deferred trigger* is a constraint trigger that runs at the commit. The real commit runs it with the settings of
-    that moment, which may select another tenant than the one under which the rows were written. `before_vote` refuses
-    that.
+    that moment, which may select a different tenant from the one under which the rows were written. `before_vote`
+    refuses that.
     """
 
     EXCLUSIVE: ClassVar[Impact] = Impact.NONE

@@ -15,7 +15,7 @@ which makes SQLAlchemy load them again.
 Inside a transaction, a session's commit is *provisional*: it is undone if the transaction aborts. The session takes it
 for a real commit, so an abort also has to undo what each flush did to the objects, such as marking them as saved.
 
-A *callee* is an application that has joined a transaction that another one began. Its part ends when it *votes* on the
+A *callee* is a service that has joined a transaction that another process began. Its part ends when it *votes* on the
 commit, and it learns the outcome only later, when its session may already be serving the next request.
 
 The parts of this module are:
@@ -185,7 +185,7 @@ class _Ownership:
         return caller == self.owner or (caller is None and self.owner.is_current_request)
 
     def _is_intruder(self, caller: CurrentTransaction | None) -> bool:
-        """Return True if any uncommitted work in the session must belong to another user than the caller."""
+        """Return True if any uncommitted work in the session must belong to a user other than the caller."""
         if self._state is _State.CONTESTED:
             return any(refused == caller or refused.is_current_request for refused in self._refused.copy())
         owner = self.owner  # read it once, because another thread may clear it

@@ -194,7 +194,7 @@ async def _run_or_detach(start: _TaskCall, outcome: _Outcome | None) -> None:
 
 
 async def _wait_in_request(outcome: _Outcome) -> bool:
-    """Wait for the outcome, unless waiting here could delay the commit. Return True if the outcome is now known."""
+    """Wait for the outcome, unless that could delay the commit. Return True if the task can now run in the request."""
     request = _request.get()
     if request is None:
         # The application has begun the transaction itself, and may end it only after this call has returned.
