@@ -9,8 +9,8 @@ that was offline receives each key once.
 The terms are:
 
 * A map's *strategy* is its rule for merging concurrent writes, such as last-writer-wins (see `strategies`).
-* The *state* of a key is a byte string that holds its value and what is needed to merge it, including the *stamp*, or
-  timestamp, of its latest write. A key is *live* if its state holds a value.
+* The *state* of a key is a byte string that holds its value and what is needed to merge it, including the *stamp* (the
+  time and the run) of its latest write. A key is *live* if its state holds a value.
 * A *tombstone* is the state of a deleted or expired key. It keeps an older write that arrives late from bringing the
   key back, and is *forgotten* after a few days. If tombstones use too much memory, those of expired keys are forgotten
   sooner (see `forget_expired`).
@@ -19,7 +19,7 @@ The terms are:
   forgotten. It merges everything that a peer has, and then deletes its old keys that the peer did not send (see
   `sweep`).
 * A *run* is one lifetime of a process, identified by a random number.
-* A *member* is a node of the cluster, and has all maps. A *client* has only those that it has opened, and exchanges
+* A *member* is a server of the cluster, and has all maps. A *client* has only those that it has opened, and exchanges
   changes with one member.
 
 A signal handler can interrupt a write at any point, and can raise or write in turn. So the maps' `entries` are the only

@@ -128,7 +128,7 @@ class Counters(Kind):
         return {"counters_max": len(self.table)}
 
     def counters(self) -> dict[str, int]:
-        """Return statistics for monitoring. Every `Kind` has this method, in whose name "counters" means metrics."""
+        """Return statistics for monitoring, as every `Kind` does. These are not the values of the named counters."""
         return {"counters": len(self.table)}
 
     def _value(self, name: bytes) -> int:

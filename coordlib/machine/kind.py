@@ -10,7 +10,7 @@ These terms are used below:
 * A *command* changes the state, and every member applies it from the log. A *query* only reads one member's state.
 * A *revision* is a log index. A *position* is the number of an event among the events of all streams.
 * The *elapsed time* is the cluster's monotonic clock, which is recorded in the log. The *date* is its wall-clock time.
-* A *session* is a client's lease with the cluster, and numbers its requests with a *sequence*.
+* A *session* is the cluster's record that a client is alive. A *sequence* is the number of a request within it.
 * A *gtid* is the id of a transaction, and a *branch* is that transaction's work in one database.
 """
 

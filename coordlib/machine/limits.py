@@ -9,13 +9,13 @@ forms and stored in every snapshot. Only the size of the history can be changed 
 
 The limits use these terms:
 
-* A *session* is a client's lease with the cluster. It stores the reply to each request until the client acknowledges
-  that reply, and its *ephemeral* keys are deleted when it ends.
+* A *session* is the cluster's record that a client is alive. It stores the reply to each request until the client
+  acknowledges that reply, and its *ephemeral* keys are deleted when it ends.
 * An *acquisition* is a request for a lock, which either holds the lock or is queued for it.
 * An id generator has numbered *workers*. A process leases a worker for a *window* of time, and mints ids within it.
-* A transaction's *participants*, or *branches*, are the databases and services that take part in it. A participant is
-  *pending* until it has carried out the decision. The *conditions* must hold at the commit, and the *guards* name the
-  locks that must still be held then.
+* A transaction's *participants* are the databases and services that take part in it, and its work in each is a
+  *branch*. A participant is *pending* until it has carried out the decision. The *conditions* must hold at the commit,
+  and the *guards* name the locks that must still be held then.
 * A map's *history* is the list of its recent changes, which serves watches and reads of the past.
 """
 

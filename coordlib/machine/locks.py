@@ -1,10 +1,10 @@
 """
 The replicated state of all kinds of lock: their holders, their waiters, and the fencing token of every grant.
 
-An *acquisition* is one `acquire` or `claim` command. It is identified by the client's *session* (its lease with the
-cluster) and the command's *sequence* (its number within that session). An acquisition either holds its locks or is
-waiting for them. Two acquisitions from the same session exclude each other like any others. A lock exists only while it
-has a holder or a waiter.
+An *acquisition* is one `acquire` or `claim` command. It is identified by the client's *session* and the command's
+*sequence* (its number within that session). An acquisition either holds its locks or is waiting for them. Two
+acquisitions from the same session exclude each other like any others. A lock exists only while it has a holder or a
+waiter.
 
 A single rule implements every kind of lock. Each acquisition states how many holders it permits, including itself: 1
 for a lock or a writer, n for a semaphore, and `SHARED` for a reader. It is granted when it is the first waiter for each

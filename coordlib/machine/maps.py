@@ -12,8 +12,8 @@ A map exists only while it has a key. Three things are kept beside the maps:
 
 * A map's *history* lists its recent changes, and can outlive the map (`map_histories`). It serves watches
   (`map_changes`), reads at past revisions, and the check that a range that a transaction has read is unchanged.
-* A key may have an *expiry*: a deadline, or a session (a client's lease with the cluster) whose end deletes the key
-  (`expiry`). Deadlines are in the cluster's elapsed time, and the leader logs `tidy` when one has passed.
+* A key may have an *expiry*: a deadline, or a session whose end deletes the key (`expiry`). Deadlines are in the
+  cluster's elapsed time, and the leader logs `tidy` when one has passed.
 * A *cursor* keeps a map as it was at one revision while a client reads it page by page (`cursor`). To read a past
   revision, a cursor *rewinds* a copy of the map by undoing the changes in its history.
 

@@ -1,8 +1,8 @@
 """
 The live sessions, and the stored replies that make it safe for a client to repeat a request.
 
-A *session* is a client's lease with the cluster. When it is closed, or expires after its time to live (TTL) without a
-sign of life, everything that it holds is released. Its id is the log index of the command that opened it.
+A *session* is the cluster's record that a client is alive. When it is closed, or expires after its time to live (TTL)
+without a sign of life, everything that it holds is released. Its id is the log index of the command that opened it.
 
 A client that gets no reply sends its request again, and the request must not be executed twice. So a session numbers
 its requests with a *sequence*, starting at 1. Each reply is stored, and is sent again if the request is repeated.

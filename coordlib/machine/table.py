@@ -339,7 +339,7 @@ class TableView(_Leaves[Any]):
         table._index = bounds, leaves.copy()
         table._count = len(self)
         # The new table shares its leaves with this view. A table only copies a leaf before changing it if it has an
-        # open view of its own, so open one that is never closed.
+        # open view of its own, so open one. The caller closes it when it discards the table.
         table.view()
         return table
 

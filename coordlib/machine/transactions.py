@@ -13,9 +13,9 @@ Terms:
   gtids sort by age.
 - *Transaction time* is the cluster's elapsed time, which ignores wall clocks, plus an offset that only grows. Raising
   the offset lets a shard catch up with the other shards, and lets a restored cluster overtake its original.
-- A *branch*, or *participant*, is a transaction's work in one database or service. Its name is a *bqual* (XA's "branch
-  qualifier"), which is also what an argument called `branch` holds. A commit lists the branches that have prepared, and
-  each of them is *pending* until `forget` reports that it has carried out the decision.
+- A *branch* is a transaction's work in one *participant*, a database or service. It is named by a *bqual* (XA's
+  "branch qualifier"), which is also what an argument called `branch` holds. A commit lists the branches that have
+  prepared, and each of them is *pending* until `forget` reports that it has carried out the decision.
 - A branch has a *heuristic* outcome if it did not simply follow the decision, for example because an operator rolled it
   back. The record of such an outcome is a *note*.
 - A *guard* is the name of a lock and a fencing token. It holds if a current holder of that lock has the token. To *pin*

@@ -121,7 +121,7 @@ class RecoveredGroup(NamedTuple):
     hard_state: HardState  # HardState(0, "") if none was written
     snapshot: SnapshotMeta | None  # the newest durable snapshot
     entries: list[Entry]  # consecutive, starting at snapshot.index + 1 (or 1)
-    # If the log was discarded because it conflicts with the snapshot, the (term, index) of its last entry, and
+    # The (term, index) of the last entry of a log that was discarded for a conflicting snapshot with a lower one, and
     # otherwise (0, 0). As with a `LogCut`, this keeps the shorter log from being mistaken for data loss.
     cut_from: tuple[int, int] = (0, 0)
 
