@@ -126,7 +126,7 @@ class SqliteLock:
     """
     An exclusive lock on an SQLite file, which keeps other connections out until `close` is called.
 
-    Connect to the `uri` attribute with locking_mode=EXCLUSIVE. That turns off SQLite's own locks, which this one
+    Connect to the `uri` attribute with locking_mode=EXCLUSIVE. The URI turns off SQLite's own locks, which this one
     replaces. SQLite tracks its locks in the memory of the process. A forked child would inherit that record, and would
     find the file locked for ever, even after the parent has closed it.
 

@@ -11,7 +11,7 @@ says whether the callee can commit. DECIDE is the entry of the replicated log th
            ──COMMIT or ABORT, through the cluster──▶ the process that has voted
 
 The last message is the same as for a hosted service (see `coordlib.txn.service`). It is addressed to the voter's
-*session*, which is the number under which the cluster knows that process.
+*session*, the cluster's record that the process is alive.
 
 A *branch* is a transaction's work in one database. A *gtid* names a transaction, and a *bqual* one of its branches. A
 proxy may deliver a request twice, late, or without its response, so each *execution* of a request gets a random number,

@@ -156,8 +156,7 @@ class CurrentTransaction(Protocol):
 
     @property
     def written_databases(self) -> dict[object, object]:
-        """The SQLAlchemy engines and Django aliases that may have written, each with its database's address if
-        known."""
+        """The SQLAlchemy engines and Django aliases that may have written, each with its address if known."""
 
     @property
     def is_current_request(self) -> bool:
@@ -165,8 +164,7 @@ class CurrentTransaction(Protocol):
 
     @property
     def has_independent_calls(self) -> bool:
-        """Whether the caller is in `independent_calls()`, which declares that calls need not see each other's
-        writes."""
+        """Whether the caller is in `independent_calls()`, whose calls need not see each other's writes."""
 
     @property
     def is_callee(self) -> bool:

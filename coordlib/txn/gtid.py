@@ -7,8 +7,8 @@ go on, so the names say which cluster, transaction and resource the branch belon
 stands for a cluster, a resource or a node in such a name.
 
 A gtid is *minted*, or created, by the *initiator*, the process that began the transaction. It has 16 bytes, big-endian,
-so gtids sort by age. *Transaction time* is the clock of the replicated log, and a *session* is the number under which
-the cluster knows a process:
+so gtids sort by age. *Transaction time* is the clock of the replicated log, and a *session* is the cluster's record
+that a process is alive:
 
 ======  ====  ==========================================================
 offset  size  field

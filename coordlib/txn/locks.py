@@ -99,9 +99,9 @@ def unpin_request(branches: Sequence[tuple[bytes, bytes]]) -> Request:
     This removes their pins. It also lets consumers receive the transaction's events, which are held back in the same
     way. The request goes to all shards, because any of them may have a pin.
 
-    The caller need not wait for the reply, because the cluster applies this process's commands in order, and the
-    release of the locks comes later. If the process dies before the request is applied, `recovery.sweep_gen` removes
-    the pins.
+    The caller need not wait for the reply, because the release of the locks follows it in the same session, whose
+    commands are applied in order. If that session ends before the request is applied, `recovery.sweep_gen` removes the
+    pins.
     """
     body = Transactions.forget.encode(branches)
     return Request(RequestKind.COMMAND, body, is_detached=True, to=ALL_HIGHEST)

@@ -17,11 +17,11 @@ been decided yet and the initiator is alive, the branch waits. A process counts 
 cluster is open. If the initiator is dead or the deadline has passed, recovery sends RESOLVE, which aborts the
 transaction so that a later DECIDE fails. Deadlines are in *transaction time*, which is the log's own clock.
 
-A *callee* is an application that has joined the transaction for one request, for example over HTTP. The request may be
-executed twice, so a callee's branch commits only if the decision lists it. If it is not listed, the initiator never
-received its vote, and it is rolled back. The exception is a branch whose database has failed over since it was
-prepared. It may have committed on the old primary, after which the log stopped listing it. Such a branch is reported,
-and waits for an operator.
+A *callee* is a process that has joined the transaction to serve a call. A call may be executed twice, unless the
+initiator has made it directly to a hosted service. The branch of any other callee, for example over HTTP, therefore
+commits only if the decision lists it. If it is not listed, the initiator never received its vote, and it is rolled
+back. The exception is a branch whose database has failed over since it was prepared. It may have committed on the old
+primary, after which the log stopped listing it. Such a branch is reported, and waits for an operator.
 
 Other terms:
 

@@ -5,10 +5,10 @@ To keep its connection pools from running dry, a process admits only a limited n
 at a time. Each needs a *slot*, which is its permission to run, and sets aside a connection in each pool that it uses.
 `api.transactions.admission` does the waiting and calls this module, which only keeps the state.
 
-An *initiator* is a transaction that this process has begun. It normally waits for a slot when it first reaches a
-database. A *callee*, or *joined request*, is an HTTP request that takes part in its caller's transaction. It waits for
-a slot at the start, when it arrives. If it then does not use a database soon, it gives the slot up again, because it
-may be waiting for a lock or a slow API. `SlotState` tracks the slot::
+A transaction that this process has begun, as its *initiator*, normally waits for a slot when it first reaches a
+database. A *joined request* is an HTTP request that this process serves as a *callee*, within its caller's transaction.
+It waits for a slot at the start, when it arrives. If it then does not use a database soon, it gives the slot up again,
+because it may be waiting for a lock or a slow API. `SlotState` tracks the slot::
 
         ┌────────────────────────── granted at the start ──────────────────────────┐
         │                                                                          ▼
@@ -128,8 +128,7 @@ class Reservations:
             self.state = SlotState.IDLE
 
     def end_idleness(self, blocking: LoopBlocking) -> None:
-        """Give up a slot that is still unused, unless `blocking` shows that it may be impossible to wait for
-        another."""
+        """Give up a slot that is still unused, unless the transaction might be unable to wait for another one."""
         if self.state is not SlotState.IDLE:
             return
         if blocking is LoopBlocking.NEVER:

@@ -2,9 +2,9 @@
 Calls to services that take part in a transaction: the messages, and the caller's side.
 
 A *service* is an object that a process hosts for other processes to call. Each host is a *replica*, and is addressed by
-its *session*, the number under which the cluster knows that process. The caller is usually the *initiator*, which began
-the transaction whose id is the *gtid*. It represents the service by a `RemoteParticipant`, and `service_branches` has
-the service's side.
+the id of its *session*, the cluster's record that the process is alive. The caller is usually the *initiator*, which
+began the transaction whose id is the *gtid*. It represents the service by a `RemoteParticipant`, and `service_branches`
+has the service's side.
 
 After its calls, the initiator asks the service to *prepare* its *branches*, which are its work in each database. The
 reply is the service's *vote*. The *decision*, an entry of the replicated log, then commits the transaction, and the

@@ -14,14 +14,15 @@ services and applications that it calls. Its vote lists the database branches of
        │        ├─ NO, READ_ONLY ─────────────────────▶ │   a repeated one gets the same reply
        ├─COMMIT_1P, ABORT, timeout ───────────────────▶ ┘
 
-A *callee* is an application that joins a transaction for one request, for example over HTTP. It has a branch too, which
-has no service, and votes at the end of the request (`vote_gen`).
+A *callee* is a process that joins a transaction to serve a call. Where this module contrasts it with a service, it is
+one that joins for a single request, for example over HTTP. Such a callee has a branch too, which has no service, and
+votes at the end of the request (`vote_gen`).
 
 Other terms:
 
 * The *log* is the cluster's replicated log. Its record of a commit *lists* the database branches of the votes that the
   initiator has received. They are *pending* there until they are reported as finished.
-* A *session* is the number under which the cluster knows a process. It ends when the process dies or loses contact.
+* A *session* is the cluster's record that a process is alive. It ends when the process dies or stays out of contact.
 * To *pin* a lock is to keep it from passing to its next holder until the database branches have finished.
 * A *hook* is a function of the application that runs after the outcome. A branch that needs the outcome has a
   *listener*, an empty database branch that votes YES, so that the outcome is sent to it even if it wrote nothing.
@@ -825,8 +826,7 @@ class ServiceBranches:
             return LoggedOutcome(TxStatus.NONE)
 
     def _apply_outcome_gen(self, branch: ServiceBranch, outcome: LoggedOutcome) -> OpGen[None]:
-        """Commit or roll back a prepared branch according to the log's `outcome`. Do nothing if it is still in
-        doubt."""
+        """Commit or roll back a prepared branch according to the log's `outcome`, unless it is still in doubt."""
         if outcome.status is TxStatus.COMMITTED:
             listed = [participant for participant in branch.participants if _is_listed(participant, outcome)]
             if not listed and branch.execution and branch.decision is None:

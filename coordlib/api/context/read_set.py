@@ -6,13 +6,13 @@ commit that none of the results has changed. The check for one read is its *cond
 
 * A single key of a map.
 * A *scan* of a range of keys.
-* A *question*, which is a query about a counter or a stream.
+* A query about a counter or a stream. Of the *questions* that `write_buffer` asks, only these are stored as questions.
 
 Queries and conditions are `Part` tuples: the number of a method of the replicated state, followed by its arguments. For
 example, `Maps.get_versioned.part(name, key)` is `(Maps.get_versioned.number, name, key)`. The query that reads a key, a
 counter or a stream also serves to identify it, and is then called its *subject*.
 
-A *revision* is a position in the cluster's log. Names and keys are already encoded as bytes.
+A *revision* is the index of an entry in the cluster's log. Names and keys are already encoded as bytes.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ Inside a transaction, maps, counters and streams call its `WriteBuffer` instead 
 has been read, so that the commit (in `api.transactions`) can check that none of it has changed. All keys and values in
 this module are already encoded (see `codec`). It uses these terms:
 
-* A *revision* is a position in the cluster's log. A key's *mod revision* is the revision of its last change.
+* A *revision* is the index of an entry in the cluster's log. A key's *mod revision* is the revision of its last change.
 * A `Part` is a tuple of the number of a method of the replicated state, and that method's arguments.
 * A *question* is a `Part` that reads something, and a *condition* is a `Part` that checks that a read is still valid.
   One request can carry several conditions and one question.

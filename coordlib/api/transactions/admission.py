@@ -16,8 +16,8 @@ transactions in an event loop. They are admitted at one of three points:
 
 * A joined request waits for a slot when it arrives (`wait_gen`, and then `admit_callee`).
 * A transaction without a slot waits for one when it is about to use a database (`admit_late_gen`).
-* Blocking code in an event loop cannot wait at that point. Once an *initiator* (a transaction that this process began)
-  has run such code, all later initiators in coroutines wait as soon as they begin (`admit_initiator_gen`).
+* Blocking code in an event loop cannot wait at that point. Once a transaction that this process began, as its
+  *initiator*, has run such code, later ones in coroutines wait as soon as they begin (`admit_initiator_gen`).
 
 A slot's holder may itself be waiting for nested work that needs a slot. To avoid a deadlock, the nested work gets a
 higher *rank*, and work never waits for holders of a lower rank (see `api.context.ranks`). `coordlib.txn.reservations`

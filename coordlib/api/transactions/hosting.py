@@ -197,7 +197,7 @@ def _exit_error(error: BaseException) -> RuntimeError:
 
 
 class _BranchActivity(Activity):
-    """A branch as work that `Cluster.close` waits for, from its first call until its outcome hooks have been called."""
+    """A branch as work that `Cluster.close` waits for, from its first call until its outcome hooks have begun."""
 
     def __init__(self, record: Activities, branch: ServiceBranch) -> None:
         kind = ActivityKind.HANDLER if branch.service else ActivityKind.JOINED  # an HTTP request has no service name
@@ -479,7 +479,7 @@ class Host:
     def _log_exception(
         self, hosted: _HostedService, operation: str, error: Exception, branch: ServiceBranch | None
     ) -> None:
-        """Log an operation's exception, with a traceback unless it is a conflict or the operation has declared it."""
+        """Log an operation's exception, with a traceback unless it is declared, or is a conflict before the timeout."""
         message = f"{hosted.name}.{operation} raised {type(error).__name__}"
         extra = {"event": "service.raised"}
         if branch is not None:
