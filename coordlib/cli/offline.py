@@ -2,7 +2,7 @@
 The steps that `restore`, `repair` and `move` share. These commands work on the data of a stopped cluster.
 
 Each of them creates a new cluster from the data of the *original* one. If both ran, they would grant the same locks, so
-the commands look for running members first. `--not-before` helps the new cluster to avoid the original's ids, which
+the commands look for a running leader first. `--not-before` helps the new cluster to avoid the original's ids, which
 contain a time, if that time may be ahead of this machine's clock.
 
 Throughout, `values` holds the member's settings as keyword arguments for `Cluster`. In it, "node" is the name of this

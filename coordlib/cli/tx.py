@@ -9,9 +9,10 @@ Transactions use two-phase commit, and the cluster's log records their decisions
 * *Recovery* is the background work that finishes prepared branches if their initiator does not.
 * After a commit, each branch is *pending* until it has been committed too.
 * A *heuristic note* records that a branch did not simply follow the decision: an operator finished it, or a database
-  failover has made its fate uncertain. A branch that is still prepared after such a failover is *in doubt*.
-* *Transaction time* is the cluster's own clock, which is independent of the date. A gtid begins with the transaction
-  time at which it was created ("minted").
+  failover has made its fate uncertain. If the branch is still prepared after such a failover, it stays in doubt until
+  an operator decides. `_State.in_doubt` lists only these branches.
+* *Transaction time* is the cluster's own clock, which never goes backwards and may differ from the date. A gtid begins
+  with the initiator's estimate of the transaction time at which it was created ("minted").
 
 The command asks the leader for the state in the log. A prepared branch in a database that no process is watching does
 not appear in the log. Look up its name in the database, and pass that to `tx show`.

@@ -291,9 +291,7 @@ def make_client_settings(given: Mapping[str, Any], name: str) -> ClientSettings:
 
 
 def timing_of(values: Mapping[str, Any]) -> Timing:
-    """
-    Build a `Timing` from the times in `values`. Other keys are ignored, and missing times get a client's defaults.
-    """
+    """Build a `Timing` from the times in `values`, with a client's defaults for any that are missing."""
     return Timing.from_seconds(**{name: values.get(name, _CLIENT_DEFAULTS[name]) for name in _TIMES})
 
 

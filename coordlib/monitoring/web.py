@@ -139,7 +139,6 @@ def _observer(node: MonitoredNode) -> MonitoringClient:
     `node.component` calls this on first use, and closes the client when the node closes.
     """
     timing = Timing(request_timeout_ms=ANSWER_MS)
-    # The settings for each shard, which is one of the Raft groups into which a cluster may be divided.
     shards = [
         replace(shard.observer_settings, name=f"page-{os.getpid()}", timing=timing)
         for shard in node.shards

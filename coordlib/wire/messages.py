@@ -10,7 +10,7 @@ The comments use these terms:
   log. A *command* changes that state, and a *query* reads it.
 * A *client* is the node inside an application's process. Its *session* is its registration with the cluster, which owns
   its locks and expires unless the client sends *keep-alives*. A *route* identifies a client's connection at a member.
-* An *incarnation*, or *run*, is one lifetime of a process.
+* A *run* is one lifetime of a process, and is identified by a random number, its *incarnation*.
 * A *disk id* identifies a member's data directory, so that the other members notice when it has been wiped or replaced.
 * *Events* are the records of streams. They are numbered by *position*, and are transferred separately from snapshots.
 * *Eventual maps* bypass the log. Nodes exchange their changes by *gossip*.
@@ -493,7 +493,8 @@ class GossipReply(NamedTuple):
     """
     The reply to a `GossipQuery`, with a batch of changes and the position at which the next query should continue.
 
-    A change is *safe* once it is stored durably, and a *flush* is a client's wait for its own changes to be safe.
+    A change is *safe* once it is on a member's disk or in etcd. A *flush* is a client's wait for its changes to be
+    safe.
     """
 
     number: int  # of the query

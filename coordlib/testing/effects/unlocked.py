@@ -119,7 +119,7 @@ class UnlockedWriteCheck:
         parameters: Any,
         locked: frozenset[str],
     ) -> None:
-        """Check a write or record a read. `locked` names the tables in which coordlib has just locked its rows."""
+        """Check a write or record a read. `locked` names the tables in which coordlib has locked rows for it."""
         history = self._histories.setdefault(block, _History())
         dialect = connection.dialect
         impact = describe(sql, dialect).impact

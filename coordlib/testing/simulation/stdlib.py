@@ -9,7 +9,7 @@ code gets the original, which this module saves under a private name such as `_t
 `threading.Condition`, `Event`, `Semaphore`, `Barrier`, `queue.Queue` and `concurrent.futures` are built on these
 functions, so they work too. Sockets, child processes and forks raise `NotSimulated`.
 
-The *host* of a caller is the simulated process in which it runs. Such code runs either on one of that process's
+`_host` returns the simulated process in which a caller runs. Such code runs either on one of that process's
 simulated threads (see `threads.py`), or in a callback that coordlib calls on the simulation's main thread. A callback
 cannot wait, because simulated time only passes on that same thread.
 """

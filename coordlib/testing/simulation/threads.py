@@ -6,8 +6,9 @@ simulation's *main thread*, which runs the test and the `World`, hands control t
 thread runs until it waits or finishes, and the world then continues until an event wakes a thread again. The seed
 determines which of several runnable threads goes first, and after what delay.
 
-A thread's *host* is the simulated process to which it belongs. When the simulation is over, the remaining threads are
-*unwound*: `SimulationOver` is raised in each of them, so that its real thread exits.
+A thread's `host` is a `ThreadHost`: the simulated process to which it belongs, and not a whole machine. When the
+simulation is over, the remaining threads are *unwound*: `SimulationOver` is raised in each of them, so that its real
+thread exits.
 
 `stdlib.py` makes the standard library's sleeps, locks and joins wait here, and `application.py` defines what the
 threads run. In this module, a dict whose values are all None is a set that keeps its order, as repeatable runs require.

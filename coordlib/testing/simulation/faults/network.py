@@ -328,9 +328,7 @@ class NetworkFaults:
         self._timeline.later(RETURN_STEP_MS, self._step_returning_leader, state)
 
     def _release_late(self, state: _ReturningLeader, mark: str = "") -> None:
-        """
-        Finish a `return_leader` fault: deliver the delayed replies, and end any cut. An empty `mark` counts nothing.
-        """
+        """Finish a `return_leader` fault by delivering the delayed replies and ending any cut."""
         self._end_block(self._world.release_all, state.held, mark, frames_min=1)
         self._world.mend_all(state.cut)
 
