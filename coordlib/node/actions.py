@@ -10,7 +10,7 @@ connection to a member. A *peer* is another member.
 
 Most of the classes below are a member's work on *snapshots*, the files that hold its whole state at one log index. The
 leader sends its snapshot in chunks to a peer that is too far behind for the log. Those chunks use a separate connection
-for bulk data. `Actions` is at the end of the file.
+for bulk data.
 """
 
 from __future__ import annotations

@@ -116,7 +116,7 @@ def _now_gen(ask_gen: Callable[[bytes], OpGen[Any]], locks: Sequence[LockRow]) -
     Return the current time on the cluster's clock, which is the clock of each `LockRow.since_ms`.
 
     No query reports that time, but `Locks.contenders` reports how long a holder has had its lock, and the time of the
-    grant plus that duration is the current time. The oldest grants are tried, as the likeliest to be still held. If
+    grant plus that duration is the current time. The oldest grants are tried, as the likeliest to still be held. If
     those have all been released since the listing, return the time of the newest grant as an approximation.
     """
     oldest = nsmallest(GRANTS_TRIED_MAX, locks, key=lambda lock: (lock.since_ms, lock.name, lock.token))

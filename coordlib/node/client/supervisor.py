@@ -6,8 +6,8 @@ that a hanging disk cannot delay the session's timers. The two implementations a
 for a member shared by the processes of a host, and `memory_supervisor` for a member without files.
 
 The cluster object's `ClientDriver` (the *client*) begins and stops the supervisor. Starting the cluster object waits
-until the supervisor has *settled*, which means that there is no reason to wait for the member any longer: it has a
-leader, it has failed, or the client has worked without it for `SETTLE_MS`.
+until the supervisor has *settled*, which means that there is no reason to wait for the member any longer. For example,
+the member has a leader, it has failed, or the client has worked without it for `SETTLE_MS`.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class Supervisor:
             new name at each start, so its actual name may differ.
         settled: Set when a start no longer needs to wait for the member.
         start_error: The reason why the member could not start, if this cluster object was the first to need it.
-        problem: The explanation to show if the member does not answer. It has a value even while the member is well.
+        problem: The explanation to show if the member does not answer. It is set even while the member is healthy.
         final_problem: The reason why the member will not be restarted, or "" if it will be.
     """
 

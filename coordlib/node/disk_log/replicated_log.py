@@ -10,8 +10,8 @@ and its *driver* performs the writes and reports when they are durable.
 * An *announcement* is the message in which a member states its cluster, its disk's id and its position. A peer is
   *trusted* if it has announced this cluster and the disk that the member list records for its name.
 * A member is *barred* from voting while its log is below a position that it once acknowledged to a peer.
-* A *stall* is a slow write or a long computation, during which a member sends nothing. After stalls, the members wait
-  longer before they start an election, up to a limit. That extra time is their *patience*.
+* A *stall* is a period in which the node thread is blocked, here by a slow write or a long computation. After stalls,
+  the members wait longer before they start an election, up to a limit. That extra time is their *patience*.
 
 Invariant: a message that depends on a write is sent only after `persisted`. The core holds such messages back.
 

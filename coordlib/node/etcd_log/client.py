@@ -305,7 +305,7 @@ class _Server:
                     return Failed(advice.format(prefix=self._address.prefix.decode()), is_final=True)
             if "database space exceeded" in text:
                 return Failed(_NO_SPACE, is_full=True)
-            if error.status is Status.NOT_FOUND:  # a lease has expired, which is no problem of this server
+            if error.status is Status.NOT_FOUND:  # a lease has expired, which is not a fault of this server
                 return Failed(text)
         else:
             text = self._describe(error)
@@ -517,7 +517,7 @@ class EtcdClient:
             await server.prepare()
             status = await server.with_login(get_status)
         except Exception as error:
-            # If etcd shows its status only to its root user, the refusal is no problem, and the status stays empty.
+            # If etcd shows its status only to its root user, the refusal is harmless, and the status stays empty.
             server.status = {}
             self._note_failure(server, error)
             return

@@ -8,7 +8,7 @@ the archive into its own replica.
 
 A deletion must be remembered for days, so that a stale copy of the key cannot bring the key back. The *horizon* is the
 time before which deletions may have been forgotten. A *checkpoint* records which changes existed at a certain time, and
-so tells which deletions have become old enough. A member may live for only minutes, so the archive carries the horizon
+so shows which deletions have become old enough. A member may live for only minutes, so the archive carries the horizon
 and the checkpoints from one member to the next.
 
 Invariant: no replica has a higher horizon than the archive. A replica refuses changes from a peer with a lower horizon,

@@ -7,9 +7,10 @@ has received them, and the query waits until there are new ones. The client's ke
 module, which are requests to wait until the client's writes are *safe* on a member's disk or in etcd.
 
 **New maps.** The client *downloads* a newly opened map with a separate cursor and with queries that do not wait, and
-resumes polling when all maps are loaded. A member that is out of sync may still be receiving the maps itself, so the
-client then repeats the download with another member, if it has one. A member was *in sync* at a given time if it has
-every change that a majority of the members had at that time.
+resumes polling when all maps are loaded. The member skips the rows of other maps in bulk, so a download hardly depends
+on their size. A member was *in sync* at a given time if it has every change that a majority of the members had at that
+time. One that is out of sync may still be receiving the maps itself, so the client then repeats the download with
+another member, if it has one.
 
 **Unresponsive members.** A member follows each reply from a client with a new query. If that query does not arrive, the
 client switches to another member, which reads everything the client has. The client keeps the former member's last
@@ -231,9 +232,10 @@ class ClientGossip(Gossip):
         self.horizon.shift_clock(error_ms)
 
     def _may_revive_deleted_keys(self, reply: GossipReply) -> bool:
-        # A member with a lower horizon has missed no deletion if it was in sync well after our horizon. For example, if
-        # our horizon is three days old, the member must have been in sync within the last day and a half.
-        # `abs` is needed because the clock may have been set back to before the horizon.
+        # A member with a lower horizon has missed no forgotten deletion if it was in sync at least halfway from our
+        # horizon to the present, as in `Horizon.has_deletions_before`. For example, if our horizon is three days old,
+        # the member must have been in sync within the last day and a half. `abs` is needed because the clock may have
+        # been set back to before the horizon. The member's lag can then be negative, too.
         lag_ms = reply.time_ms - reply.synced_ms
         is_in_sync = 2 * lag_ms < abs(reply.time_ms - self.replica.horizon_ms)
         return super()._may_revive_deleted_keys(reply) and not is_in_sync

@@ -10,8 +10,8 @@ per *round*. It answers the peer's query if that has timed out, and resends ours
 
 The code uses these terms:
 
-* A *run* is a random number that identifies one lifetime of a process. A `Place` is a run and a change number. Our
-  *cursor* for a peer is the place up to which we have received that peer's changes.
+* A *run* is one lifetime of a process, and is identified by a random number. A `Place` is a run and a change number.
+  Our *cursor* for a peer is the place up to which we have received that peer's changes.
 * A change is *safe* once it is on a member's disk or in etcd. A *flush* is a client's wait for its changes to be safe.
 * A replica was *in sync* at a given time if it has every change that a majority of the members had at that time.
 * A replica remembers deletions only for a few days. Its *horizon* is the time before which they may be forgotten.

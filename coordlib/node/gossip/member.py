@@ -7,7 +7,7 @@ The member's kernel owns the `MemberGossip`.
 
 A peer is identified by a `Source`: a member by its name, which is a `str`, and a client by the *route* of its
 connection, which is `bytes`. Our *cursor* for a peer is the position up to which we have that peer's changes. A *run*
-identifies one lifetime of a process. The *horizon* is the time before which deletions may have been forgotten.
+is one lifetime of a process. The *horizon* is the time before which deletions may have been forgotten.
 
 A change is *safe* once it is on a member's disk or in etcd, and a *flush* is a client's wait for its changes to be
 safe. While it waits, the client sets `is_flushing` in its replies, and its member then does the same in its replies to

@@ -304,8 +304,7 @@ def check_clock(date_ms: int, now_ms: int, not_before_ms: int) -> None:
             "the clock of this machine is behind the last write, so tokens and ids could repeat. Nothing was changed. "
             "Set the clock. If the clocks of the original were ahead, give their latest time as --not-before"
         )
-    # Ids can skip at most `SKIP_MS_MAX`, which is a year. Allow half of that, which leaves room for the margins that
-    # `skip_ahead` adds.
+    # Ids can skip at most `SKIP_MS_MAX`, which is a year, and `skip_ahead` adds margins to `not_before_ms`.
     if not_before_ms > max(now_ms, date_ms) + SKIP_MS_MAX // 2:
         raise UsageError(
             "--not-before is more than half a year ahead. Nothing was changed. Check that you used the right unit"
