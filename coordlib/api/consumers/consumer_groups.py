@@ -263,7 +263,7 @@ class _GroupBase(Runner):
         if is_missing:
             raise KeyMissing(f"the group {self.name!r} has no parked event at position {position!r}", key=position)
         reading = ReadingAll(
-            self._node, category=None, after=just_before(position), is_backward=False, limit=1, types=handlers.types
+            self._node, self._spec.category, just_before(position), is_backward=False, limit=1, types=handlers.types
         )
         reading.shards = [index_of(position)]  # read only the shard that has this event
         events = yield from reading.next_gen()

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, make_dataclass
 from types import new_class
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -209,10 +210,11 @@ def test_an_inherited_event_of_an_unknown_aggregate_is_reported(caplog: pytest.L
 def test_a_reader_that_names_a_stream_without_an_aggregate_gets_its_inherited_events(cluster: coordlib.Cluster) -> None:
     position = cluster.stream("audit-1").append(Bill.voided()).position
     assert [event.position for event in cluster.stream("audit-1").read(types=[Bill.voided])] == [position]
-    seen: list[coordlib.Event] = []
-    with cluster.consumer_group("audits", {Bill.voided: seen.append}, category="audit") as group:
+    handler = Mock(side_effect=[ValueError, None])
+    with cluster.consumer_group("audits", {Bill.voided: handler}, category="audit", attempts=1) as group:
         assert group.wait(position, timeout=60)
-    assert [event.position for event in seen] == [position]
+        group.replay(position)
+    assert [call.args[0].position for call in handler.call_args_list] == [position, position]
 
 
 def test_workers_that_know_different_subclasses_warn(caplog: pytest.LogCaptureFixture) -> None:
