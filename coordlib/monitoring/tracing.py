@@ -50,7 +50,8 @@ class Spans:
         kind = trace.SpanKind.INTERNAL if name in _INTERNAL else trace.SpanKind.CLIENT
         span = self._tracer.start_span(span_name, trace.set_span_in_context(parent), kind, _attributes(name, target))
         if name in _PARENTS:
-            _parent_of[span] = parent
+            if span.is_recording():  # a tracer that records nothing may return one span to all its callers
+                _parent_of[span] = parent
             _make_current(span)
         return partial(_end, span, parent)
 
