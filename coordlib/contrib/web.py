@@ -36,13 +36,8 @@ from urllib.parse import unquote, urlsplit
 
 from coordlib import AsyncCluster, Cluster
 from coordlib.api.context.declarations import independent_calls
-from coordlib.api.context.scope import (
-    Scope,
-    changed_context,
-    innermost_scope,
-    leave_finished_transactions,
-    request_scope,
-)
+from coordlib.api.context.lookup import innermost_scope, request_scope
+from coordlib.api.context.scope import Scope, changed_context, leave_finished_transactions
 from coordlib.api.transactions.enlisting import install_patches
 from coordlib.api.transactions.exports import (
     AsyncCalleeTransaction,

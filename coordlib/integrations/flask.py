@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from flask import Flask, g, has_app_context, request
 
-from coordlib.api.context.scope import request_scope
+from coordlib.api.context.lookup import request_scope
 from coordlib.frameworks import HookContext
 from coordlib.integrations.views import HOOK_NAMES_KEY, report_failure
 from coordlib.patches import Function, Library, PatchSet, When

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from coordlib.api.context.scope import innermost_scope
+from coordlib.api.context.lookup import innermost_scope
 
 __all__ = ["HOOK_NAMES_KEY", "report_failure"]
 

@@ -43,7 +43,8 @@ from zlib import crc32
 from coordlib.api.base import Node, deadline_of, retry_in_outage_gen
 from coordlib.api.consumers.handlers import Handler, Handlers
 from coordlib.api.consumers.interests import Interest
-from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, Warn
+from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner
+from coordlib.api.consumers.worker import Warn
 from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.feeds.positions import distance, earliest, index_of, just_before, latest, part_of, reaches, storable
 from coordlib.api.recipes.groups import Roster
@@ -283,7 +284,7 @@ class _GroupBase(Runner):
 
 class GroupWorker:
     """
-    One worker of a consumer group. It implements `runner.Worker`.
+    One worker of a consumer group. It implements `worker.Worker`.
 
     Args:
         unique: A name that no other worker uses.

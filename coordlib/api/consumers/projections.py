@@ -39,8 +39,9 @@ from typing import Any, Final, NamedTuple, Protocol
 from coordlib.api.base import Node, deadline_of, ensure_running, retry_in_outage_gen
 from coordlib.api.consumers.handlers import Handler, Handlers, call, check_handler
 from coordlib.api.consumers.interests import Interest, PublishedInterest
-from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, Warn, Worker, in_thread
+from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, in_thread
 from coordlib.api.consumers.tables import DatabaseView, Mark, overtaken
+from coordlib.api.consumers.worker import Warn, Worker
 from coordlib.api.feeds.positions import distance, earliest, latest, reaches, storable
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.grants import Grant
@@ -429,7 +430,7 @@ class _Worker:
     """
     The worker of a projection, which acquires the lock and applies one batch of events per round.
 
-    It implements `runner.Worker` with blocking calls, and always runs on the same thread. After any error it gives up
+    It implements `worker.Worker` with blocking calls, and always runs on the same thread. After any error it gives up
     the lock, so that the next round starts again from the stored checkpoint.
 
     Attributes:

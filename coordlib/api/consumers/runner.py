@@ -20,10 +20,11 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
-from typing import Final, NamedTuple, Protocol, Self, TypeAlias, TypeVar
+from typing import Final, NamedTuple, Self, TypeVar
 
 from coordlib.api.activities import HUNG_MS, Activities, Activity, ActivityKind
 from coordlib.api.base import AsyncBlock, Node, Stalls, ensure_running
+from coordlib.api.consumers.worker import Worker
 from coordlib.api.routing import root_of
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.subscriptions import BatchSubscription
@@ -36,7 +37,7 @@ from coordlib.operations.tasks import arun
 from coordlib.system import uwsgi
 from coordlib.system.threads import DaemonThread, may_wait
 
-__all__ = ["Runner", "TaskRunner", "ThreadRunner", "Warn", "Worker", "WorkerActivity", "in_thread"]
+__all__ = ["Runner", "TaskRunner", "ThreadRunner", "WorkerActivity", "in_thread"]
 
 log = logging.getLogger("coordlib")
 
@@ -51,50 +52,6 @@ CHECK_SECONDS: Final = 0.1
 
 CHECKS_UNTIL_HUNG: Final = 5
 """The number of consecutive checks that must find the same handler running before it counts as hung."""
-
-
-class Worker(Protocol):
-    """
-    The interface of the worker that a runner supervises.
-
-    Attributes:
-        current: The event that the application's code is processing, a description of another call of that code, or
-            None between calls. The monitor compares it by identity, and shows it in the error for a hung handler.
-        failure: The error raised for an event that the worker is going to retry, or None.
-        is_busy: True from before a handler is called until its event has been acknowledged. The worker sets it before
-            its last check of `is_stopped`, so that `Cluster.close` cannot miss a handler.
-    """
-
-    current: object
-    failure: Exception | None
-    is_busy: bool
-
-    @property
-    def is_stopped(self) -> bool: ...
-
-    @property
-    def subscription(self) -> BatchSubscription | None:
-        """The source of the worker's events, or None while another process does the work."""
-
-    def stop(self) -> None:
-        """Ask the worker to finish its current round soon and stop. This method is thread-safe."""
-
-    def round_gen(self) -> OpGen[None]:
-        """Do one round of work, or wait briefly for work to arrive. It is called again even after it has raised."""
-
-    def leave_gen(self) -> OpGen[None]:
-        """Give up this worker's share of the work, so that other workers can take it over."""
-
-    def close(self) -> None:
-        """
-        Release the resources that the worker holds on its thread.
-
-        Unlike `leave_gen`, this runs even if the cluster is closed.
-        """
-
-
-Warn: TypeAlias = Callable[[str, Exception], None]
-"""A function that logs a warning about a runner. It takes the text that follows the runner's name, and the error."""
 
 
 async def in_thread(function: Callable[[], T]) -> T:

@@ -25,14 +25,8 @@ from functools import partial
 from coordlib.api.base import Node
 from coordlib.api.context.hooks import Hook, check_hook
 from coordlib.api.context.independence import IndependentBlock
-from coordlib.api.context.scope import (
-    Scope,
-    check_for_escape,
-    current_context,
-    current_scope,
-    innermost_scope,
-    scope_of_other_object,
-)
+from coordlib.api.context.lookup import check_for_escape, current_scope, innermost_scope, scope_of_other_object
+from coordlib.api.context.scope import Scope, current_context
 from coordlib.errors import UsageError
 from coordlib.operations.aio import asyncio
 from coordlib.patches.thread_pools import running_job

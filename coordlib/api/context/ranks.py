@@ -25,7 +25,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from coordlib.api.context.scope import current_context, innermost_scope
+from coordlib.api.context.lookup import innermost_scope
+from coordlib.api.context.scope import current_context
 from coordlib.txn.service_branches import ServiceBranch
 from coordlib.txn.transaction import Work
 

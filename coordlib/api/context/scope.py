@@ -50,12 +50,10 @@ from coordlib.api.context.hooks import Hook, Hooks, Moment, PendingHook, check_h
 from coordlib.api.context.savepoints import Savepoints
 from coordlib.api.context.variables import capture_variables
 from coordlib.api.context.write_buffer import WriteBuffer
-from coordlib.api.routing import root_of
 from coordlib.errors import ForkedError, RefusalReason, TransactionRefused, UsageError
 from coordlib.frameworks import frameworks
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import OpGen
-from coordlib.patches.thread_pools import running_job
 from coordlib.system import fork
 from coordlib.txn.frameworks import UNCOMMITTED, HookState, InThread, Origin, OrmSessions, process_hook_states
 from coordlib.txn.participants import framework_branches, next_flush
@@ -72,17 +70,10 @@ __all__ = [
     "ScopeRole",
     "TransactionBlock",
     "changed_context",
-    "check_for_escape",
-    "current_buffer",
     "current_context",
-    "current_scope",
-    "innermost_scope",
+    "innermost_block",
     "leave_finished_transactions",
-    "live_scope",
-    "request_scope",
     "reset_request_context",
-    "scope_of_other_object",
-    "unsupported_in_transaction",
 ]
 
 log = logging.getLogger("coordlib")
@@ -501,7 +492,7 @@ class TransactionBlock:
 
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
-        self.outer = _innermost_block()
+        self.outer = innermost_block()
         self._state = _BlockState.RUNNING
         self._thread = threading.current_thread()
         self._token: Token[RequestContext] | None = None
@@ -655,104 +646,9 @@ def leave_finished_transactions() -> None:
         _update_context(request=None)
 
 
-# --- finding the caller's transaction ---------------------------------------------------------------------
-
-
-def _innermost_block() -> TransactionBlock | None:
+def innermost_block() -> TransactionBlock | None:
     """Pop any stale blocks from the caller's stack, and return the block that is then on top."""
     block = current_context.get().block
     while block is not None and block.remove_if_stale():
         block = current_context.get().block
     return block
-
-
-def innermost_scope() -> Scope | None:
-    """
-    Return the scope of the caller's innermost transaction on any cluster object, or None if there is none.
-
-    If the application dropped that transaction without ending it, the first call raises `UsageError`.
-    """
-    block = _innermost_block()
-    return None if block is None else block.scope
-
-
-def request_scope() -> Scope | None:
-    """Return the scope of the transaction that the current HTTP request has joined, or None if there is none."""
-    scope = innermost_scope()
-    if scope is not None and scope.role is ScopeRole.HTTP_CALLEE and scope.is_open:
-        return scope
-    return None
-
-
-def current_scope(node: Node) -> Scope | None:
-    """
-    Return the scope of the caller's innermost transaction on the cluster object of `node`, or None.
-
-    See `innermost_scope` for possible errors.
-    """
-    block = _innermost_block()
-    while block is not None and block.scope.node is not root_of(node):
-        block = block.outer
-    return None if block is None else block.scope
-
-
-def live_scope(node: Node) -> Scope | None:
-    """
-    Return the scope of the transaction that keeps the caller's locks on `node` until its end, or None.
-
-    That is the caller's transaction on the same cluster object if there is one, and otherwise its innermost one. Unlike
-    `current_scope`, this never raises: it skips a dropped transaction, and leaves the next operation to report it.
-    """
-    block = current_context.get().block
-    while block is not None and not block.is_dropped and block.remove_if_stale():
-        block = current_context.get().block
-    innermost = None
-    while block is not None:
-        if not block.is_dropped:
-            if block.scope.node is root_of(node):
-                return block.scope
-            innermost = innermost or block.scope
-        block = block.outer
-    return innermost
-
-
-def current_buffer(node: Node) -> WriteBuffer | None:
-    """Return the write buffer of the caller's transaction, if any, and bind that transaction to the shard of `node`."""
-    scope = current_scope(node)
-    if scope is None:
-        return None
-    scope.buffer.use(node)
-    return scope.buffer
-
-
-def scope_of_other_object(node: Node) -> Scope | None:
-    """Return the caller's open transaction, if it has one but none on the cluster object of `node`."""
-    scope = innermost_scope()
-    if scope is not None and scope.is_open and current_scope(node) is None:
-        return scope
-    return None
-
-
-def check_for_escape(node: Node, action: str = "a write") -> None:
-    """
-    Refuse `action` through `node` if it would take effect regardless of the transaction that the caller works for.
-
-    That happens in a job which a transaction has submitted to a thread pool, and on another cluster object.
-    """
-    job = running_job()
-    if job is not None and innermost_scope() is None:
-        job.check(action)
-    if (scope := scope_of_other_object(node)) is not None:
-        raise scope.refuse(
-            "wrong-context",
-            f"the current transaction belongs to another cluster object, so {action} through this one would not "
-            "follow its outcome. Use the object that began or joined the transaction, or do this in "
-            "`with coordlib.independent():`",
-        )
-
-
-def unsupported_in_transaction(why: str) -> Exception:
-    """Return the error for something that cannot be done in a transaction. See `Scope.refuse_if_callee`."""
-    scope = innermost_scope()
-    error = UsageError(why)
-    return error if scope is None else scope.refuse_if_callee("unsupported", error)

@@ -44,6 +44,7 @@ from itertools import islice
 from typing import Any, Final
 
 from coordlib.api.base import Node, ask_gen
+from coordlib.api.context import paging
 from coordlib.api.context.read_set import ReadSet, Scan, describe_read
 from coordlib.api.context.retry_queue import RetryTicket
 from coordlib.api.context.write_set import Place, Write, WriteSet
@@ -58,7 +59,7 @@ from coordlib.errors import (
 )
 from coordlib.machine.commands import Part
 from coordlib.machine.limits import Limits
-from coordlib.machine.maps import KeyReport, Maps, ScanPage
+from coordlib.machine.maps import KeyReport, Maps
 from coordlib.machine.transactions import NO_DEADLINE, Transactions
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import FOREVER_MS, Do, OpGen
@@ -67,9 +68,8 @@ from coordlib.txn.aborts import TransactionFault
 from coordlib.txn.transaction import StateChange, TransactionRecord, Work
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["KEYS_IN_QUERY_MAX", "WriteBuffer", "scan_gen"]
+__all__ = ["KEYS_IN_QUERY_MAX", "WriteBuffer"]
 
-SCAN_ATTEMPTS_MAX: Final = 5  # a scan starts again if its revision is compacted between two pages
 KEYS_IN_QUERY_MAX: Final = 256  # 1 MiB of the longest keys
 CONDITIONS_MAX: Final = Limits().tx_conditions_max
 RECHECKS_MAX: Final = 8  # with more reads than this, a transaction asks what has changed
@@ -77,49 +77,6 @@ CHANGES_PER_READ_MAX: Final = 4  # a longer list of changes would cost more than
 
 SavedWrites = tuple[WriteSet, dict[tuple[bytes, int], None], dict[Part, Part]]
 """A savepoint's copy of the writes to maps, the guards, and the writes to counters and streams."""
-
-
-def scan_gen(
-    ask: Callable[[bytes], OpGen[list[Any]]],
-    name: bytes,
-    span: Span,
-    limit: int | None,
-    *,
-    keys_only: bool,
-    revision: int | None = None,
-) -> OpGen[tuple[int, list[bytes]]]:
-    """
-    Read up to `limit` keys of a range at a single revision, and return that revision and the keys.
-
-    Unless `keys_only` is true, the list alternates between keys and values. A large range is fetched in pages, and the
-    request timeout applies to each page. `ask` sends a query and returns its reply.
-
-    Args:
-        revision: The past revision to read, or None to read the current one.
-    """
-    entries_per_key = 1 if keys_only else 2
-    for attempt in range(SCAN_ATTEMPTS_MAX):
-        entries: list[bytes] = []
-        start, stop = span
-        scan_revision = revision  # if it is None, the first page determines it
-        try:
-            while True:
-                keys_left = None if limit is None else limit - len(entries) // entries_per_key
-                body = Maps.scan.encode(name, start, stop, keys_left, revision=scan_revision, is_keys_only=keys_only)
-                fields = yield from ask(body)
-                page = ScanPage(*fields)
-                scan_revision = page.revision
-                entries += page.flat
-                if not page.has_more:
-                    return page.revision, entries
-                if page.flat:
-                    last_key = page.flat[-entries_per_key]
-                    start = last_key + b"\0"  # the first possible key after it
-        except RevisionCompacted:
-            # The map has changed so much since the first page that its history no longer includes that revision.
-            if revision is not None or attempt == SCAN_ATTEMPTS_MAX - 1:
-                raise
-    raise AssertionError("unreachable")
 
 
 def _keys_query(name: bytes, keys: Sequence[bytes]) -> Part:
@@ -536,7 +493,9 @@ class WriteBuffer:
         """Fetch the items that `len_gen` has counted. As with any repeated read, a later change is not a conflict."""
         ask = partial(ask_gen, self._node, RequestKind.QUERY)
         try:
-            _, entries = yield from scan_gen(ask, name, EVERYTHING, None, keys_only=False, revision=self._snapshot)
+            _, entries = yield from paging.scan_gen(
+                ask, name, EVERYTHING, None, keys_only=False, revision=self._snapshot
+            )
         except RevisionCompacted as error:
             raise self.conflict_over((name, EVERYTHING, None)) from error
         self._scans[name, EVERYTHING, None] = dict(zip(entries[::2], entries[1::2], strict=True))
@@ -578,7 +537,7 @@ class WriteBuffer:
         unread_span = (max(items) + b"\0", stop) if items else span
         keys_left = None if limit is None else limit - len(items)
         ask = partial(ask_gen, self._node, RequestKind.QUERY)
-        revision, entries = yield from scan_gen(ask, name, unread_span, keys_left, keys_only=False)
+        revision, entries = yield from paging.scan_gen(ask, name, unread_span, keys_left, keys_only=False)
         items.update(zip(entries[::2], entries[1::2], strict=True))
         if items and len(items) == limit:
             stop = max(items) + b"\0"  # later keys were not read

@@ -1,9 +1,11 @@
 """
 The encoding of the application's keys and values as bytes.
 
-* `codec` encodes keys, and values of built-in types.
+* `codec` encodes keys, and values of built-in types. `tags` has the CBOR tags that some of those types need.
 * `value_types` encodes values whose type the application has declared, such as a dataclass. It first turns them into
   built-in types with `converters`, which are built from the type annotations that `hints` inspects.
+  `plain_types` converts types such as int, and `models` converts the classes of pydantic and msgspec.
 * `values` is the base class of maps, which chooses between those two encodings and the application's own codec.
 * `versions` keeps a write from erasing fields that another version of the application's class has stored.
+* `unfit` has the error that these modules raise for a part of a value that they cannot store or restore.
 """

@@ -24,17 +24,13 @@ that has such a class has already imported the library.
 
 from __future__ import annotations
 
-import sys
 from collections import abc
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import suppress
-from datetime import date, datetime
-from decimal import Decimal
 from enum import Enum
 from functools import cache, partial
 from itertools import groupby, repeat
 from operator import methodcaller
-from types import NoneType, UnionType
+from types import UnionType
 from typing import (
     Any,
     Final,
@@ -47,48 +43,27 @@ from typing import (
     get_origin,
     is_typeddict,
 )
-from uuid import UUID
 
-from coordlib.api.encoding.codec import DECIMAL_DIGITS_MAX, Unfit, encode_value
+from coordlib.api.encoding.codec import encode_value
 from coordlib.api.encoding.hints import field_names, field_types, is_alias, resolve, unsupported, unwrap
+from coordlib.api.encoding.models import dump_model, dump_struct, struct_builder, validate_model
+from coordlib.api.encoding.plain_types import PLAIN_TYPES, plain_converter
+from coordlib.api.encoding.tags import DECIMAL_DIGITS_MAX
+from coordlib.api.encoding.unfit import Unfit, call_or_refuse, expect, invalid
 
-__all__ = ["Converter", "converter_for", "has_classes", "invalid"]
+__all__ = ["Converter", "converter_for", "has_classes"]
 
 Converter: TypeAlias = Callable[[Any], Any]
 
 
-def _unpatched(kind: type) -> type:
-    """Return the real `datetime` or `date` class, even while freezegun has replaced `kind` with a subclass."""
-    return next(base for base in kind.__mro__ if base.__module__ == "datetime")
-
-
-_NOT_JSON: Final = (bytes, _unpatched(datetime), _unpatched(date), Decimal, UUID)
-"""The types that `codec` stores although JSON cannot, which msgspec must therefore leave as they are."""
-
-_PLAIN: Final[dict[type, Callable[[Any], Any]]] = {
-    NoneType: lambda _: None,
-    bool: bool,
-    int: int.__int__,
-    float: float.__float__,
-    str: str.__str__,
-    bytes: bytes.__bytes__,
-    _unpatched(datetime): lambda value: datetime.combine(value.date(), value.timetz()),
-    _unpatched(date): lambda value: date(value.year, value.month, value.day),
-    Decimal: Decimal,
-    UUID: lambda value: UUID(int=value.int),
-}
-"""The types that `codec` stores, each with a function that converts an instance of a subclass to the exact type."""
-
 EQUAL_HASHES_MAX: Final = 64
 """The maximum number of items in one set, or keys in one dict, that may have the same hash."""
-
-_EXACT_FLOAT_MAX: Final = 1 << 53  # a float may round a larger integer
 
 _DICTS: Final = (dict, abc.Mapping, abc.MutableMapping)
 # Each annotation for a set, with the class of the set that is restored.
 _SETS: Final[dict[type, Any]] = {set: set, frozenset: frozenset, abc.Set: frozenset, abc.MutableSet: set}
 _SEQUENCES: Final = (list, tuple, abc.Sequence, abc.MutableSequence)
-_BUILT_IN: Final = frozenset([*_PLAIN, *_DICTS, *_SETS, *_SEQUENCES, Any, Union, UnionType])
+_BUILT_IN: Final = frozenset([*PLAIN_TYPES, *_DICTS, *_SETS, *_SEQUENCES, Any, Union, UnionType])
 
 
 def converter_for(kind: Any, *, is_restoring: bool) -> Converter:
@@ -111,8 +86,8 @@ def converter_for(kind: Any, *, is_restoring: bool) -> Converter:
         return _literal_converter(arguments, is_restoring)
     if not isinstance(origin, type):
         return partial(_refuse, kind)  # not a class, so there is no way to store it
-    if origin in _PLAIN:
-        return _plain_converter(origin)
+    if origin in PLAIN_TYPES:
+        return plain_converter(origin)
     if origin in _DICTS:
         return _dict_converter(arguments, is_restoring)
     if origin in _SETS:
@@ -142,19 +117,6 @@ def _follow_alias(alias: Any, is_restoring: bool, value: Any) -> Any:
 @cache
 def _alias_converter(alias: Any, is_restoring: bool) -> Converter:
     return converter_for(alias.__value__, is_restoring=is_restoring)
-
-
-def _plain_converter(kind: type) -> Converter:
-    """Return a converter for one of the `_PLAIN` types, which works in both directions."""
-
-    def convert(value: Any) -> Any:
-        if type(value) is kind:
-            return value
-        if kind is float and isinstance(value, int):  # type checkers accept an int as a float
-            return float(value) if abs(value) <= _EXACT_FLOAT_MAX else int(value)
-        return _PLAIN[kind](_expect(kind, value))
-
-    return convert
 
 
 def _literal_converter(options: tuple[Any, ...], is_restoring: bool) -> Converter:
@@ -200,8 +162,8 @@ def _union_converter(union: Any, is_restoring: bool) -> Converter:
     # The order in which to try the options, by the class of the value: the option for that very class comes first.
     classes = [option.kind for option in options if isinstance(option.kind, type)]
     by_class = {kind: sorted(options, key=lambda option: option.kind is not kind) for kind in classes}
-    # A dict never matches a plain type such as int. `_PLAIN` is searched as a list, because a kind may be unhashable.
-    for_dicts = [option for option in options if option.kind not in list(_PLAIN)]
+    # A dict never matches a plain type such as int. `PLAIN_TYPES` is searched as a list, because a kind may be unhashable.
+    for_dicts = [option for option in options if option.kind not in list(PLAIN_TYPES)]
 
     def convert(value: Any) -> Any:
         if type(value) is dict:
@@ -232,7 +194,7 @@ def _dict_converter(arguments: tuple[Any, ...], is_restoring: bool) -> Converter
     convert_item = converter_for(item_kind, is_restoring=is_restoring)
 
     def convert(value: Any) -> dict[Any, Any]:
-        mapping = _expect(abc.Mapping, value)
+        mapping = expect(abc.Mapping, value)
         items = _convert_items(mapping.items(), repeat(convert_item))
         keys = list(map(convert_key, items))
         _check_hashes(keys)
@@ -266,15 +228,15 @@ def _set_converter(origin: type, arguments: tuple[Any, ...], is_restoring: bool)
     convert_item = converter_for(arguments[0] if arguments else Any, is_restoring=is_restoring)
 
     def store(value: Any) -> list[Any]:
-        _expect(origin, value)
+        expect(origin, value)
         items = _convert_items(enumerate(value), repeat(convert_item)).values()
         return sorted(items, key=encode_value)
 
     def restore(stored: Any) -> Any:
-        _expect(list, stored)
+        expect(list, stored)
         items = _convert_items(enumerate(stored), repeat(convert_item)).values()
         _check_hashes(items)
-        return _call_or_refuse("set", _SETS[origin], items)
+        return call_or_refuse("set", _SETS[origin], items)
 
     return restore if is_restoring else store
 
@@ -285,7 +247,7 @@ def _sequence_converter(origin: type, arguments: tuple[Any, ...], is_restoring: 
     converters = [converter_for(kind, is_restoring=is_restoring) for kind in arguments or [Any]]
 
     def convert(value: Any) -> Any:
-        _expect(origin, value)
+        expect(origin, value)
         if has_fixed_length and len(value) != len(arguments):
             raise Unfit(f"it must have {len(arguments)} items, and has {len(value)}")
         for_items = iter(converters) if has_fixed_length else repeat(converters[0])
@@ -317,7 +279,7 @@ def _check_hashes(items: Collection[Any]) -> None:
     An attacker could choose such items, because the hashes of numbers and UUIDs are predictable.
     """
     if len(items) > EQUAL_HASHES_MAX:
-        hashes = _call_or_refuse("set", sorted, map(hash, items))  # an item may be unhashable
+        hashes = call_or_refuse("set", sorted, map(hash, items))  # an item may be unhashable
         if any(len(list(equal)) > EQUAL_HASHES_MAX for _, equal in groupby(hashes)):
             raise Unfit(f"more than {EQUAL_HASHES_MAX} of its items have the same hash; use a list")
 
@@ -332,7 +294,7 @@ def _class_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
     if issubclass(kind, Enum):
         return lambda member: _expect_exactly(kind, member).value
     if hasattr(kind, "model_dump"):  # pydantic
-        return lambda model: _call_or_refuse(kind.__name__, _dump_model, _expect_exactly(kind, model))
+        return lambda model: call_or_refuse(kind.__name__, dump_model, _expect_exactly(kind, model))
     if hasattr(kind, "__struct_fields__"):  # msgspec
         return _struct_storer(kind, arguments)
     return _record_storer(kind, arguments)  # a *record* is a dataclass or a named tuple
@@ -343,13 +305,12 @@ def _class_restorer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
     if issubclass(kind, Enum):
         build = kind
     elif hasattr(kind, "model_validate"):  # pydantic
-        build = partial(_validate_model, kind)
+        build = partial(validate_model, kind)
     elif hasattr(kind, "__struct_fields__"):  # msgspec
-        annotation = kind[arguments] if arguments else kind
-        build = partial(sys.modules["msgspec"].convert, type=annotation, builtin_types=_NOT_JSON, str_keys=True)
+        build = struct_builder(kind, arguments)
     else:
         return _record_restorer(kind, arguments)
-    return partial(_call_or_refuse, kind.__name__, build)
+    return partial(call_or_refuse, kind.__name__, build)
 
 
 @cache
@@ -362,7 +323,7 @@ def _typed_dict_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
 
     def store(value: Any) -> dict[Any, Any]:
         converters = _field_converters(kind, arguments, is_restoring=False)
-        _expect(dict, value)
+        expect(dict, value)
         return _convert_items(value.items(), (converters.get(name, undeclared) for name in value))
 
     return store
@@ -375,8 +336,8 @@ def _struct_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
     def store(struct: Any) -> Any:
         _expect_exactly(kind, struct)
         # A struct does not validate its fields when it is constructed, only when it is restored.
-        validated = restore(_dump_struct(struct))
-        return _dump_struct(validated)
+        validated = restore(dump_struct(struct))
+        return dump_struct(validated)
 
     return store
 
@@ -409,7 +370,7 @@ def _record_restorer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
     def restore(stored: Any) -> Any:
         converters = _field_converters(kind, arguments, is_restoring=True)
         parts = {}
-        for name, part in _expect(dict, stored).items():
+        for name, part in expect(dict, stored).items():
             if name in converters:
                 try:
                     parts[name] = converters[name](part)
@@ -446,47 +407,11 @@ def _constructor(kind: Any) -> Callable[..., Any]:
     return construct if required or not_in_init else kind
 
 
-def _dump_struct(struct: Any) -> Any:
-    dump = partial(sys.modules["msgspec"].to_builtins, builtin_types=_NOT_JSON, str_keys=True, order="deterministic")
-    return _call_or_refuse(type(struct).__name__, dump, struct)
-
-
-def _validate_model(kind: Any, stored: Any) -> Any:
-    return kind.model_validate(stored, strict=False, by_alias=False, by_name=True)
-
-
-def _dump_model(model: Any) -> Any:
-    return _to_storable(model.model_dump(by_alias=False, round_trip=True, warnings="error"))
-
-
-def _to_storable(value: Any) -> Any:
-    """Convert the values that pydantic's dump leaves unconverted, such as sets and URLs, to storable types."""
-    kind = type(value)
-    if kind in _PLAIN:
-        return value
-    if kind is dict:
-        return {str(_to_storable(key)): _to_storable(part) for key, part in value.items()}
-    if kind in (list, tuple):
-        return kind(map(_to_storable, value))
-    if isinstance(value, set | frozenset):
-        return sorted(map(_to_storable, value), key=encode_value)
-    return sys.modules["pydantic_core"].to_jsonable_python(value)
-
-
 # --- refusals ---------------------------------------------------------------------------------------------
 
 
 def _refuse(kind: Any, _: Any) -> NoReturn:
     raise unsupported(kind)
-
-
-def _expect(kind: type, value: Any) -> Any:
-    """Return `value` if it is an instance of `kind`, and raise `Unfit` otherwise."""
-    # Type checkers accept a datetime as a date, but it never compares equal to one.
-    if not isinstance(value, kind) or (kind is date and isinstance(value, datetime)):
-        name = "dict" if kind is abc.Mapping else kind.__name__
-        raise Unfit(f"it must be {name}, and is {type(value).__name__}")
-    return value
 
 
 def _expect_exactly(kind: type, value: Any) -> Any:
@@ -496,20 +421,3 @@ def _expect_exactly(kind: type, value: Any) -> Any:
     if type(value) is not kind:  # an instance of a subclass would be decoded as the base class
         raise Unfit(f"it must be {kind.__name__}, and is {type(value).__name__}")
     return value
-
-
-def _call_or_refuse(what: str, function: Callable[[Any], Any], argument: Any) -> Any:
-    """Call `function`, which runs the application's own validation code, and convert any exception to Unfit."""
-    try:
-        return function(argument)
-    except Exception as error:
-        raise invalid(what, error) from None
-
-
-def invalid(what: str, error: Exception) -> Unfit:
-    """Return the Unfit that reports an exception from the application's own code, such as a validator."""
-    reason = str(error)
-    with suppress(AttributeError, LookupError, TypeError):  # only the first error that pydantic found
-        first = error.errors()[0]  # type: ignore[attr-defined]
-        reason = f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
-    return Unfit(f"it is not a valid {what}: {reason}")

@@ -35,9 +35,10 @@ from typing import (
     get_origin,
 )
 
-from coordlib.api.encoding.codec import Unfit, decode_value, encode_value
-from coordlib.api.encoding.converters import converter_for, has_classes, invalid
+from coordlib.api.encoding.codec import decode_value, encode_value
+from coordlib.api.encoding.converters import converter_for, has_classes
 from coordlib.api.encoding.hints import field_names, field_types, resolve
+from coordlib.api.encoding.unfit import Unfit, invalid
 from coordlib.errors import UsageError
 
 __all__ = ["TypedCodec", "describe"]

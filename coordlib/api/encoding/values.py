@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Generic
 
 from coordlib.api.base import K, V
 from coordlib.api.encoding import versions
-from coordlib.api.encoding.codec import CANONICAL, Codec, Unfit
+from coordlib.api.encoding.codec import CANONICAL, Codec
+from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.cbor import CBORError
 from coordlib.config.model import plain_name

@@ -20,7 +20,8 @@ from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import Any
 
-from coordlib.api.encoding.codec import Unfit, decode_value, encode_value
+from coordlib.api.encoding.codec import decode_value, encode_value
+from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.cbor import CBORError
 from coordlib.errors import UsageError

@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple, Self, TypeAlias
 
 from coordlib.api.base import ABSENT, Node, Revision, ask_gen
 from coordlib.api.context.guards import Guard, fence_of
-from coordlib.api.context.scope import check_for_escape, current_buffer, unsupported_in_transaction
+from coordlib.api.context.lookup import check_for_escape, current_buffer, unsupported_in_transaction
 from coordlib.api.encoding.codec import decode_key, encode_key
 from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl, reach_writes_gen

@@ -30,7 +30,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Literal, cast, overload
 
 from coordlib.api.base import NOT_GIVEN, K, Node, Revision, V, deadline_of, encode_name
-from coordlib.api.context.scope import check_for_escape, current_buffer, unsupported_in_transaction
+from coordlib.api.context.lookup import check_for_escape, current_buffer, unsupported_in_transaction
 from coordlib.api.encoding.codec import EVERYTHING, Codec, decode_key, encode_key, key_range
 from coordlib.api.encoding.values import HasValues
 from coordlib.api.maps.base import _NONE, updated_items

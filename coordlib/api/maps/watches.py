@@ -44,7 +44,7 @@ from coordlib.api.base import (
     ensure_running,
     retry_in_outage_gen,
 )
-from coordlib.api.context.write_buffer import scan_gen
+from coordlib.api.context.paging import scan_gen
 from coordlib.api.encoding.codec import Span, decode_key, encode_key
 from coordlib.api.feeds.feed import RETRY_SECONDS, AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase
 from coordlib.api.owners import Owner, has_finished, runs_in_parallel

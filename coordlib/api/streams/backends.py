@@ -26,7 +26,7 @@ from uuid import UUID, uuid4, uuid5
 
 from coordlib.api.base import Node, ask_gen, encode_name
 from coordlib.api.context.guards import EncodedGuard
-from coordlib.api.context.scope import check_for_escape, current_buffer
+from coordlib.api.context.lookup import check_for_escape, current_buffer
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.feeds.positions import join, part_of, parts_of, widen_error, with_part

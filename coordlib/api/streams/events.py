@@ -35,7 +35,8 @@ from typing import (
     overload,
 )
 
-from coordlib.api.encoding.codec import Unfit, decode_value, encode_value
+from coordlib.api.encoding.codec import decode_value, encode_value
+from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.stored_names import NameUse
 from coordlib.config.model import plain_name

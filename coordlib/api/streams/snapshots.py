@@ -25,8 +25,9 @@ from collections.abc import Iterator, Mapping
 from hashlib import blake2b
 from typing import Any
 
-from coordlib.api.encoding.codec import Unfit, decode_value, encode_value
+from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.encoding.hints import field_names
+from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.encoding.value_types import TypedCodec, describe
 from coordlib.api.streams.events import EventMethod, RecordedEvent
 from coordlib.cbor import CBORError

@@ -26,7 +26,7 @@ from uuid import UUID
 
 from coordlib.api.base import NOT_GIVEN, Node, ask_gen, encode_name
 from coordlib.api.context.guards import Guard, guard_of
-from coordlib.api.context.scope import check_for_escape, current_buffer, unsupported_in_transaction
+from coordlib.api.context.lookup import check_for_escape, current_buffer, unsupported_in_transaction
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import encode_value
 from coordlib.api.feeds.positions import part_of, widen_error, with_part

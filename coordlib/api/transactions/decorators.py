@@ -19,8 +19,8 @@ from typing import Any, Final, ParamSpec, TypeVar, cast
 
 from coordlib.api.activities import Activity, ActivityKind
 from coordlib.api.base import Node
+from coordlib.api.context.lookup import innermost_scope
 from coordlib.api.context.retry_queue import RetryTicket
-from coordlib.api.context.scope import innermost_scope
 from coordlib.api.decorators import check_function, check_result
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator

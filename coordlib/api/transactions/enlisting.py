@@ -30,7 +30,8 @@ from typing import Any, TypeVar, cast
 from coordlib import patches
 from coordlib.api.base import Node, ensure_running
 from coordlib.api.context.hooks import Hook
-from coordlib.api.context.scope import Scope, ScopeRole, current_context, current_scope, innermost_scope
+from coordlib.api.context.lookup import current_scope, innermost_scope
+from coordlib.api.context.scope import Scope, ScopeRole, current_context
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import RefusalReason, UsageError
 from coordlib.operations.aio import asyncio, running_loop

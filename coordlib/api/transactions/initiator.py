@@ -27,9 +27,10 @@ from functools import partial
 from typing import Final, Literal, NamedTuple, TypedDict
 
 from coordlib.api.base import Node, ask_gen, ensure_running
+from coordlib.api.context.lookup import check_for_escape, current_scope
 from coordlib.api.context.ranks import promote_lock_holder, rank_initiator
 from coordlib.api.context.retry_queue import RetryTicket
-from coordlib.api.context.scope import Scope, ScopeRole, check_for_escape, current_scope
+from coordlib.api.context.scope import Scope, ScopeRole
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.locks.acquisition import context_holds, enter_keeper
 from coordlib.api.maps.backends import reach_writes_gen

@@ -31,8 +31,9 @@ from contextlib import suppress
 from typing import Final
 
 from coordlib.api.base import Node, ask_gen
-from coordlib.api.context.scope import current_scope, live_scope, unsupported_in_transaction
+from coordlib.api.context.lookup import current_scope, live_scope, unsupported_in_transaction
 from coordlib.api.locks.acquisition import Acquisition, Hold, context_holds, current_keeper
+from coordlib.api.locks.deadlocks import explain_endless_wait
 from coordlib.api.locks.inspection import explain_gen
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.routing import index_of, root_of
@@ -271,7 +272,7 @@ class TransactionLocks:
                     return None  # the transaction does not use up all permits itself
             self._stop_requesting(acquisition)
             acquisition.check_cancelled()
-            if why := acquisition.explain_endless_wait():
+            if not acquisition.has_timeout and (why := explain_endless_wait(acquisition, context_holds())):
                 raise UsageError(why)
             now = self._node.clock()
             if now >= acquisition.deadline_ms:

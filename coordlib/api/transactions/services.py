@@ -38,7 +38,8 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
 from coordlib.api.activities import Activity, ActivityKind
 from coordlib.api.base import Node, ask_gen
-from coordlib.api.context.scope import Scope, check_for_escape, current_context, current_scope
+from coordlib.api.context.lookup import check_for_escape, current_scope
+from coordlib.api.context.scope import Scope, current_context
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.service_errors import error_for_caller
 from coordlib.api.transactions.signatures import Operation

@@ -17,7 +17,8 @@ from functools import partial
 from inspect import Parameter
 from typing import Any, Final, get_type_hints
 
-from coordlib.api.encoding.codec import Unfit, check_value, decode_value, encode_value
+from coordlib.api.encoding.codec import check_value, decode_value, encode_value
+from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.transactions.service_errors import declared_by
 from coordlib.errors import RemoteProtocolError, UsageError, ValueUnreadable

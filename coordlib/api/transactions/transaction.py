@@ -21,7 +21,8 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 from coordlib.api.base import AsyncBlock, K, Node, Revision, V
 from coordlib.api.context.guards import Guard, fence_of
 from coordlib.api.context.hooks import Hook
-from coordlib.api.context.scope import Scope, ScopeRole, current_scope
+from coordlib.api.context.lookup import current_scope
+from coordlib.api.context.scope import Scope, ScopeRole
 from coordlib.api.encoding.codec import Codec
 from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.counters import AsyncCounter, Counter

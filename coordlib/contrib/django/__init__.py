@@ -17,7 +17,8 @@ from django.conf import settings
 from django.http import HttpResponse
 
 from coordlib import Cluster
-from coordlib.api.context.scope import leave_finished_transactions, request_scope
+from coordlib.api.context.lookup import request_scope
+from coordlib.api.context.scope import leave_finished_transactions
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import LockOptions, lock_spec

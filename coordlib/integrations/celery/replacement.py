@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from coordlib.api.context.scope import innermost_scope
+from coordlib.api.context.lookup import innermost_scope
 from coordlib.patches import Function, Library, PatchSet, When
 
 __all__ = ["CELERY", "REPLACEMENT"]

@@ -42,7 +42,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from coordlib.api.activities import Activity, ActivityKind
 from coordlib.api.context.deferral import deferring_scope, is_deferring
 from coordlib.api.context.independence import IndependentBlock
-from coordlib.api.context.scope import Scope, ScopeRole, current_context, innermost_scope, leave_finished_transactions
+from coordlib.api.context.lookup import innermost_scope
+from coordlib.api.context.scope import Scope, ScopeRole, current_context, leave_finished_transactions
 from coordlib.api.locks.acquisition import context_holds, hold_references
 from coordlib.integrations.starlette import STARLETTE
 from coordlib.patches import Function, Library, PatchSet, PrivateName, When

@@ -20,7 +20,7 @@ from starlette.middleware.errors import ServerErrorMiddleware
 from starlette.middleware.exceptions import ExceptionMiddleware
 from starlette.routing import Router
 
-from coordlib.api.context.scope import innermost_scope
+from coordlib.api.context.lookup import innermost_scope
 from coordlib.integrations.starlette import STARLETTE
 from coordlib.integrations.views import report_failure
 from coordlib.patches import Function, PatchSet, PrivateName, When

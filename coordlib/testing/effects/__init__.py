@@ -26,7 +26,7 @@ from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from typing import Any
 
-from coordlib.api.context.scope import innermost_scope
+from coordlib.api.context.lookup import innermost_scope
 from coordlib.databases.row_locks import statement_observers
 from coordlib.integrations.observers import join_observers
 from coordlib.testing.effects.handovers import follow_handovers

@@ -21,7 +21,7 @@ from functools import cache
 from typing import Any, Final, NamedTuple
 
 from coordlib.api.context.independence import IndependentBlock
-from coordlib.api.context.scope import live_scope
+from coordlib.api.context.lookup import live_scope
 from coordlib.testing.effects.reports import CheckedRequest
 
 __all__ = ["ignore_independent_blocks", "mark_context", "marked", "marked_request"]

@@ -19,7 +19,8 @@ import pytest
 
 import coordlib
 from coordlib import ABSENT, AsyncMap, Equals, Map, Put
-from coordlib.api.encoding.codec import Unfit, encode_value
+from coordlib.api.encoding.codec import encode_value
+from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.types import EventualMap
 

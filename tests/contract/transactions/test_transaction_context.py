@@ -30,7 +30,8 @@ def stored(cluster: coordlib.Cluster) -> dict[str, Any]:
 
 
 def _begins_or_ends(frame: FrameType) -> bool:
-    return str(frame.f_globals["__name__"]).startswith(("coordlib.api.context.scope", "coordlib.api.transactions."))
+    modules = ("coordlib.api.context.lookup", "coordlib.api.context.scope", "coordlib.api.transactions.")
+    return str(frame.f_globals["__name__"]).startswith(modules)
 
 
 @pytest.mark.threads_only("signal handlers interrupt the main thread")

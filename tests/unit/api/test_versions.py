@@ -20,7 +20,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordlib.api.encoding.codec import Unfit, encode_value
+from coordlib.api.encoding.codec import encode_value
+from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.encoding.versions import is_equal, merge
 

@@ -1,0 +1,60 @@
+"""
+The interface between a runner and the worker that it supervises.
+
+A worker calls the application's handlers for the cluster's events. It works in *rounds*: one round processes some
+events, or waits briefly for them. `projections` and `consumer_groups` each implement a worker.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol, TypeAlias
+
+from coordlib.api.streams.subscriptions import BatchSubscription
+from coordlib.operations.request import OpGen
+
+__all__ = ["Warn", "Worker"]
+
+
+class Worker(Protocol):
+    """
+    The interface of the worker that a runner supervises.
+
+    Attributes:
+        current: The event that the application's code is processing, a description of another call of that code, or
+            None between calls. The monitor compares it by identity, and shows it in the error for a hung handler.
+        failure: The error raised for an event that the worker is going to retry, or None.
+        is_busy: True from before a handler is called until its event has been acknowledged. The worker sets it before
+            its last check of `is_stopped`, so that `Cluster.close` cannot miss a handler.
+    """
+
+    current: object
+    failure: Exception | None
+    is_busy: bool
+
+    @property
+    def is_stopped(self) -> bool: ...
+
+    @property
+    def subscription(self) -> BatchSubscription | None:
+        """The source of the worker's events, or None while another process does the work."""
+
+    def stop(self) -> None:
+        """Ask the worker to finish its current round soon and stop. This method is thread-safe."""
+
+    def round_gen(self) -> OpGen[None]:
+        """Do one round of work, or wait briefly for work to arrive. It is called again even after it has raised."""
+
+    def leave_gen(self) -> OpGen[None]:
+        """Give up this worker's share of the work, so that other workers can take it over."""
+
+    def close(self) -> None:
+        """
+        Release the resources that the worker holds on its thread.
+
+        Unlike `leave_gen`, this runs even if the cluster is closed.
+        """
+
+
+Warn: TypeAlias = Callable[[str, Exception], None]
+"""A function that logs a warning about a runner. It takes the text that follows the runner's name, and the error."""

@@ -1,0 +1,53 @@
+"""
+The stored form of msgspec's *structs* and pydantic's *models*, which those libraries convert and validate themselves.
+
+This module imports neither library, because an application that has such a class has already imported it.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import (
+    Any,
+)
+
+from coordlib.api.encoding.codec import encode_value
+from coordlib.api.encoding.plain_types import NOT_JSON, PLAIN_TYPES
+from coordlib.api.encoding.unfit import call_or_refuse
+
+__all__ = ["dump_model", "dump_struct", "struct_builder", "validate_model"]
+
+
+def struct_builder(kind: Any, arguments: tuple[Any, ...]) -> Callable[[Any], Any]:
+    """Return a function that validates a stored form, and builds a msgspec struct of the class `kind` from it."""
+    annotation = kind[arguments] if arguments else kind
+    return partial(sys.modules["msgspec"].convert, type=annotation, builtin_types=NOT_JSON, str_keys=True)
+
+
+def dump_struct(struct: Any) -> Any:
+    dump = partial(sys.modules["msgspec"].to_builtins, builtin_types=NOT_JSON, str_keys=True, order="deterministic")
+    return call_or_refuse(type(struct).__name__, dump, struct)
+
+
+def validate_model(kind: Any, stored: Any) -> Any:
+    return kind.model_validate(stored, strict=False, by_alias=False, by_name=True)
+
+
+def dump_model(model: Any) -> Any:
+    return _to_storable(model.model_dump(by_alias=False, round_trip=True, warnings="error"))
+
+
+def _to_storable(value: Any) -> Any:
+    """Convert the values that pydantic's dump leaves unconverted, such as sets and URLs, to storable types."""
+    kind = type(value)
+    if kind in PLAIN_TYPES:
+        return value
+    if kind is dict:
+        return {str(_to_storable(key)): _to_storable(part) for key, part in value.items()}
+    if kind in (list, tuple):
+        return kind(map(_to_storable, value))
+    if isinstance(value, set | frozenset):
+        return sorted(map(_to_storable, value), key=encode_value)
+    return sys.modules["pydantic_core"].to_jsonable_python(value)

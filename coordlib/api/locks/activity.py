@@ -1,0 +1,99 @@
+"""How `Cluster.close` decides whether to wait for a lock to be released."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Protocol
+
+from coordlib.api.activities import Activities, Activity, ActivityKind
+from coordlib.api.locks.deadlocks import LockClaim
+from coordlib.api.owners import Owner, current_owner, describe_owner, has_finished, runs_in_parallel
+from coordlib.operations.request import (
+    SessionState,
+    SessionView,
+)
+
+__all__ = ["LockActivity"]
+
+
+class _AcquisitionView(LockClaim, Protocol):
+    """The part of an `Acquisition` that its activity uses. That class documents each member."""
+
+    stop_checker: Owner | None
+
+    @property
+    def session(self) -> SessionView: ...
+
+    @property
+    def lost(self) -> bool: ...
+
+    @property
+    def is_in_block(self) -> bool: ...
+
+    @property
+    def is_held_in_context(self) -> bool: ...
+
+    def waits_for(self, others: Collection[LockClaim]) -> bool: ...
+
+
+class LockActivity(Activity):
+    """
+    The record of an acquisition that tells `Cluster.close` whether to wait for the release.
+
+    A `with` block releases its lock when its work is done, so `close()` waits for the block. A caller of `acquire()` or
+    `campaign()` may intend to keep the lock for the life of the process, so `close()` waits for that caller only if it
+    checks `should_stop`. When the process exits, only daemon threads are left, and their blocks too are waited for only
+    if they check `should_stop`. `Activity` documents what this class overrides.
+    """
+
+    def __init__(self, record: Activities, acquisition: _AcquisitionView) -> None:
+        super().__init__(record, ActivityKind.APPLICATION, acquisition.name)
+        self._acquisition = acquisition
+
+    @property
+    def _stop_checker(self) -> Owner | None:
+        checker = self._acquisition.stop_checker
+        return None if checker is None or has_finished(checker) else checker
+
+    @property
+    def owner(self) -> Owner | None:
+        """The thread or task that is expected to release the lock, which need not be the one that acquired it."""
+        owner = self._acquisition.owner
+        if owner is not None and self._acquisition.is_in_block and runs_in_parallel(owner):
+            return owner
+        return self._stop_checker or owner
+
+    @property
+    def is_running(self) -> bool:
+        acquisition = self._acquisition
+        if not acquisition.was_granted or acquisition.lost:
+            return False
+        return acquisition.is_in_block or self._stop_checker is not None
+
+    @property
+    def is_awaited_at_exit(self) -> bool:
+        return self._stop_checker is not None
+
+    @property
+    def encloses_caller(self) -> bool:
+        return self.owner is current_owner() or self._acquisition.is_held_in_context
+
+    @property
+    def runs_in_parallel(self) -> bool:
+        # Unlike the base class, ignore whether the owning task has finished. The block may be inside an async
+        # generator, which another task can continue.
+        owner = self.owner
+        return owner is not None and runs_in_parallel(owner)
+
+    def depends_on(self, others: Collection[Activity]) -> bool:
+        acquisitions = [other._acquisition for other in others if isinstance(other, LockActivity)]
+        return self._acquisition.waits_for(acquisitions)
+
+    def describe(self) -> str:
+        owner = self.owner
+        details = [] if owner is None else [describe_owner(owner)]
+        if self._acquisition.session.state is SessionState.SUSPENDED:
+            details.append("while the cluster is not answering")
+        elif self._stop_checker is None:
+            details.append("which does not check grant.should_stop")
+        return f"lock {self.name!r} ({', '.join(details)})"
