@@ -7,7 +7,8 @@ Consumers, which run application code for each event in the cluster's streams. T
 
 A *worker* is the object that does a consumer's work in one process. The other modules serve both kinds of consumer:
 
-* `runner` calls a worker in a loop, and backs off after an error.
+* `runner` calls a worker in a loop, and backs off after an error. `worker` defines the interface between the two.
+* `hung_calls` notices when the application's code has not returned for too long.
 * `handlers` calls the application's function for each event.
 * `interests` warns if the workers of one consumer handle different event types.
 * `progress` measures how far each consumer is behind, for the metrics and the status page.

@@ -1,15 +1,10 @@
 """
-The supervisor that runs projections and consumer groups, on a thread or in a task.
+The supervisor that runs the worker of a projection or a consumer group, on a thread or in a task.
 
-Projections and consumer groups both call the application's *handlers* for the cluster's events. Each provides a
-`Worker`, which does that in *rounds*: one round processes some events, or waits briefly for them. Their public classes
-inherit `run`, `start` and `close` from `ThreadRunner` or `TaskRunner`.
-
-A runner executes the worker's rounds in a loop, and backs off after an error. A separate monitor thread notices when a
-handler is *hung*, which means that it has not returned for too long. While the worker is stuck for either reason, the
-runner reports that in `error`, in the log, and in the cluster object's `Stalls`, which feed the metrics.
-
-This module knows nothing about which events a worker processes, or where it stores its progress.
+The public classes of both inherit `run`, `start` and `close` from `ThreadRunner` or `TaskRunner`. A runner executes the
+rounds of a `Worker` in a loop, and backs off after an error, while a monitor thread watches for a hung handler (see
+`hung_calls`). While the worker is stuck for either reason, the runner reports that in `error`, in the log, and in the
+cluster object's `Stalls`, which feed the metrics.
 """
 
 from __future__ import annotations
@@ -20,10 +15,11 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
-from typing import Final, NamedTuple, Self, TypeVar
+from typing import Final, Self, TypeVar
 
 from coordlib.api.activities import HUNG_MS, Activities, Activity, ActivityKind
 from coordlib.api.base import AsyncBlock, Node, Stalls, ensure_running
+from coordlib.api.consumers.hung_calls import HungCallDetector
 from coordlib.api.consumers.worker import Worker
 from coordlib.api.routing import root_of
 from coordlib.api.streams.backends import ReplicatedStreams
@@ -50,9 +46,6 @@ PAUSE_MS_MAX: Final = 30_000
 CHECK_SECONDS: Final = 0.1
 """The interval at which a waiting runner checks whether it should stop."""
 
-CHECKS_UNTIL_HUNG: Final = 5
-"""The number of consecutive checks that must find the same handler running before it counts as hung."""
-
 
 async def in_thread(function: Callable[[], T]) -> T:
     """
@@ -73,14 +66,6 @@ async def in_thread(function: Callable[[], T]) -> T:
     return await asyncio.wrap_future(result)
 
 
-class _HungCall(NamedTuple):
-    """A call of the application's code that has been reported as hung."""
-
-    worker: Worker
-    current: object  # `worker.current` during the call
-    error: TimeoutError
-
-
 class WorkerActivity(Activity):
     """
     A worker's entry in the cluster object's record of the work in progress.
@@ -98,7 +83,7 @@ class WorkerActivity(Activity):
         return self._worker.is_busy
 
     def is_overdue(self, now_ms: int) -> bool:
-        return self.runner._hung_call_error() is not None
+        return self.runner._hung_calls.error is not None
 
     def ask_to_stop(self) -> None:
         self._worker.stop()
@@ -118,7 +103,7 @@ class Runner:
         self._is_closed = False  # True from `close` until the next start
         self._failure: Exception | None = None  # the error of the latest round, or the reason why the worker stopped
         self._failure_count = 0  # the number of errors since the worker last ran cleanly
-        self._hung_call: _HungCall | None = None  # the latest one, which may have returned by now
+        self._hung_calls = HungCallDetector()
         # The latest worker, and a flag that is set when that worker has ended.
         self._monitored: tuple[Worker, threading.Event] | None = None
 
@@ -133,7 +118,7 @@ class Runner:
         A hung handler is reported as a TimeoutError, and so is a wait of more than 3 seconds for a transaction.
         """
         subscription = self._subscription()
-        error = self._hung_call_error() or self._failure
+        error = self._hung_calls.error or self._failure
         if error:
             return error
         return None if subscription is None else subscription.error
@@ -156,12 +141,12 @@ class Runner:
         worker, has_ended = self._monitored
         return None if has_ended.is_set() else worker.subscription
 
-    def _hung_call_error(self) -> TimeoutError | None:
-        """Return the error that reports a hung handler, or None if there is none or it has returned."""
-        call = self._hung_call
-        if call is not None and call.worker.current is call.current:
-            return call.error
-        return None
+    def _has_backlog(self) -> bool:
+        """Return True if some of the cluster's events have not been processed yet. `coordlib.testing` asks this."""
+        newest = self._node.run(ReplicatedStreams(self._node).newest_gen())
+        return not self._node.run(self._wait_gen(newest, timeout=0))
+
+    # -- what projections and consumer groups implement
 
     def _new_worker(self) -> Worker:
         """Create the worker for one `run` or `start`."""
@@ -171,12 +156,20 @@ class Runner:
         """Wait until the events up to `position` have been processed. Return False if `timeout` passes first."""
         raise NotImplementedError
 
-    def _has_backlog(self) -> bool:
-        """Return True if some of the cluster's events have not been processed yet. `coordlib.testing` asks this."""
-        newest = self._node.run(ReplicatedStreams(self._node).newest_gen())
-        return not self._node.run(self._wait_gen(newest, timeout=0))
+    # -- running the worker
 
-    def _supervise_gen(self, worker: Worker) -> OpGen[None]:
+    def _work(self, worker: Worker) -> None:
+        """Run the worker on this thread, until it is stopped or the cluster is closed."""
+        has_ended = self._start_monitor(worker)
+        with closing(worker), self._stopping_with_cluster(worker):
+            try:
+                while not worker.is_stopped:
+                    self._node.run(self._round_with_backoff_gen(worker))
+            finally:
+                has_ended.set()
+                self._node.run(worker.leave_gen())
+
+    def _round_with_backoff_gen(self, worker: Worker) -> OpGen[None]:
         """Run one round of `worker`. If it fails, log the error and back off."""
         try:
             try:
@@ -209,7 +202,7 @@ class Runner:
         extra = {"event": "consumer.stuck"}
         log.warning("%s %r %s: %s", self._kind, self.name, text, error, exc_info=error, extra=extra)
 
-    def _monitor(self, worker: Worker) -> threading.Event:
+    def _start_monitor(self, worker: Worker) -> threading.Event:
         """
         Start a thread that detects hung handlers and reports the worker's errors to the metrics.
 
@@ -221,33 +214,16 @@ class Runner:
 
         def watch() -> None:
             stalls.sources[worker] = (self._kind, self.name, lambda: self.error)
-            self._detect_hung_calls(worker, has_ended)
+            self._hung_calls.watch(worker, has_ended, self._blocked_seconds, self._warn)
             del stalls.sources[worker]
 
         DaemonThread(watch, name=f"coordlib-monitor-{self.name}").start()
         return has_ended
 
-    def _detect_hung_calls(self, worker: Worker, has_ended: threading.Event) -> None:
-        """Until `has_ended` is set, report each call that stays the worker's `current` for `_blocked_seconds`."""
-        previous = None
-        checks = 0  # the number of consecutive checks that have found no change
-        while not has_ended.wait(self._blocked_seconds / CHECKS_UNTIL_HUNG):
-            current = worker.current
-            if current is previous:
-                checks += 1
-            else:
-                previous = current
-                checks = 0
-            if current is not None and checks == CHECKS_UNTIL_HUNG:
-                error = TimeoutError(
-                    f"the function for {current} has not returned for {self._blocked_seconds:g} s, and later "
-                    "events wait. Give its requests a timeout"
-                )
-                self._warn("is blocked", error)
-                self._hung_call = _HungCall(worker, current, error)
+    # -- closing the cluster object
 
     @contextmanager
-    def _until_cluster_closes(self, worker: Worker) -> Iterator[None]:
+    def _stopping_with_cluster(self, worker: Worker) -> Iterator[None]:
         """Record `worker` as an activity for the duration of the block, and stop it when the cluster object closes."""
         activities = self._node.activities
         activity = WorkerActivity(activities, f"{self._kind} {self.name!r}", worker, self)
@@ -262,7 +238,7 @@ class Runner:
             if not activities.accepts(activity.kind):  # the shutdown has stopped the worker, so let `error` say so
                 self._failure = ClusterClosed(f"{activity.name} has stopped together with its cluster object")
 
-    def _outlast_closing_gen(self) -> OpGen[None]:
+    def _wait_for_cluster_shutdown_gen(self) -> OpGen[None]:
         """
         If the cluster object is closing, wait until its work in progress has finished, or this runner is closed.
 
@@ -270,17 +246,6 @@ class Runner:
         may be part of that work, and may be waiting for `run` to return.
         """
         return self._node.activities.wait_until_drained_gen(lambda: self._is_closed)
-
-    def _work(self, worker: Worker) -> None:
-        """Run the worker on this thread, until it is stopped or the cluster is closed."""
-        has_ended = self._monitor(worker)
-        with closing(worker), self._until_cluster_closes(worker):
-            try:
-                while not worker.is_stopped:
-                    self._node.run(self._supervise_gen(worker))
-            finally:
-                has_ended.set()
-                self._node.run(worker.leave_gen())
 
 
 class ThreadRunner(Runner):
@@ -299,7 +264,7 @@ class ThreadRunner(Runner):
         self._worker = worker
         if not self._is_closed:
             self._work(worker)
-            run(self._node, self._outlast_closing_gen())
+            run(self._node, self._wait_for_cluster_shutdown_gen())
 
     def start(self) -> None:
         """
@@ -330,7 +295,7 @@ class ThreadRunner(Runner):
         # A handler that calls `close` must not wait for its own thread. Nor may one of coordlib's own threads wait,
         # on which the garbage collector can run this method.
         if thread is not None and thread is not threading.current_thread() and may_wait():
-            while thread.is_alive() and self._hung_call_error() is None:
+            while thread.is_alive() and self._hung_calls.error is None:
                 thread.join(CHECK_SECONDS)
 
     def __enter__(self) -> Self:
@@ -341,35 +306,35 @@ class ThreadRunner(Runner):
         self.close()
 
 
-_working: Final = contextvars.ContextVar[Worker]("coordlib.worker")
+_calling_worker: Final = contextvars.ContextVar[Worker]("coordlib.worker")
 """The worker that called the currently running handler."""
 
 
 class TaskRunner(Runner, AsyncBlock):
     """A runner that executes its worker in an asyncio task."""
 
-    _running: tuple[Worker, asyncio.Task[None]] | None = None
+    _worker_and_task: tuple[Worker, asyncio.Task[None]] | None = None
 
     def _ensure_task(self) -> asyncio.Task[None]:
         """Return the task of the running worker, starting a new worker if there is none."""
-        if self._running is not None:
-            worker, task = self._running
+        if self._worker_and_task is not None:
+            worker, task = self._worker_and_task
             if not task.done() and not worker.is_stopped:
                 return task
         worker = self._new_worker()
         self._is_closed = False
         # Use an empty context, because the worker must not join the caller's transaction.
         task = asyncio.create_task(self._awork(worker), context=contextvars.Context())
-        self._running = (worker, task)
+        self._worker_and_task = (worker, task)
         return task
 
     async def _awork(self, worker: Worker) -> None:
-        _working.set(worker)
-        has_ended = self._monitor(worker)
-        with self._until_cluster_closes(worker):
+        _calling_worker.set(worker)
+        has_ended = self._start_monitor(worker)
+        with self._stopping_with_cluster(worker):
             try:
                 while not worker.is_stopped:
-                    await self._node.arun(self._supervise_gen(worker))
+                    await self._node.arun(self._round_with_backoff_gen(worker))
             finally:
                 has_ended.set()
                 await self._node.arun(worker.leave_gen())
@@ -386,19 +351,19 @@ class TaskRunner(Runner, AsyncBlock):
         is closed, once its work in progress has finished.
         """
         await self._ensure_task()
-        await arun(self._node, self._outlast_closing_gen())
+        await arun(self._node, self._wait_for_cluster_shutdown_gen())
 
     async def close(self) -> None:
         """Stop the worker, and wait for it to finish the events in progress. Cancel its task if a handler hangs."""
-        if self._running is None:
+        if self._worker_and_task is None:
             return
-        worker, task = self._running
+        worker, task = self._worker_and_task
         self._is_closed = True
         worker.stop()
-        if _working.get(None) is worker:  # called by one of its handlers, which must not wait for itself
+        if _calling_worker.get(None) is worker:  # called by one of its handlers, which must not wait for itself
             return
         try:
-            while not task.done() and self._hung_call_error() is None:
+            while not task.done() and self._hung_calls.error is None:
                 await asyncio.wait([task], timeout=CHECK_SECONDS)
         finally:
             task.cancel()

@@ -86,7 +86,7 @@ def current_buffer(node: Node) -> WriteBuffer | None:
     scope = current_scope(node)
     if scope is None:
         return None
-    scope.buffer.use(node)
+    scope.buffer.bind_to_shard(node)
     return scope.buffer
 
 

@@ -1,31 +1,14 @@
 """
 The scope of a transaction: which code is inside it, and what that code shares.
 
-Maps, locks and ORM adapters use this module to find their caller's transaction, which the application never has to pass
-to them. `coordlib.api.transactions` begins and finishes transactions. Three classes work together:
+`coordlib.api.transactions` begins and finishes transactions, and `lookup` finds the one that a caller is in. Both build
+on three classes:
 
 * A `Scope` is the state that all the code in one transaction shares in this process.
 * A `TransactionBlock` stands for one `with cluster.transaction()`. It points to its scope and to the enclosing block,
   so the blocks form a stack. A nested block that joins the outer one points to the same scope.
 * The `RequestContext`, which is kept in a context variable, holds the caller's innermost block. Tasks and
   `asyncio.to_thread` copy the context, so they are inside the same transaction. New threads are not.
-
-The functions at the end of the module search that stack. A *cluster object* is a `Cluster` or an `AsyncCluster`, which
-these functions identify by its `node`. A process may have several, each with its own transactions.
-
-* `current_scope` finds the transaction on one cluster object, and `current_buffer` its pending writes.
-* `innermost_scope` finds the transaction on any cluster object.
-* `request_scope` finds it only if it is open and was joined by an HTTP request.
-* `live_scope` is for locks. It is the only one that never raises.
-
-Other terms:
-
-* The *initiator* is the process that began a transaction. A *callee* is a process that joins it to serve a call. The
-  callee ends its part with a *vote* on whether the transaction can commit, and learns the outcome later.
-* A *branch* is the transaction's work in one database.
-* A *hook* is a function to call before the commit, after the commit or after an abort.
-* To *doom* a transaction is to prevent its commit. To *refuse* an operation is to doom the transaction, log the reason,
-  and raise an error as well.
 
 Invariant: code never writes to a transaction that can no longer commit without getting an error. That is why a task
 that outlives its block stays in the closed scope, instead of falling back to writing directly.
@@ -86,7 +69,12 @@ _LATE_OUTCOME_SECONDS: Final = 10.0
 
 
 class ScopeRole(Enum):
-    """The role that this process plays in a transaction."""
+    """
+    The role that this process plays in a transaction.
+
+    In any role but INITIATOR, it is a *callee*, which has joined the transaction to serve a call. A callee ends its
+    part with a *vote* on whether the transaction can commit, and learns the outcome later.
+    """
 
     INITIATOR = auto()  # it began the transaction, and will commit it
     SERVICE = auto()  # it runs a call of `cluster.service`
@@ -115,7 +103,7 @@ class Scope:
         loop: The event loop that has to run before the block can end, if there is one.
         inner_blocks: The nested blocks that have joined the transaction and are still running.
         is_serving: True during `serving_request`.
-        enlisting: A lock held while a branch is added, because several threads may add the same database at once.
+        enlisting: A lock held while a database is added, because several threads may add the same one at once.
         sessions: The ORM sessions that have been used, or None if there are none.
         hooks: The hooks, deferred messages and background tasks that wait for the end of the transaction.
         request_state: What hooks need from the web framework's request, such as Flask's `g`.
@@ -130,7 +118,7 @@ class Scope:
         self.role = role
         self.revision = 0
         self._failures = failures
-        self._transaction: weakref.ref[object] | None = None
+        self._weak_transaction: weakref.ref[object] | None = None
 
         # Where the transaction runs.
         self.is_async = is_async
@@ -156,13 +144,13 @@ class Scope:
 
     def bind(self, transaction: object, *, blocks_event_loop: bool) -> None:
         """Record the public object of the outermost block, without keeping it alive."""
-        self._transaction = weakref.ref(transaction)
+        self._weak_transaction = weakref.ref(transaction)
         self.blocks_event_loop = blocks_event_loop
 
     @property
     def transaction(self) -> object:
         """The public transaction object, or None once the application has dropped it."""
-        return None if self._transaction is None else self._transaction()
+        return None if self._weak_transaction is None else self._weak_transaction()
 
     @property
     def is_inherited(self) -> bool:
@@ -186,7 +174,10 @@ class Scope:
                 "cluster.on_commit()"
             )
 
-    # -- failures: `fail` records an error that has already happened, and `refuse` creates the error to raise
+    # -- failures
+    #
+    # `fail` records an error that has already happened, and `refuse` creates the error to raise. Elsewhere in this
+    # class, `work.doom` prevents the commit without raising anything.
 
     def fail(self, why: BaseException | str) -> None:
         """Record why the work so far may be incomplete, such as an exception that has left a nested block."""
@@ -245,6 +236,18 @@ class Scope:
         if self.sessions is not None:
             self.sessions.expire_objects()
 
+    def reset_sessions_gen(self, *, is_aborted: bool) -> OpGen[None]:
+        """Make the ORM sessions forget what they have done and seen in this scope, which must be closed."""
+        sessions, self.sessions = self.sessions, None
+        if sessions is None:
+            return
+        if is_aborted:
+            sessions.undo_flushes()
+        for step in sessions.reset_steps():
+            _ = yield step
+
+    # -- serving an HTTP request
+
     @contextmanager
     def serving_request(self) -> Iterator[None]:
         """
@@ -266,16 +269,6 @@ class Scope:
         """True if the transaction has ended, but the caller is still inside its `serving_request` block."""
         return self.is_serving and not self.is_open and current_context.get().request is self
 
-    def reset_sessions_gen(self, *, is_aborted: bool) -> OpGen[None]:
-        """Make the ORM sessions forget what they have done and seen in this scope, which must be closed."""
-        sessions, self.sessions = self.sessions, None
-        if sessions is None:
-            return
-        if is_aborted:
-            sessions.undo_flushes()
-        for step in sessions.reset_steps():
-            _ = yield step
-
     # -- jobs that the transaction has submitted to thread pools
     #
     # Such a job is outside the transaction, so `coordlib.patches.thread_pools` only lets it write after the commit.
@@ -296,10 +289,10 @@ class Scope:
     def wait_for_commit(self) -> bool:
         """Wait for the outcome until shortly after the deadline, and return True if the transaction has committed."""
         if self.work.has_committed is None:
-            concluded = threading.Event()
-            self.work.observers.append(concluded.set)
+            has_outcome = threading.Event()
+            self.work.observers.append(has_outcome.set)
             if self.work.has_committed is None:  # the outcome may have arrived before the observer was added
-                concluded.wait(self.outcome_timeout_seconds)
+                has_outcome.wait(self.outcome_timeout_seconds)
         return bool(self.work.has_committed)
 
     @property
@@ -307,7 +300,7 @@ class Scope:
         """The time within which the outcome will be known, unless the cluster is unavailable."""
         return max(0, self.work.expires_ms - self.node.clock()) / 1000 + _LATE_OUTCOME_SECONDS
 
-    # -- hooks
+    # -- registering hooks, which are functions to call before the commit, after the commit or after an abort
 
     def capture_origin(self, *, is_self_contained: bool = False) -> Origin:
         """
@@ -378,6 +371,8 @@ class Scope:
             "anything, so it is dropped. Do this earlier, or in `with coordlib.independent():`",
         )
 
+    # -- running the hooks
+
     def before_commit_gen(self) -> OpGen[None]:
         """
         Run the before-commit hooks and flush the ORM sessions.
@@ -389,7 +384,7 @@ class Scope:
             if not hooks:
                 hooks = self.hooks.take("before_commit")
             if hooks:
-                yield from self._hook_runner().call_gen(hooks.pop(0))
+                yield from self._new_hook_runner().call_gen(hooks.pop(0))
             elif step := next_flush(self.work.participants):
                 # After the timeout, the database has closed the connection. Report the timeout, not the flush's error.
                 self.buffer.check_open()
@@ -421,13 +416,13 @@ class Scope:
             _update_context(request=None)
         try:
             for hook in self.hooks.take(moment):
-                yield from self._hook_runner().call_and_log_gen(moment, hook)
+                yield from self._new_hook_runner().call_and_log_gen(moment, hook)
         finally:
             self.hooks.wake_waiters(is_committed=is_committed)
             if is_in_request:
                 _update_context(request=self)
 
-    def _hook_runner(self) -> HookRunner:
+    def _new_hook_runner(self) -> HookRunner:
         return HookRunner(self.node, self._thread, is_async=self.is_async, is_in_transaction=self.is_open)
 
     # -- savepoints
@@ -478,7 +473,7 @@ def _note_change(savepoints: Savepoints) -> None:
         savepoints.note_change()
 
 
-# --- the context ------------------------------------------------------------------------------------------
+# --- the stack of blocks ----------------------------------------------------------------------------------
 
 
 class _BlockState(Enum):
@@ -495,10 +490,10 @@ class TransactionBlock:
         self.outer = innermost_block()
         self._state = _BlockState.RUNNING
         self._thread = threading.current_thread()
-        self._token: Token[RequestContext] | None = None
+        self._enter_token: Token[RequestContext] | None = None
 
     def enter(self) -> None:
-        self._token = _update_context(block=self)
+        self._enter_token = _update_context(block=self)
 
     @property
     def encloses_caller(self) -> bool:
@@ -547,13 +542,14 @@ class TransactionBlock:
                 "That transaction is rolled back, and this call did nothing. Use a `with` block, which "
                 "always ends its transaction"
             )
-        if self._state is _BlockState.RUNNING or self._token is None:
+        if self._state is _BlockState.RUNNING or self._enter_token is None:
             return False
+        # The block has been left, but is still on this stack. If this context entered it, it was exited from another
+        # one, and is stale. The token tells the difference, because it is only valid in the context that created it.
         try:
-            # The block was exited from another context. Its token is only valid in the context that entered it.
-            _undo_update(self._token, block=self.outer)
+            _undo_update(self._enter_token, block=self.outer)
         except (ValueError, RuntimeError):
-            return False  # a copy of that context, such as a task that has outlived the block
+            return False  # this is a copy of that context, such as a task that has outlived the block
         return True
 
     def _is_inherited_by_thread(self) -> bool:
@@ -566,8 +562,19 @@ class TransactionBlock:
             return False
         # The only way to identify the current context is to set a variable, and see whether that context has it.
         mark = object()
-        _probe.set(mark)
-        return initial_context.get(_probe) is mark
+        _context_probe.set(mark)
+        return initial_context.get(_context_probe) is mark
+
+
+def innermost_block() -> TransactionBlock | None:
+    """Pop any stale blocks from the caller's stack, and return the block that is then on top."""
+    block = current_context.get().block
+    while block is not None and block.remove_if_stale():
+        block = current_context.get().block
+    return block
+
+
+# --- the context variable ---------------------------------------------------------------------------------
 
 
 class RequestContext(NamedTuple):
@@ -575,8 +582,8 @@ class RequestContext(NamedTuple):
     The transaction and the request that the caller is in. It is immutable, because tasks share their creator's.
 
     Attributes:
-        block: The innermost block on any cluster object. It may be stale, so use `innermost_scope` or `current_scope`
-            except to test for None.
+        block: The innermost block on any cluster object. It may be stale, so use the functions of `lookup`, except to
+            test for None.
         request: The scope of the HTTP request that is being served, during `Scope.serving_request`. It stays set after
             the vote, when the block has ended but the request's messages must still wait for the commit.
         independent_calls_id: The identity of the outermost `independent_calls()` block, or None.
@@ -595,7 +602,7 @@ _EMPTY_CONTEXT: Final = RequestContext()
 current_context: Final = ContextVar("coordlib_context", default=_EMPTY_CONTEXT)
 """The caller's context. Any module may read it, but only this one sets it."""
 
-_probe: ContextVar[object] = ContextVar("coordlib_probe")  # only for `_is_inherited_by_thread`
+_context_probe: ContextVar[object] = ContextVar("coordlib_probe")  # only for `_is_inherited_by_thread`
 
 
 def _update_context(**fields: Any) -> Token[RequestContext]:
@@ -644,11 +651,3 @@ def leave_finished_transactions() -> None:
     request = current_context.get().request
     if request is not None and not request.is_serving:
         _update_context(request=None)
-
-
-def innermost_block() -> TransactionBlock | None:
-    """Pop any stale blocks from the caller's stack, and return the block that is then on top."""
-    block = current_context.get().block
-    while block is not None and block.remove_if_stale():
-        block = current_context.get().block
-    return block

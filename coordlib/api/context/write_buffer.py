@@ -1,38 +1,19 @@
 """
 One transaction's reads and writes of the replicated state. The writes are buffered and sent with the commit.
 
-Inside a transaction, maps, counters and streams call its `WriteBuffer` instead of the cluster. The buffer records what
-has been read, so that the commit (in `api.transactions`) can check that none of it has changed. All keys and values in
-this module are already encoded (see `codec`). It uses these terms:
-
-* A *revision* is the index of an entry in the cluster's log. A key's *mod revision* is the revision of its last change.
-* A `Part` is a tuple of the number of a method of the replicated state, and that method's arguments.
-* A *question* is a `Part` that reads something, and a *condition* is a `Part` that checks that a read is still valid.
-  One request can carry several conditions and one question.
-* A *subject* identifies a key, a counter or a stream. It is the `Part` that would read just that one thing.
-* A *guard* is a lock's name and fencing token. The commit fails unless the lock is still held with that token.
-
-All reads see the state at one revision, the *snapshot*, which the first read determines. Reading a key that has changed
-since then is a conflict, so the application never sees values from different revisions. Reading a key a second time
-needs no request, and a transaction sees its own writes.
+Inside a transaction, maps, counters and streams call its `WriteBuffer` instead of the cluster. All reads see the state
+at one revision, the *snapshot*, which the first read determines, together with the transaction's own writes. Reading a
+key that has changed since the snapshot is a conflict, and reading a key a second time needs no request. The buffer
+records what has been read, so that the commit (in `api.transactions`) can check that none of it has changed.
 
 **Invariant: every read in the read set has the result that it would have had at `_snapshot`.**
 
-Members answer from their current state. For a key that exists, the mod revision shows whether the snapshot had the same
-value. For a counter, a stream or a missing key, the reply may not show that. The snapshot then *advances* to the
-revision of the reply, which is only allowed if all earlier reads are still valid there. There are two ways to find that
-out:
+Keys and values are already encoded. Everything that is sent to the cluster is a `Part`, which is a call of a method of
+the replicated state (see `read_set`). Besides writes, there are three kinds:
 
-* A small transaction sends a condition for each of its reads (see `read_set`), and the member checks them.
-* A large one asks what has changed since the snapshot, so that its total cost stays linear in its number of reads.
-
-Three cases complicate this:
-
-* A transaction may acquire a lock after it has read. The lock's previous holder may have changed those values, so the
-  first read that is repeated under the lock advances the snapshot, instead of trusting the remembered result.
-* Tasks may share a transaction, so another task can add reads or advance the snapshot during any request.
-* During a rolling upgrade, a member may still run coordlib 0.4. Such an *old member* can neither read several keys with
-  their revisions at once, nor list what has changed.
+* A *question* reads something.
+* A *condition* checks that an earlier read is still valid.
+* A *subject* is the question that reads just one key, counter or stream, and serves to identify it.
 """
 
 from __future__ import annotations
@@ -84,8 +65,8 @@ def _keys_query(name: bytes, keys: Sequence[bytes]) -> Part:
     return Maps.get_versioned.part(name, keys[0]) if len(keys) == 1 else Maps.get_many_versioned.part(name, keys)
 
 
-def _rows_of(question: Part, results: list[Any]) -> list[tuple[bytes | None, int]]:
-    """Return the value and mod revision of each key in the results of a `_keys_query`."""
+def _values_and_revisions(question: Part, results: list[Any]) -> list[tuple[bytes | None, int]]:
+    """Return each key's value and *mod revision*, the revision of its last change, from a `_keys_query`'s results."""
     if question[0] == Maps.get_many_versioned.number:
         return list(results[0])
     report = KeyReport.from_fields(results)
@@ -98,7 +79,9 @@ def _read_only_error() -> UsageError:
 
 class WriteBuffer:
     """
-    One transaction's view of the replicated state. Tasks may share it, but only one thread may use it at a time.
+    One transaction's view of the replicated state. Only one thread may use it at a time.
+
+    Tasks may share it, so another task can add reads or advance the snapshot during any request.
 
     Args:
         work: The transaction. By default, the buffer belongs to none, and never times out.
@@ -142,7 +125,9 @@ class WriteBuffer:
         # The snapshot.
         self._snapshot: int | None = None  # its revision, or None before the first read
         self._has_reads_before_lock = False  # a lock was acquired after the snapshot was last set
-        self._has_old_member = False  # a member has rejected a query that coordlib 0.4 does not have
+        # True once a member has turned out to run coordlib 0.4, as it may during a rolling upgrade. Such an *old
+        # member* can neither read several keys with their revisions at once, nor list what has changed.
+        self._has_old_member = False
         self._retry_locks: dict[asyncio.AbstractEventLoop, asyncio.Lock] = {}  # see `_one_task_at_a_time_gen`
 
         # The reads, and their results in the snapshot.
@@ -158,10 +143,11 @@ class WriteBuffer:
 
         # What the commit will apply.
         self._writes = WriteSet()
-        self._other_writes: dict[Part, Part] = {}  # writes to anything but maps; see `write`
-        self._guards: dict[tuple[bytes, int], None] = {}  # an ordered set of (lock, fencing token)
+        self._non_map_writes: dict[Part, Part] = {}  # see `write`
+        # An ordered set of (lock, fencing token). The commit fails unless each lock is still held with that token.
+        self._guards: dict[tuple[bytes, int], None] = {}
 
-    def use(self, node: Node) -> None:
+    def bind_to_shard(self, node: Node) -> None:
         """
         Bind the transaction to the shard of `node`, before it reads or writes an object on that shard.
 
@@ -171,8 +157,13 @@ class WriteBuffer:
         if not self.is_closed:
             self.shard = together(self.shard, node)
 
-    def lock_taken(self) -> None:
-        """Record that a lock was acquired, so that earlier reads are revalidated if repeated under the lock."""
+    def note_lock_acquired(self) -> None:
+        """
+        Record that the transaction has acquired a lock.
+
+        The lock's previous holder may have changed values that the transaction has already read. The first read that is
+        repeated under the lock therefore advances the snapshot, instead of trusting the remembered result.
+        """
         self._has_reads_before_lock = self._snapshot is not None
         self._scanned_since_lock = defaultdict(dict)
         self.forbid_queueing()
@@ -195,7 +186,7 @@ class WriteBuffer:
         if self._ticket is not None:
             self._ticket.may_restart = False
 
-    # -- reading
+    # -- reading keys, counters and streams
 
     def get_gen(self, name: bytes, key: bytes) -> OpGen[bytes | None]:
         """
@@ -209,7 +200,7 @@ class WriteBuffer:
             return self._writes[name, key].value
         if key in self._scanned_since_lock[name]:  # no lock was acquired after that scan, so it needs no recheck
             return self._scanned_since_lock[name][key]
-        stored = yield from self._stored_gen(name, [key])
+        stored = yield from self._snapshot_values_gen(name, [key])
         return stored[key]
 
     def get_many_gen(self, name: bytes, keys: Sequence[bytes]) -> OpGen[list[bytes | None]]:
@@ -218,22 +209,22 @@ class WriteBuffer:
         values = {key: self._writes[name, key].value for key in keys if (name, key) in self._writes}
         unwritten = [key for key in keys if key not in values]
         if unwritten:
-            stored = yield from self._stored_gen(name, unwritten)
+            stored = yield from self._snapshot_values_gen(name, unwritten)
             values |= stored
         return [values[key] for key in keys]
 
-    def _stored_gen(self, name: bytes, keys: list[bytes]) -> OpGen[dict[bytes, bytes | None]]:
+    def _snapshot_values_gen(self, name: bytes, keys: list[bytes]) -> OpGen[dict[bytes, bytes | None]]:
         """Return the values that `keys` have in the snapshot, and fetch those that are not known yet."""
         if self._has_reads_before_lock:
             is_repeated = self._reads.has_whole_map(name) or any((name, key) in self._values for key in keys)
             if is_repeated:
-                yield from self._advance_gen()  # the lock's previous holder may have changed the value
+                yield from self._advance_snapshot_gen()  # the lock's previous holder may have changed the value
         scanned = self._scanned_since_lock[name]
         unknown = [key for key in keys if key not in scanned and (name, key) not in self._values]
-        if unknown and self._is_worth_loading(name):
-            yield from self._load_counted_gen(name)
-        # Fetch the unknown keys in batches. Once the whole map has been loaded, its items answer for all keys instead.
-        # That is checked before each batch, because `_fetch_gen` may load the whole map.
+        if unknown and self._is_worth_fetching_whole(name):
+            yield from self._fetch_counted_map_gen(name)
+        # Fetch the unknown keys in batches. Once the whole map has been fetched, its items answer for all keys instead.
+        # That is checked before each batch, because `_fetch_keys_gen` may fetch the whole map.
         whole_map = (name, EVERYTHING, None)
         fetched_count = 0
         while whole_map not in self._scans:
@@ -243,7 +234,7 @@ class WriteBuffer:
             batch_size = 1 if self._has_old_member else KEYS_IN_QUERY_MAX
             batch = unknown[fetched_count : fetched_count + batch_size]
             try:
-                fetched_count += yield from self._fetch_gen(name, batch)
+                fetched_count += yield from self._fetch_keys_gen(name, batch)
             except RemoteProtocolError as error:
                 if error.details.get("number") != Maps.get_many_versioned.number:
                     raise
@@ -251,7 +242,7 @@ class WriteBuffer:
         items = self._scans[whole_map]
         return {key: items.get(key) for key in keys}
 
-    def _is_worth_loading(self, name: bytes) -> bool:
+    def _is_worth_fetching_whole(self, name: bytes) -> bool:
         """
         Return True if a map has only been counted, and fetching it would cost about as much as the reads so far.
 
@@ -261,18 +252,18 @@ class WriteBuffer:
             return False
         return self._sizes[name] <= KEYS_IN_QUERY_MAX * (1 + len(self._values))
 
-    def _fetch_gen(self, name: bytes, keys: list[bytes]) -> OpGen[int]:
+    def _fetch_keys_gen(self, name: bytes, keys: list[bytes]) -> OpGen[int]:
         """
         Read as many of the first `keys` as fit in one reply into `_values`, and return their number.
 
-        If the whole map has to be loaded instead, return the number of all `keys`.
+        If the whole map has to be fetched instead, return the number of all `keys`.
         """
         question = _keys_query(name, keys)
         subjects = [Maps.get_versioned.part(name, key) for key in keys]
-        _failed_index, reply_revision, *results = yield from self._read_gen([], question, subjects)
+        _failed_index, reply_revision, *results = yield from self._check_and_ask_gen([], question, subjects)
         if self._snapshot is None:
             self._snapshot = reply_revision
-        rows = _rows_of(question, results)
+        rows = _values_and_revisions(question, results)
         map_revision = results[-1]  # the replies to both kinds of `_keys_query` end with it
         # The map's revision is that of its last change. But an empty map reports 0, even if it has just become empty.
         is_map_unchanged = 0 < map_revision <= self._snapshot
@@ -280,7 +271,7 @@ class WriteBuffer:
         if may_have_changed and name in self._sizes:
             # Counting the map was a read of all its keys, so this is a repeated read, which must not be a conflict.
             # Fetch the values that the keys had in the snapshot.
-            yield from self._load_counted_gen(name)
+            yield from self._fetch_counted_map_gen(name)
             return len(keys)
         for subject, (value, mod_revision) in zip(subjects, rows, strict=False):
             if mod_revision > self._snapshot:
@@ -289,8 +280,8 @@ class WriteBuffer:
             is_reply_outdated = reply_revision < self._snapshot  # another task has advanced the snapshot
             if may_have_been_deleted or is_reply_outdated:
                 # The reply does not show what the snapshot held, so read all the keys again in a newer snapshot.
-                results = yield from self._advance_gen(question, subjects)
-                rows = _rows_of(question, results)
+                results = yield from self._advance_snapshot_gen(question, subjects)
+                rows = _values_and_revisions(question, results)
                 break
         for key, (value, mod_revision) in zip(keys, rows, strict=False):
             self._values[name, key] = value
@@ -311,16 +302,120 @@ class WriteBuffer:
         """
         self._check_usable()
         if question not in self._answers:
-            results = yield from self._advance_gen(question, [question])
+            results = yield from self._advance_snapshot_gen(question, [question])
             self._answers[question] = results
             self._reads.add_question(question, condition(*results))
         elif self._has_reads_before_lock:
-            yield from self._advance_gen()
+            yield from self._advance_snapshot_gen()
         return self._answers[question]
 
-    # -- advancing the snapshot
+    # -- counting and scanning
 
-    def _advance_gen(
+    def len_gen(self, name: bytes) -> OpGen[int]:
+        """Return the number of keys, including this transaction's own changes. This counts as reading every key."""
+        self._check_usable()
+        if not self._reads.has_whole_map(name):
+            yield from self._fetch_size_gen(name)
+        elif self._has_reads_before_lock:
+            yield from self._advance_snapshot_gen()
+        size = self._sizes[name] if name in self._sizes else len(self._scans[name, EVERYTHING, None])
+        # A written key only adds to the size if it did not exist before, so look up the written keys. This is a loop
+        # because other tasks may write more keys in the meantime.
+        while keys := self._writes.assumed_new(name):
+            stored = yield from self._snapshot_values_gen(name, keys)
+            self._writes.compare(name, stored)
+        return size + self._writes.growth(name)
+
+    def _fetch_size_gen(self, name: bytes) -> OpGen[None]:
+        """Read the number of keys that a map has in the snapshot."""
+        snapshot = self._snapshot
+        if snapshot is None:
+            (size,) = yield from self._advance_snapshot_gen(Maps.size.part(name))
+            assert self._snapshot is not None
+            condition = Maps.range_is_at.part(name, self._snapshot)
+        else:
+            condition = Maps.range_is_at.part(name, snapshot)
+            failed_index, _reply_revision, size = yield from self._check_and_ask_gen([condition], Maps.size.part(name))
+            # A map that is empty now may not have been empty in the snapshot.
+            may_have_changed = failed_index >= 0 or not size
+            if may_have_changed or self._snapshot != snapshot:  # another task may have advanced the snapshot
+                yield from self._advance_snapshot_gen(extra_conditions=[condition])
+        self._sizes[name] = size
+        self._reads.add_scan((name, EVERYTHING, None), condition)
+
+    def _fetch_counted_map_gen(self, name: bytes) -> OpGen[None]:
+        """Fetch the items that `len_gen` has counted. As with any repeated read, a later change is not a conflict."""
+        ask = partial(ask_gen, self._node, RequestKind.QUERY)
+        try:
+            _, entries = yield from paging.scan_gen(
+                ask, name, EVERYTHING, None, keys_only=False, revision=self._snapshot
+            )
+        except RevisionCompacted as error:
+            raise self.conflict_over((name, EVERYTHING, None)) from error
+        self._scans[name, EVERYTHING, None] = dict(zip(entries[::2], entries[1::2], strict=True))
+
+    def scan_gen(self, name: bytes, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[dict[bytes, bytes]]:
+        """Return up to `limit` items of a range in key order, including this transaction's own changes."""
+        self._check_usable()
+        scanned = self._scanned_since_lock[name]
+        own_writes = self._writes.values_in(name, span)
+        # Fetch extra items, because this transaction may have deleted some of the first ones.
+        fetch_limit = None if limit is None else limit + len(own_writes)
+        scan = (name, span, fetch_limit)
+        is_counted_map = scan == (name, EVERYTHING, None) and name in self._sizes
+        if is_counted_map and scan not in self._scans:
+            yield from self._fetch_counted_map_gen(name)
+        if scan not in self._scans:
+            yield from self._fetch_range_gen(name, span, fetch_limit)
+        elif self._has_reads_before_lock:
+            yield from self._advance_snapshot_gen()
+        items = dict(self._scans[scan])
+        scanned.update(items)
+        for key, value in own_writes.items():
+            if value is None:
+                items.pop(key, None)
+            else:
+                items[key] = value
+        return dict(sorted(items.items())[:limit])
+
+    def _fetch_range_gen(self, name: bytes, span: Span, limit: int | None) -> OpGen[None]:
+        """Read a range from the cluster, continuing after the items that the last scan of that range has found."""
+        if self._snapshot is None:
+            # A scan returns the map's revision, which may be old, whereas the snapshot needs the current revision.
+            yield from self._advance_snapshot_gen()
+        snapshot = self._snapshot
+        assert snapshot is not None
+        start, stop = span
+        earlier_items = self._last_scans.get((name, span), {})
+        items = dict(islice(earlier_items.items(), limit))
+        unread_span = (max(items) + b"\0", stop) if items else span
+        keys_left = None if limit is None else limit - len(items)
+        ask = partial(ask_gen, self._node, RequestKind.QUERY)
+        map_revision, entries = yield from paging.scan_gen(ask, name, unread_span, keys_left, keys_only=False)
+        items.update(zip(entries[::2], entries[1::2], strict=True))
+        if items and len(items) == limit:
+            stop = max(items) + b"\0"  # later keys were not read
+        condition = Maps.range_is_at.part(name, snapshot, start, stop)
+        # An empty map reports revision 0, even if it was not empty in the snapshot.
+        is_map_unchanged = 0 < map_revision <= snapshot
+        if self._snapshot != snapshot or not is_map_unchanged:
+            yield from self._advance_snapshot_gen(extra_conditions=[condition])
+        self._scans[name, span, limit] = items
+        self._last_scans[name, span] = items
+        self._reads.add_scan((name, span, limit), condition)
+
+    # -- advancing the snapshot
+    #
+    # Members answer from their current state. For a key that exists, the mod revision shows whether the snapshot had
+    # the same value. For a counter, a stream or a missing key, the reply may not show that. The snapshot then
+    # *advances* to the revision of the reply, which is only allowed if all earlier reads are still valid there. There
+    # are two ways to find that out:
+    #
+    # * By conditions: a small transaction sends a condition for each of its reads, and the member checks them.
+    # * By changes: a large one asks what has changed since the snapshot, so that its total cost stays linear in its
+    #   number of reads.
+
+    def _advance_snapshot_gen(
         self, question: Part | None = None, subjects: Sequence[Part] = (), extra_conditions: Sequence[Part] = ()
     ) -> OpGen[list[Any]]:
         """
@@ -341,7 +436,7 @@ class WriteBuffer:
         if results is None:
             results = yield from self._advance_by_changes_gen(question, subjects, extra_conditions)
         if results is None:
-            retry = self._retry_advance_gen(question, subjects, extra_conditions)
+            retry = self._advance_until_settled_gen(question, subjects, extra_conditions)
             results = yield from self._one_task_at_a_time_gen(retry)
         self._has_reads_before_lock = False
         return results
@@ -361,7 +456,7 @@ class WriteBuffer:
             if is_locked:
                 lock.release()
 
-    def _retry_advance_gen(
+    def _advance_until_settled_gen(
         self, question: Part | None, subjects: Sequence[Part], extra_conditions: Sequence[Part]
     ) -> OpGen[list[Any]]:
         """Try both ways of advancing the snapshot in turn, until one succeeds or raises."""
@@ -386,7 +481,7 @@ class WriteBuffer:
                 "cannot be checked one by one. Read a range instead of single keys"
             )
         conditions = [*reads.values(), *extra_conditions]
-        failed_index, reply_revision, *results = yield from self._read_gen(conditions, question, subjects)
+        failed_index, reply_revision, *results = yield from self._check_and_ask_gen(conditions, question, subjects)
         if failed_index >= 0:
             checked = [*reads, *extra_conditions]
             raise self.conflict_over(checked[failed_index])
@@ -407,7 +502,7 @@ class WriteBuffer:
         changes_max = CHANGES_PER_READ_MAX * max(len(self._reads), RECHECKS_MAX)
         query = Transactions.changes.part(since, changes_max, question)
         try:
-            reply = yield from self._read_gen(list(extra_conditions), query, subjects)
+            reply = yield from self._check_and_ask_gen(list(extra_conditions), query, subjects)
             failed_index, reply_revision, changed, *results = reply
         except RemoteProtocolError as error:
             if error.details.get("number") != Transactions.changes.number:
@@ -423,7 +518,9 @@ class WriteBuffer:
         self._snapshot = reply_revision
         return results
 
-    def _read_gen(
+    # -- requests and conflicts
+
+    def _check_and_ask_gen(
         self, conditions: list[Part], question: Part | None, subjects: Sequence[Part] = ()
     ) -> OpGen[list[Any]]:
         """
@@ -455,100 +552,6 @@ class WriteBuffer:
             yield from ticket.take_gen(self.shard, subject)  # the reply is outdated after this wait, so read again
         return (yield from ask_gen(self._node, RequestKind.QUERY, Transactions.read.encode(conditions, question)))
 
-    # -- counting and scanning
-
-    def len_gen(self, name: bytes) -> OpGen[int]:
-        """Return the number of keys, including this transaction's own changes. This counts as reading every key."""
-        self._check_usable()
-        if not self._reads.has_whole_map(name):
-            yield from self._count_gen(name)
-        elif self._has_reads_before_lock:
-            yield from self._advance_gen()
-        size = self._sizes[name] if name in self._sizes else len(self._scans[name, EVERYTHING, None])
-        # A written key only adds to the size if it did not exist before, so look up the written keys. This is a loop
-        # because other tasks may write more keys in the meantime.
-        while keys := self._writes.assumed_new(name):
-            stored = yield from self._stored_gen(name, keys)
-            self._writes.compare(name, stored)
-        return size + self._writes.growth(name)
-
-    def _count_gen(self, name: bytes) -> OpGen[None]:
-        """Read the number of keys that a map has in the snapshot."""
-        snapshot = self._snapshot
-        if snapshot is None:
-            (size,) = yield from self._advance_gen(Maps.size.part(name))
-            assert self._snapshot is not None
-            condition = Maps.range_is_at.part(name, self._snapshot)
-        else:
-            condition = Maps.range_is_at.part(name, snapshot)
-            failed_index, _reply_revision, size = yield from self._read_gen([condition], Maps.size.part(name))
-            # Check again if the map has changed, another task has advanced the snapshot, or the map is empty now and
-            # may not have been empty then.
-            if failed_index >= 0 or self._snapshot != snapshot or not size:
-                yield from self._advance_gen(extra_conditions=[condition])
-        self._sizes[name] = size
-        self._reads.add_scan((name, EVERYTHING, None), condition)
-
-    def _load_counted_gen(self, name: bytes) -> OpGen[None]:
-        """Fetch the items that `len_gen` has counted. As with any repeated read, a later change is not a conflict."""
-        ask = partial(ask_gen, self._node, RequestKind.QUERY)
-        try:
-            _, entries = yield from paging.scan_gen(
-                ask, name, EVERYTHING, None, keys_only=False, revision=self._snapshot
-            )
-        except RevisionCompacted as error:
-            raise self.conflict_over((name, EVERYTHING, None)) from error
-        self._scans[name, EVERYTHING, None] = dict(zip(entries[::2], entries[1::2], strict=True))
-
-    def scan_gen(self, name: bytes, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[dict[bytes, bytes]]:
-        """Return up to `limit` items of a range in key order, including this transaction's own changes."""
-        self._check_usable()
-        scanned = self._scanned_since_lock[name]
-        own_writes = self._writes.values_in(name, span)
-        # Fetch extra items, because this transaction may have deleted some of the first ones.
-        fetch_limit = None if limit is None else limit + len(own_writes)
-        scan = (name, span, fetch_limit)
-        is_counted_map = scan == (name, EVERYTHING, None) and name in self._sizes
-        if is_counted_map and scan not in self._scans:
-            yield from self._load_counted_gen(name)
-        if scan not in self._scans:
-            yield from self._read_range_gen(name, span, fetch_limit)
-        elif self._has_reads_before_lock:
-            yield from self._advance_gen()
-        items = dict(self._scans[scan])
-        scanned.update(items)
-        for key, value in own_writes.items():
-            if value is None:
-                items.pop(key, None)
-            else:
-                items[key] = value
-        return dict(sorted(items.items())[:limit])
-
-    def _read_range_gen(self, name: bytes, span: Span, limit: int | None) -> OpGen[None]:
-        """Read a range from the cluster, continuing after the items that the last scan of that range has found."""
-        if self._snapshot is None:
-            # A scan returns the map's revision, which may be old, whereas the snapshot needs the current revision.
-            yield from self._advance_gen()
-        snapshot = self._snapshot
-        assert snapshot is not None
-        start, stop = span
-        earlier_items = self._last_scans.get((name, span), {})
-        items = dict(islice(earlier_items.items(), limit))
-        unread_span = (max(items) + b"\0", stop) if items else span
-        keys_left = None if limit is None else limit - len(items)
-        ask = partial(ask_gen, self._node, RequestKind.QUERY)
-        revision, entries = yield from paging.scan_gen(ask, name, unread_span, keys_left, keys_only=False)
-        items.update(zip(entries[::2], entries[1::2], strict=True))
-        if items and len(items) == limit:
-            stop = max(items) + b"\0"  # later keys were not read
-        condition = Maps.range_is_at.part(name, snapshot, start, stop)
-        if self._snapshot != snapshot or not 0 < revision <= snapshot:
-            # The map has changed since the snapshot revision, or is empty now and may not have been empty then.
-            yield from self._advance_gen(extra_conditions=[condition])
-        self._scans[name, span, limit] = items
-        self._last_scans[name, span] = items
-        self._reads.add_scan((name, span, limit), condition)
-
     def conflict_over(
         self, subject: Part, problem: str = "was changed while the transaction was running"
     ) -> TransactionAborted:
@@ -561,6 +564,11 @@ class WriteBuffer:
     def conflict(self, why: str) -> TransactionAborted:
         """Return a `TransactionConflict` whose cause is `why`, which must not contain a key."""
         return self._work.error_for(TransactionFault("conflict", why), self._node.clock())
+
+    @property
+    def subject_of_conflict(self) -> Part | None:
+        """The read that has caused the latest conflict, if there is one."""
+        return self._subject_of_conflict
 
     # -- writing
 
@@ -581,7 +589,7 @@ class WriteBuffer:
             ttl_ms: The time after the commit at which the key expires, or None for no expiry.
             keeps_expiry: If True and the key already has an expiry, keep that one.
         """
-        self._check_write(guard)
+        self._prepare_write(guard)
         if keeps_expiry and (name, key) in self._writes:  # keep the expiry that this transaction has set
             earlier = self._writes[name, key]
             ttl_ms = earlier.ttl_ms or ttl_ms
@@ -596,14 +604,14 @@ class WriteBuffer:
 
         `question` is the query that reads the same state. A later write with the same `question` replaces this one.
         """
-        self._check_write(guard)
-        self._other_writes[question] = part
+        self._prepare_write(guard)
+        self._non_map_writes[question] = part
 
     def written(self, question: Part) -> Part | None:
         """Return the buffered write to the state that the query `question` reads, or None if there is none."""
-        return self._other_writes.get(question)
+        return self._non_map_writes.get(question)
 
-    def _check_write(self, guard: tuple[bytes, int] | None) -> None:
+    def _prepare_write(self, guard: tuple[bytes, int] | None) -> None:
         """Check that the transaction may write, report the change to `on_write`, and record the write's guard."""
         self._check_usable()
         if self.is_read_only:
@@ -648,16 +656,18 @@ class WriteBuffer:
         if self._node.clock() >= self.expires_ms:
             raise self._work.error_for(self._work.note_expiry(), self._node.clock())
 
-    # -- savepoints and the end
+    # -- savepoints
 
     def copy_writes(self) -> SavedWrites:
-        return self._writes.copy(), self._guards.copy(), self._other_writes.copy()
+        return self._writes.copy(), self._guards.copy(), self._non_map_writes.copy()
 
     def restore_writes(self, copy: SavedWrites) -> None:
         """Undo the writes made since `copy_writes` returned `copy`. The commit still validates all reads."""
-        self._writes, self._guards, self._other_writes = copy
+        self._writes, self._guards, self._non_map_writes = copy
         if self.on_write is not None:
             self.on_write()  # for the open savepoints of other tasks, this rollback is a change too
+
+    # -- the end of the transaction
 
     def close(self) -> None:
         """Refuse further reads and writes."""
@@ -669,19 +679,14 @@ class WriteBuffer:
 
     @property
     def has_writes(self) -> bool:
-        return bool(self._writes or self._other_writes)
+        return bool(self._writes or self._non_map_writes)
 
     def has_written(self, subject: Part) -> bool:
         """Return True if a buffered write would change the result of the query `subject`."""
         arguments = subject[1:]  # for a query of one key, these are the map's name and the key
-        return subject in self._other_writes or arguments in self._writes
+        return subject in self._non_map_writes or arguments in self._writes
 
-    @property
-    def subject_of_conflict(self) -> Part | None:
-        """The read that has caused the latest conflict, if there is one."""
-        return self._subject_of_conflict
-
-    def read_at(self, index: int) -> Part:
+    def subject_of_condition(self, index: int) -> Part:
         """Return the read that is checked by the condition at `index` in the result of `change`."""
         return list(self._reads.conditions())[index]
 
@@ -700,5 +705,5 @@ class WriteBuffer:
         if not self.has_writes and not has_branches:
             return StateChange(guards=tuple(self._guards))
         conditions = self._reads.conditions().values()
-        writes = [*self._writes.parts(), *self._other_writes.values()]
+        writes = [*self._writes.parts(), *self._non_map_writes.values()]
         return StateChange(guards=tuple(self._guards), conditions=tuple(conditions), writes=tuple(writes))

@@ -64,10 +64,51 @@ class Codec(NamedTuple):
 # --- values -----------------------------------------------------------------------------------------------
 
 
+def check_value(value: Any) -> None:
+    """Raise `Unfit` if part of `value` cannot be stored, or `UsageError` if the value is too large."""
+    _ValueWalker().convert(value)
+
+
+def encode_value(value: Any, root: str = "value") -> bytes:
+    """
+    Encode a value canonically.
+
+    Args:
+        root: The name of the value in error messages, as in "value['lines'][3] cannot be stored".
+
+    Raises:
+        UsageError: Part of the value cannot be stored, or its encoding is longer than 1 MiB.
+    """
+    walker = _ValueWalker()
+    try:
+        converted = walker.convert(value)
+    except Unfit as unfit:
+        raise unfit.refusal(root) from None
+    encode = cbor.encode_interruptibly if walker.has_arrays else cbor.encode
+    data = encode(converted, canonical=walker.needs_canonical_mode)
+    if len(data) > VALUE_SIZE_BYTES_MAX:
+        raise too_large("the value", "value_size_bytes_max", VALUE_SIZE_BYTES_MAX, len(data))
+    return data
+
+
+def decode_value(data: bytes) -> Any:
+    """
+    Decode a value. The time taken is proportional to the size of `data`, even if a hostile client wrote it.
+
+    Raises:
+        CBORError: `data` was not produced by `encode_value`.
+    """
+    # The CBOR can be nested more deeply than the value. For example, a tuple takes two levels: a tag and an array.
+    return cbor.decode_untrusted(data, tags=TAG_DECODERS, depth_max=3 * DEPTH_MAX)
+
+
+CANONICAL: Final = Codec(encode_value, decode_value)
+
+
 _TOO_DEEP: Final = f"values may be nested {DEPTH_MAX} deep, and this one is deeper or contains itself"
 
 
-class _Walk:
+class _ValueWalker:
     """
     A traversal that validates a value and adds the CBOR tags that it needs.
 
@@ -75,14 +116,14 @@ class _Walk:
     items many times could exhaust memory.
 
     Attributes:
-        is_canonical: True if cbor2 will encode the result canonically without its much slower canonical mode.
+        needs_canonical_mode: True if only cbor2's much slower canonical mode encodes the result canonically.
         has_arrays: True if the value contains a list or tuple. cbor2 can swallow Ctrl-C while it encodes those, so they
             need the slower `cbor.encode_interruptibly`.
     """
 
-    is_canonical = True
+    needs_canonical_mode = False
     has_arrays = False
-    _size = 0  # a lower bound on the encoded size
+    _size_bytes_min = 0  # a lower bound on the encoded size of the parts visited so far
 
     def convert(self, value: Any, depth: int = 0) -> Any:
         """
@@ -93,9 +134,9 @@ class _Walk:
             UsageError: The value is too large.
         """
         kind = type(value)
-        self._size += len(value) if kind is str or kind is bytes else 1
-        if self._size > VALUE_SIZE_BYTES_MAX:
-            raise too_large("the value", "value_size_bytes_max", VALUE_SIZE_BYTES_MAX, self._size)
+        self._size_bytes_min += len(value) if kind is str or kind is bytes else 1
+        if self._size_bytes_min > VALUE_SIZE_BYTES_MAX:
+            raise too_large("the value", "value_size_bytes_max", VALUE_SIZE_BYTES_MAX, self._size_bytes_min)
         if kind is str:
             if not value.isascii():
                 _check_text(value)
@@ -105,7 +146,7 @@ class _Walk:
         elif kind is float:
             if not math.isfinite(value):
                 raise Unfit(f"{value} is not a finite number; use None or a str")
-            self.is_canonical = False  # only the canonical mode picks the shortest form of a float
+            self.needs_canonical_mode = True  # only the canonical mode picks the shortest form of a float
         elif kind is list:
             return self._convert_items(value, depth)
         elif kind is dict:
@@ -126,11 +167,11 @@ class _Walk:
         # Canonical CBOR orders the keys by their length, and keys of equal length by their content.
         keys = sorted(sorted(value), key=len) if len(value) > 1 else value
         for key in keys:
-            self._size += len(key)
+            self._size_bytes_min += len(key)
             try:
                 if not key.isascii():
                     _check_text(key)
-                    self.is_canonical = False  # the order above counted characters, but CBOR's counts bytes
+                    self.needs_canonical_mode = True  # the order above counted characters, but CBOR's counts bytes
                 converted[key] = self.convert(value[key], depth + 1)
             except Unfit as unfit:
                 unfit.path.append(f"[{key!r:.50}]")
@@ -142,11 +183,11 @@ class _Walk:
         if depth == DEPTH_MAX:
             raise Unfit(_TOO_DEEP)
         converted = []
-        for place, item in enumerate(items):
+        for index, item in enumerate(items):
             try:
                 converted.append(self.convert(item, depth + 1))
             except Unfit as unfit:
-                unfit.path.append(f"[{place}]")
+                unfit.path.append(f"[{index}]")
                 raise
         return converted
 
@@ -158,48 +199,7 @@ def _check_text(value: str) -> None:
         raise Unfit(f"it is not valid text ({error.reason} at {error.start})") from None
 
 
-def check_value(value: Any) -> None:
-    """Raise `Unfit` if part of `value` cannot be stored, or `UsageError` if the value is too large."""
-    _Walk().convert(value)
-
-
-def encode_value(value: Any, root: str = "value") -> bytes:
-    """
-    Encode a value canonically.
-
-    Args:
-        root: The name of the value in error messages, as in "value['lines'][3] cannot be stored".
-
-    Raises:
-        UsageError: Part of the value cannot be stored, or its encoding is longer than 1 MiB.
-    """
-    walk = _Walk()
-    try:
-        converted = walk.convert(value)
-    except Unfit as unfit:
-        raise unfit.refusal(root) from None
-    encode = cbor.encode_interruptibly if walk.has_arrays else cbor.encode
-    data = encode(converted, canonical=not walk.is_canonical)
-    if len(data) > VALUE_SIZE_BYTES_MAX:
-        raise too_large("the value", "value_size_bytes_max", VALUE_SIZE_BYTES_MAX, len(data))
-    return data
-
-
-def decode_value(data: bytes) -> Any:
-    """
-    Decode a value. The time taken is proportional to the size of `data`, even if a hostile client wrote it.
-
-    Raises:
-        CBORError: `data` was not produced by `encode_value`.
-    """
-    # The CBOR can be nested more deeply than the value. For example, a tuple takes two levels: a tag and an array.
-    return cbor.decode_untrusted(data, tags=TAG_DECODERS, depth_max=3 * DEPTH_MAX)
-
-
-CANONICAL: Final = Codec(encode_value, decode_value)
-
-
-# --- keys and names ---------------------------------------------------------------------------------------
+# --- keys -------------------------------------------------------------------------------------------------
 
 
 Span: TypeAlias = tuple[bytes, bytes | None]

@@ -1,25 +1,13 @@
 """
 Conversion between values of a declared type and their *stored form*, which consists of the types that `codec` supports.
 
-For example, the stored form of a dataclass is a dict of its fields, and that of a set is a sorted list. `value_types`
-uses this module for a map with a `value_type`, before it encodes a value and after it decodes one.
+For example, the stored form of a dataclass is a dict of its fields, and that of a set is a sorted list.
 
-A *converter* is a function that works in one direction: it either *stores* a value or *restores* it. It raises `Unfit`
-if the value does not match the type, and each enclosing converter adds its field or index to the error's `path`. These
-names recur throughout the module:
+A *converter* is a function that either stores a value or, if `is_restoring` is true, restores it. `converter_for`
+inspects an annotation once, and composes a converter from the converters of its parts. A converter raises `Unfit` if
+the value does not match the type, and each enclosing converter adds its field or index to the error's `path`.
 
-* `kind` is a type annotation, such as `list[int]`. Its `origin` is `list`, and its `arguments` are `(int,)`.
-* `is_restoring` is true for a converter that restores, and false for one that stores.
-
-`converter_for` inspects an annotation once, and composes a converter from the converters of its parts. The result then
-looks only at values.
-
-The fields of a class and the target of an alias are inspected when the first value reaches them, because they may refer
-to themselves or to a class that is defined later. Only those converters are cached. Other annotations cannot be the
-keys of a cache: `A | B` equals `B | A`, although the order decides how a value is converted.
-
-pydantic and msgspec convert and validate their own objects. This module does not import them, because an application
-that has such a class has already imported the library.
+Throughout, `kind` is a type annotation, such as `list[int]`. Its `origin` is `list`, and its `arguments` are `(int,)`.
 """
 
 from __future__ import annotations
@@ -72,6 +60,9 @@ def converter_for(kind: Any, *, is_restoring: bool) -> Converter:
 
     The function raises Unfit if a value does not match the type. A type that cannot be stored is only refused, with
     Unfit or UsageError, when a value needs it.
+
+    The result cannot be cached by `kind`, because `A | B` equals `B | A` although the order decides how a value is
+    converted. Only the converters for the target of an alias and for the fields of a class are cached.
     """
     kind = unwrap(kind)
     origin = get_origin(kind) or kind
@@ -85,7 +76,7 @@ def converter_for(kind: Any, *, is_restoring: bool) -> Converter:
     if origin is Literal:
         return _literal_converter(arguments, is_restoring)
     if not isinstance(origin, type):
-        return partial(_refuse, kind)  # not a class, so there is no way to store it
+        return partial(_raise_unsupported, kind)  # not a class, so there is no way to store it
     if origin in PLAIN_TYPES:
         return plain_converter(origin)
     if origin in _DICTS:
@@ -108,6 +99,9 @@ def has_classes(kind: Any) -> bool:
         return is_class or any(map(has_classes, get_args(kind)))
     except RecursionError:  # an alias that contains itself
         return True
+
+
+# --- aliases, literals and unions -------------------------------------------------------------------------
 
 
 def _follow_alias(alias: Any, is_restoring: bool, value: Any) -> Any:
@@ -142,7 +136,7 @@ class _Option(NamedTuple):
     origin: Any  # `kind` without its type arguments
     convert: Converter
 
-    def distance(self, value: dict[Any, Any]) -> tuple[bool, int]:
+    def dict_mismatch(self, value: dict[Any, Any]) -> tuple[bool, int]:
         """Return a key that sorts `dict` itself first, and classes by how closely their fields match `value`."""
         names = field_names(self.origin)
         mismatched_fields = 0 if names is None else len(value.keys() ^ names)
@@ -161,15 +155,15 @@ def _union_converter(union: Any, is_restoring: bool) -> Converter:
         options.append(_Option(kind, get_origin(kind) or kind, converter_for(argument, is_restoring=is_restoring)))
     # The order in which to try the options, by the class of the value: the option for that very class comes first.
     classes = [option.kind for option in options if isinstance(option.kind, type)]
-    by_class = {kind: sorted(options, key=lambda option: option.kind is not kind) for kind in classes}
-    # A dict never matches a plain type such as int. `PLAIN_TYPES` is searched as a list, because a kind may be unhashable.
-    for_dicts = [option for option in options if option.kind not in list(PLAIN_TYPES)]
+    options_by_class = {kind: sorted(options, key=lambda option: option.kind is not kind) for kind in classes}
+    # A dict never matches a plain type such as int. Search a list, because a kind may be unhashable.
+    options_for_dicts = [option for option in options if option.kind not in list(PLAIN_TYPES)]
 
     def convert(value: Any) -> Any:
         if type(value) is dict:
-            candidates = sorted(for_dicts, key=methodcaller("distance", value))
+            candidates = sorted(options_for_dicts, key=methodcaller("dict_mismatch", value))
         else:
-            candidates = by_class.get(type(value), options)
+            candidates = options_by_class.get(type(value), options)
         refusals = []
         for option in candidates:
             try:
@@ -250,8 +244,8 @@ def _sequence_converter(origin: type, arguments: tuple[Any, ...], is_restoring: 
         expect(origin, value)
         if has_fixed_length and len(value) != len(arguments):
             raise Unfit(f"it must have {len(arguments)} items, and has {len(value)}")
-        for_items = iter(converters) if has_fixed_length else repeat(converters[0])
-        items = _convert_items(enumerate(value), for_items).values()
+        item_converters = iter(converters) if has_fixed_length else repeat(converters[0])
+        items = _convert_items(enumerate(value), item_converters).values()
         if isinstance(value, (str, bytes)):  # these match `Sequence` too, but must not be split into a list
             return value
         return tuple(items) if isinstance(value, tuple) else list(items)
@@ -315,16 +309,21 @@ def _class_restorer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
 
 @cache
 def _field_converters(kind: Any, arguments: tuple[Any, ...], is_restoring: bool) -> dict[str, Converter]:
+    """
+    Return the converter for each field of the class `kind`.
+
+    This is only called when the first value arrives, because a field may refer to a class that is defined later.
+    """
     return {name: converter_for(hint, is_restoring=is_restoring) for name, hint in field_types(kind, arguments).items()}
 
 
 def _typed_dict_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
-    undeclared = converter_for(Any, is_restoring=False)
+    convert_undeclared = converter_for(Any, is_restoring=False)
 
     def store(value: Any) -> dict[Any, Any]:
         converters = _field_converters(kind, arguments, is_restoring=False)
         expect(dict, value)
-        return _convert_items(value.items(), (converters.get(name, undeclared) for name in value))
+        return _convert_items(value.items(), (converters.get(name, convert_undeclared) for name in value))
 
     return store
 
@@ -398,9 +397,9 @@ def _constructor(kind: Any) -> Callable[..., Any]:
     def construct(**parts: Any) -> Any:
         if missing := required - parts.keys():
             raise ValueError(f"it lacks {min(missing)!r}")
-        later = {name: parts.pop(name) for name in not_in_init if name in parts}
+        set_later = {name: parts.pop(name) for name in not_in_init if name in parts}
         instance = kind(**parts)
-        for name, part in later.items():
+        for name, part in set_later.items():
             object.__setattr__(instance, name, part)
         return instance
 
@@ -410,7 +409,7 @@ def _constructor(kind: Any) -> Callable[..., Any]:
 # --- refusals ---------------------------------------------------------------------------------------------
 
 
-def _refuse(kind: Any, _: Any) -> NoReturn:
+def _raise_unsupported(kind: Any, _: Any) -> NoReturn:
     raise unsupported(kind)
 
 

@@ -42,8 +42,8 @@ PLAIN_TYPES: Final[dict[type, Callable[[Any], Any]]] = {
 _EXACT_FLOAT_MAX: Final = 1 << 53  # a float may round a larger integer
 
 
-def plain_converter(kind: type) -> Converter:
-    """Return a converter for one of the `PLAIN_TYPES` types, which works in both directions."""
+def plain_converter(kind: type) -> Callable[[Any], Any]:
+    """Return a converter for one of the `PLAIN_TYPES`, which works in both directions."""
 
     def convert(value: Any) -> Any:
         if type(value) is kind:

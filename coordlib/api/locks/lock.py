@@ -173,7 +173,7 @@ class LockBase:
                 hold.begin(new)
             # A closing cluster object refuses new work. Reusing a grant or restoring a block continues earlier work.
             if hold.acquisition is new and hold is not vacant:
-                new.check_accepted()
+                new.refuse_if_closing()
             # Get the grant before recording the hold, because an interrupt here must not leave the block registered.
             is_blocking_acquire = not is_block and not is_awaited
             if is_blocking_acquire and running_loop() is not None:

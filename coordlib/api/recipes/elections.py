@@ -126,9 +126,9 @@ class _Campaign(Acquisition):
         self._announcement = EphemeralKey(self._candidate.prefix, _LEADER, value, guard)
         yield from self._announcement.write_gen()
 
-    def _retire(self) -> None:
+    def _unregister(self) -> None:
         """Remove the announcement. `Acquisition` calls this method when it gives up the lock or its request."""
-        super()._retire()
+        super()._unregister()
         self._retract(self._announcement)
         self._announcement = None
 

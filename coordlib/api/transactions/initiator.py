@@ -289,7 +289,7 @@ class TransactionInitiator:
                 self._coordinator.gtids.invalidate_time()
             if error.reason == "conflict" and record.failed_condition >= 0:
                 # A value has changed since the transaction read it. Raise an error that says which one.
-                outdated_read = buffer.read_at(record.failed_condition)
+                outdated_read = buffer.subject_of_condition(record.failed_condition)
                 raise buffer.conflict_over(outdated_read) from error.__cause__
             if isinstance(error.__cause__, BranchFailed):
                 orm_error = error.__cause__.for_caller  # what the ORM's own commit would have raised

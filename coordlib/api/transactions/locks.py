@@ -202,7 +202,7 @@ class TransactionLocks:
             else:
                 granted.reuse_for(acquisition)
             self._unclaimed.discard(granted)
-            scope.buffer.lock_taken()  # values that were read before now are checked again if they are reread
+            scope.buffer.note_lock_acquired()  # values that were read before now are checked again if they are reread
             hold.begin(granted)
         except TransactionConflict:
             self._history.remember(template)
@@ -223,7 +223,7 @@ class TransactionLocks:
             self._busy_keys.add(acquisition.spec.keys)
         else:
             self._unclaimed.add(acquisition)
-            scope.buffer.lock_taken()
+            scope.buffer.note_lock_acquired()
         finally:
             acquisition.abandon()  # does nothing if it was retained
 

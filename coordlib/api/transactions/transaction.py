@@ -150,7 +150,7 @@ class _TransactionBase:
                 "a callee cannot add guards to its caller's transaction: take the lock inside of it instead",
             )
         fence = fence_of(grant, scope.node)  # the lock's shard, key and fencing token
-        scope.buffer.use(fence.node)  # binds the transaction to that shard
+        scope.buffer.bind_to_shard(fence.node)
         scope.buffer.guard((fence.key, fence.token))
 
     def savepoint(self) -> AbstractContextManager[None]:

@@ -188,7 +188,7 @@ def test_dropped_events_stop_the_group_until_it_may_skip_them(
     pay(cluster, 1, 1, 1, 1)
     next(cluster.subscribe(after=base + 3))  # wait until the follower that serves the workers has caught up
     slow = ManualWorker(cluster, "slow", after=base + 1)
-    slow.run(slow.group._supervise_gen(slow.worker))
+    slow.run(slow.group._round_with_backoff_gen(slow.worker))
     assert isinstance(slow.group.error, coordlib.RevisionCompacted)
     slow.lose_ephemeral_key()
     worker = ManualWorker(cluster, "one", after=base + 3)

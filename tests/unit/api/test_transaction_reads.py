@@ -286,7 +286,7 @@ def test_a_scanned_key_is_checked_again_under_a_lock() -> None:
     tx = begin()
     member.run(prices(tx)._keys_gen(start=0))
     member.put(b"full", 1)
-    tx.lock_taken()
+    tx.note_lock_acquired()
     with pytest.raises(TransactionConflict):
         member.run(prices(tx)._get_gen(1, None))
 
