@@ -7,44 +7,34 @@ there are some, or after a while (see `node.member.local_queries`). Because any 
 its cursor after a reconnect, a change of leader or a restart. The only buffer is the history that the members retain
 anyway, so a slow consumer uses no extra memory.
 
-`ShardsFeed` does the same for a cluster with several shards. `FeedIterator` and `AsyncFeedIterator` are the bases of
-the iterators that the application receives. Feeds are also read by coordlib's background work, such as a watch that
-calls a function.
+Each reply advances the cursor, even if it contains nothing of interest. If a member is unresponsive, lagging or has no
+leader, the feed switches to another member (see `node.client.local_queries`).
 
-Every reader of a feed obeys the same contract:
-
-* The starting point is fixed by the call that creates the feed. For asyncio, see `AsyncFeedIterator`. Background
-  work that cannot begin at once waits for the cluster, and then loads the state (see `maps.watches`).
-* Each reply advances the cursor, even if it contains nothing of interest.
-* If a member is unresponsive, lagging or has no leader, the feed switches to another member (see
-  `node.client.local_queries`).
-* If no member answers, or changes are missing from the history, an iterator raises. Background work instead logs a
-  warning and continues, reloading the state if necessary.
+`ShardsFeed` does the same for a cluster with several shards. The application reads a feed through one of the
+`iterators`.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final
 
-from coordlib.api.base import AsyncBlock, Node
+from coordlib.api.base import Node
 from coordlib.api.feeds.positions import latest, part_of, widen_error, with_part
 from coordlib.api.routing import Router, count_gen
-from coordlib.errors import CoordError, NoQuorum, Overloaded, RevisionCompacted
+from coordlib.errors import NoQuorum, Overloaded, RevisionCompacted
 from coordlib.machine import commands
 from coordlib.node.client.local_queries import POLL_MS_MIN
 from coordlib.operations.request import FOREVER_MS, Interruption, Join, OpGen, Pause, Request, wake_all
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncFeedIterator", "Feed", "FeedIterator", "FeedIteratorBase", "ShardsFeed"]
+__all__ = ["Feed", "ShardsFeed"]
 
 log = logging.getLogger("coordlib")
-
-T = TypeVar("T")
 
 RETRY_SECONDS: Final = 0.1  # the pause after a poll has been rejected with `Overloaded`
 
@@ -278,141 +268,3 @@ class ShardsFeed(Feed):
         with suppress(IndexError):  # several threads may do this at once, so pop until the queue is empty
             while True:
                 wake_all([self._waiters.popleft()])
-
-
-class FeedIteratorBase(Generic[T]):
-    """
-    The base class of the sync and async iterators over a feed.
-
-    An iterator has *begun* once its starting point is known. If `has_begun` is true, that is the feed's cursor.
-    Otherwise, the iterator first asks the cluster for its current revision or position.
-
-    Subclasses implement `_now_gen` and `_show`. The starting point is fetched either by `_begin_gen`, which waits for
-    it, or by `_begin_soon`, which does not. `_wait_gen` then polls until there is an item, and `_take` returns it.
-    """
-
-    def __init__(self, node: Node, feed: Feed, has_begun: bool) -> None:
-        self._node = node
-        self._feed = feed
-        self._has_begun = has_begun
-        self._is_asking = False  # the query of `_begin_soon` is in progress
-        self._is_closed = False
-
-    def close(self) -> None:
-        """
-        Stop the iteration and wake any thread or task that is waiting in it.
-
-        This method is thread-safe and idempotent.
-        """
-        self._is_closed = True
-        self._feed.interrupt(self._node)
-
-    def _now_gen(self, deadline_ms: int) -> OpGen[int]:
-        """
-        Return the current revision or position.
-
-        This must use an `OrderedQuery`, which holds back this process's later writes, so the iterator cannot miss them.
-        """
-        raise NotImplementedError
-
-    @property
-    def _found(self) -> deque[Any]:
-        """The raw items that have been fetched but not yet returned."""
-        return self._feed.found
-
-    def _show(self, found: Any) -> T:
-        """Convert a raw item from `_found` to the object that the application receives."""
-        raise NotImplementedError
-
-    def _take(self) -> T:
-        """Remove and return the next item. If Ctrl-C interrupts this method, the next call returns the same item."""
-        found = self._found
-        try:
-            item = self._show(found[0])
-        except CoordError:  # the item cannot be decoded, so drop it, or every later call would fail on it too
-            found.popleft()
-            raise
-        del found[0]  # no call follows, so Ctrl-C cannot lose the item
-        return item
-
-    def _begin_gen(self, deadline_ms: int | None = None) -> OpGen[None]:
-        """Fetch the starting point, unless it is already known. The default deadline is the request timeout."""
-        if self._has_begun:
-            return
-        if not deadline_ms:
-            deadline_ms = self._node.clock() + self._node.request_timeout_ms
-        since = yield from self._now_gen(deadline_ms)
-        if not self._has_begun:  # another task or the background query may have been faster
-            self._begin_at(since)
-
-    def _begin_at(self, since: int) -> None:
-        self._feed.since = since
-        self._has_begun = True
-
-    def _begin_soon(self) -> None:
-        """Ask for the starting point in the background. This process's later writes wait for the reply."""
-
-        def begin_gen() -> OpGen[None]:
-            with suppress(CoordError):  # the first wait repeats the query and raises the error
-                yield from self._begin_gen(FOREVER_MS)
-            self._is_asking = False
-
-        if not self._has_begun:
-            self._is_asking = True
-            self._node.run_in_background(begin_gen())
-
-    def _wait_gen(self) -> OpGen[None]:
-        """Wait until an item is available or the iterator is closed."""
-        yield from self._begin_gen()
-        while not self._found and not self._is_closed:
-            yield from self._advance_gen()
-
-    def _advance_gen(self) -> OpGen[None]:
-        """Make one attempt to get items into `_found`."""
-        return self._feed.fill_gen()
-
-    def _next_gen(self) -> OpGen[T | None]:
-        """Wait for the next item and return it, or return None if the iterator is closed."""
-        yield from self._wait_gen()
-        return None if self._is_closed else self._take()
-
-
-class FeedIterator(FeedIteratorBase[T], Iterator[T]):
-    """A blocking iterator over a feed. Only one thread may use it at a time."""
-
-    def __next__(self) -> T:
-        if not self._found and not self._is_closed:
-            self._node.run(self._wait_gen())
-        if self._is_closed:
-            raise StopIteration
-        return self._take()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-
-class AsyncFeedIterator(FeedIteratorBase[T], AsyncIterator[T], AsyncBlock):
-    """
-    An asynchronous iterator over a feed.
-
-    The call that creates the iterator cannot wait for the cluster. Instead, it sends a query for the starting point,
-    and this process's later writes are held back until the reply arrives.
-    """
-
-    async def __anext__(self) -> T:
-        if self._found and not self._is_closed:
-            return self._take()
-        item = await self._node.arun(self._next_gen())
-        if item is None:
-            raise StopAsyncIteration
-        return item
-
-    async def __aenter__(self) -> Self:
-        await self._node.arun(self._begin_gen())
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        self.close()

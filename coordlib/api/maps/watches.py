@@ -46,7 +46,8 @@ from coordlib.api.base import (
 )
 from coordlib.api.context.paging import scan_gen
 from coordlib.api.encoding.codec import Span, decode_key, encode_key
-from coordlib.api.feeds.feed import RETRY_SECONDS, AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase
+from coordlib.api.feeds.feed import RETRY_SECONDS, Feed
+from coordlib.api.feeds.iterators import AsyncFeedIterator, FeedIterator, FeedIteratorBase
 from coordlib.api.owners import Owner, has_finished, runs_in_parallel
 from coordlib.errors import (
     ClusterClosed,

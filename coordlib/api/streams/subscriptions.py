@@ -21,7 +21,8 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 from coordlib.api.base import Node
-from coordlib.api.feeds.feed import AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase, ShardsFeed
+from coordlib.api.feeds.feed import Feed, ShardsFeed
+from coordlib.api.feeds.iterators import AsyncFeedIterator, FeedIterator, FeedIteratorBase
 from coordlib.api.feeds.positions import join, with_part
 from coordlib.api.routing import count_gen, root_of
 from coordlib.api.streams.backends import unpack
