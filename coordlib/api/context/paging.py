@@ -6,9 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from coordlib.api.encoding.codec import Span
-from coordlib.errors import (
-    RevisionCompacted,
-)
+from coordlib.errors import RevisionCompacted
 from coordlib.machine.maps import Maps, ScanPage
 from coordlib.operations.request import OpGen
 

@@ -31,13 +31,7 @@ from coordlib.api.context.retry_queue import RetryTicket
 from coordlib.api.context.write_set import Place, Write, WriteSet
 from coordlib.api.encoding.codec import EVERYTHING, Span
 from coordlib.api.routing import together
-from coordlib.errors import (
-    ForkedError,
-    RemoteProtocolError,
-    RevisionCompacted,
-    TransactionAborted,
-    UsageError,
-)
+from coordlib.errors import ForkedError, RemoteProtocolError, RevisionCompacted, TransactionAborted, UsageError
 from coordlib.machine.commands import Part
 from coordlib.machine.limits import Limits
 from coordlib.machine.maps import KeyReport, Maps

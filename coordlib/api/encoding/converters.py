@@ -19,18 +19,7 @@ from functools import cache, partial
 from itertools import groupby, repeat
 from operator import methodcaller
 from types import UnionType
-from typing import (
-    Any,
-    Final,
-    Literal,
-    NamedTuple,
-    NoReturn,
-    TypeAlias,
-    Union,
-    get_args,
-    get_origin,
-    is_typeddict,
-)
+from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeAlias, Union, get_args, get_origin, is_typeddict
 
 from coordlib.api.encoding.codec import encode_value
 from coordlib.api.encoding.hints import field_names, field_types, is_alias, resolve, unsupported, unwrap

@@ -9,9 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from functools import partial
-from typing import (
-    Any,
-)
+from typing import Any
 
 from coordlib.api.encoding.codec import encode_value
 from coordlib.api.encoding.plain_types import NOT_JSON, PLAIN_TYPES

@@ -6,10 +6,7 @@ from collections.abc import Callable
 from datetime import date, datetime
 from decimal import Decimal
 from types import NoneType
-from typing import (
-    Any,
-    Final,
-)
+from typing import Any, Final
 from uuid import UUID
 
 from coordlib.api.encoding.unfit import expect

@@ -49,9 +49,6 @@ class Feed:
     """
     A source of the changes or events after a cursor (a revision or position), which it fetches on demand.
 
-    Three methods make one poll each. `fill_gen` puts the items in `found`, and raises if no member answers. `poll_gen`
-    logs such an outage instead. `fetch_gen` does the same as `poll_gen`, and then takes the items out of `found`.
-
     Args:
         question: A function that builds the query for the items after a cursor. The reply is the next cursor and a list
             of items.
@@ -60,13 +57,13 @@ class Feed:
     Attributes:
         found: The items that have been fetched but not yet returned.
         since: The cursor that follows the items in `found`.
-        index: The index of the shard that `found` came from, if the feed follows several shards.
-        others: `since` with the part of shard `index` set to 0. An event only knows its number within its own shard, so
-            its reader adds `others` to get a position that covers all shards.
+        shard: The index of the shard that `found` came from, if the feed follows several shards.
+        position_of_other_shards: `since` with the part of `shard` set to 0. An event only knows its number within its
+            own shard, so its reader adds this to get a position that covers all shards.
     """
 
-    index = 0
-    others = 0
+    shard = 0
+    position_of_other_shards = 0
     _has_warned = False  # the current outage has been logged
 
     def __init__(
@@ -83,23 +80,6 @@ class Feed:
         """Interrupt the poll that is in progress, if any. This method is thread-safe."""
         if (request := self.request) is not None:
             node.submit(Interruption(request))
-
-    def fetch_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Any]]:
-        """Poll for the next items with `poll_gen`, remove them from `found` and return them."""
-        yield from self.poll_gen(until_ms)
-        found, self.found = self.found, deque()
-        return list(found)
-
-    def poll_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
-        """Fetch the next items like `fill_gen`, but log a warning instead of raising NoQuorum if no member answers."""
-        try:
-            yield from self.fill_gen(until_ms)
-        except NoQuorum as error:
-            if not self._has_warned:
-                log.warning("changes are not arriving: %s", error, extra={"event": "feed.stalled"})
-            self._has_warned = True
-        else:
-            self._has_warned = False
 
     def fill_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
         """
@@ -129,9 +109,26 @@ class Feed:
             up_to, rows = _decode_shared_reply(reply)
             self._accept(max(self.since, up_to), rows)  # a lagging member must not move the cursor back
 
+    def fill_or_warn_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
+        """Fetch the next items like `fill_gen`, but log a warning instead of raising NoQuorum if no member answers."""
+        try:
+            yield from self.fill_gen(until_ms)
+        except NoQuorum as error:
+            if not self._has_warned:
+                log.warning("changes are not arriving: %s", error, extra={"event": "feed.stalled"})
+            self._has_warned = True
+        else:
+            self._has_warned = False
+
+    def next_items_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Any]]:
+        """Poll for the next items with `fill_or_warn_gen`, remove them from `found` and return them."""
+        yield from self.fill_or_warn_gen(until_ms)
+        found, self.found = self.found, deque()
+        return list(found)
+
     def ask_leader_gen(self, body: bytes) -> OpGen[list[Any]]:
         """Send a query to the leader of the shard that `found` came from. `interrupt` makes it raise NoQuorum."""
-        self.request = Request(RequestKind.QUERY, body, self._deadline_ms(), to=self.index)
+        self.request = Request(RequestKind.QUERY, body, self._deadline_ms(), to=self.shard)
         try:
             reply = yield self.request
             return commands.decode_reply(reply)
@@ -145,13 +142,13 @@ class Feed:
     def _next_question(self) -> bytes:
         return self._question(self.since)
 
-    def _kept(self, rows: list[Any]) -> deque[Any]:
+    def _filtered(self, rows: list[Any]) -> deque[Any]:
         return deque(rows if self._keep is None else filter(self._keep, rows))
 
     def _accept(self, up_to: int, rows: list[Any]) -> None:
         """Store the items of a reply, and advance the cursor to `up_to`."""
         # A single statement, so that Ctrl-C cannot separate the cursor from the items.
-        self.since, self.found = up_to, self._kept(rows)
+        self.since, self.found = up_to, self._filtered(rows)
 
 
 class ShardsFeed(Feed):
@@ -190,9 +187,9 @@ class ShardsFeed(Feed):
                 return
             # Only the poll of shard 0 is limited by the caller's `until_ms`, so that one poll completes by then. The
             # others get the full timeout, and may stay outstanding for later calls.
-            self._poll_shard(0, end_ms, is_short=end_ms < deadline_ms)
+            self._ensure_poll(0, end_ms, is_short=end_ms < deadline_ms)
             for index in range(1, shard_count):
-                self._poll_shard(index, deadline_ms, is_short=False)
+                self._ensure_poll(index, deadline_ms, is_short=False)
             yield Join(self._add_waiter, end_ms)  # waits until any of the polls has completed
         except NoQuorum:
             # No poll has completed, not even with an error. After a fork, for example, the polls belong to the parent's
@@ -204,9 +201,9 @@ class ShardsFeed(Feed):
         answered = self._answered_shard()
         if answered is None or self.found:
             return  # another task got there first
-        yield from self._finish_poll_gen(answered)
+        yield from self._accept_poll_gen(answered)
 
-    def _poll_shard(self, index: int, deadline_ms: int, *, is_short: bool) -> None:
+    def _ensure_poll(self, index: int, deadline_ms: int, *, is_short: bool) -> None:
         """
         Send a poll to shard `index`, unless an identical poll is already outstanding.
 
@@ -228,7 +225,7 @@ class ShardsFeed(Feed):
         if is_short:
             self._short_poll = request
 
-    def _finish_poll_gen(self, index: int) -> OpGen[None]:
+    def _accept_poll_gen(self, index: int) -> OpGen[None]:
         """Remove the completed poll of shard `index`, and store its items in `found` or raise its error."""
         request = self._polls.pop(index)
         if isinstance(request.error, Overloaded):
@@ -242,11 +239,11 @@ class ShardsFeed(Feed):
         elif request.reply:  # an interrupted poll has an empty reply
             up_to, rows = _decode_shared_reply(request.reply)
             since = latest(self.since, with_part(0, index, up_to))
-            found = self._kept(rows)
+            found = self._filtered(rows)
             others = with_part(since, index, 0)
             # There is no call between these assignments, so Ctrl-C cannot separate them.
-            self.index = index
-            self.others = others
+            self.shard = index
+            self.position_of_other_shards = others
             self.since = since
             self.found = found
 

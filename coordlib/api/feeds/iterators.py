@@ -30,18 +30,19 @@ class FeedIteratorBase(Generic[T]):
     """
     The base class of the sync and async iterators over a feed.
 
-    An iterator has *begun* once its starting point is known. If `has_begun` is true, that is the feed's cursor.
-    Otherwise, the iterator first asks the cluster for its current revision or position.
+    Subclasses implement `_current_cursor_gen` and `_to_item`. `_wait_gen` polls until there is an item, and `_take`
+    returns it.
 
-    Subclasses implement `_now_gen` and `_show`. The starting point is fetched either by `_begin_gen`, which waits for
-    it, or by `_begin_soon`, which does not. `_wait_gen` then polls until there is an item, and `_take` returns it.
+    Args:
+        has_start: True to start from the feed's cursor. Otherwise, the iterator first asks the cluster for its current
+            revision or position.
     """
 
-    def __init__(self, node: Node, feed: Feed, has_begun: bool) -> None:
+    def __init__(self, node: Node, feed: Feed, has_start: bool) -> None:
         self._node = node
         self._feed = feed
-        self._has_begun = has_begun
-        self._is_asking = False  # the query of `_begin_soon` is in progress
+        self._has_start = has_start
+        self._is_fetching_start = False  # in the background
         self._is_closed = False
 
     def close(self) -> None:
@@ -53,7 +54,9 @@ class FeedIteratorBase(Generic[T]):
         self._is_closed = True
         self._feed.interrupt(self._node)
 
-    def _now_gen(self, deadline_ms: int) -> OpGen[int]:
+    # -- the start
+
+    def _current_cursor_gen(self, deadline_ms: int) -> OpGen[int]:
         """
         Return the current revision or position.
 
@@ -61,12 +64,40 @@ class FeedIteratorBase(Generic[T]):
         """
         raise NotImplementedError
 
+    def _fetch_start_gen(self, deadline_ms: int | None = None) -> OpGen[None]:
+        """Fetch the starting point, unless it is already known. The default deadline is the request timeout."""
+        if self._has_start:
+            return
+        if not deadline_ms:
+            deadline_ms = self._node.clock() + self._node.request_timeout_ms
+        since = yield from self._current_cursor_gen(deadline_ms)
+        if not self._has_start:  # another task or the background query may have been faster
+            self._set_start(since)
+
+    def _set_start(self, since: int) -> None:
+        self._feed.since = since
+        self._has_start = True
+
+    def _fetch_start_in_background(self) -> None:
+        """Ask for the starting point in the background. This process's later writes wait for the reply."""
+
+        def fetch_gen() -> OpGen[None]:
+            with suppress(CoordError):  # the first wait repeats the query and raises the error
+                yield from self._fetch_start_gen(FOREVER_MS)
+            self._is_fetching_start = False
+
+        if not self._has_start:
+            self._is_fetching_start = True
+            self._node.run_in_background(fetch_gen())
+
+    # -- the items
+
     @property
     def _found(self) -> deque[Any]:
         """The raw items that have been fetched but not yet returned."""
         return self._feed.found
 
-    def _show(self, found: Any) -> T:
+    def _to_item(self, found: Any) -> T:
         """Convert a raw item from `_found` to the object that the application receives."""
         raise NotImplementedError
 
@@ -74,42 +105,16 @@ class FeedIteratorBase(Generic[T]):
         """Remove and return the next item. If Ctrl-C interrupts this method, the next call returns the same item."""
         found = self._found
         try:
-            item = self._show(found[0])
+            item = self._to_item(found[0])
         except CoordError:  # the item cannot be decoded, so drop it, or every later call would fail on it too
             found.popleft()
             raise
         del found[0]  # no call follows, so Ctrl-C cannot lose the item
         return item
 
-    def _begin_gen(self, deadline_ms: int | None = None) -> OpGen[None]:
-        """Fetch the starting point, unless it is already known. The default deadline is the request timeout."""
-        if self._has_begun:
-            return
-        if not deadline_ms:
-            deadline_ms = self._node.clock() + self._node.request_timeout_ms
-        since = yield from self._now_gen(deadline_ms)
-        if not self._has_begun:  # another task or the background query may have been faster
-            self._begin_at(since)
-
-    def _begin_at(self, since: int) -> None:
-        self._feed.since = since
-        self._has_begun = True
-
-    def _begin_soon(self) -> None:
-        """Ask for the starting point in the background. This process's later writes wait for the reply."""
-
-        def begin_gen() -> OpGen[None]:
-            with suppress(CoordError):  # the first wait repeats the query and raises the error
-                yield from self._begin_gen(FOREVER_MS)
-            self._is_asking = False
-
-        if not self._has_begun:
-            self._is_asking = True
-            self._node.run_in_background(begin_gen())
-
     def _wait_gen(self) -> OpGen[None]:
         """Wait until an item is available or the iterator is closed."""
-        yield from self._begin_gen()
+        yield from self._fetch_start_gen()
         while not self._found and not self._is_closed:
             yield from self._advance_gen()
 
@@ -157,7 +162,7 @@ class AsyncFeedIterator(FeedIteratorBase[T], AsyncIterator[T], AsyncBlock):
         return item
 
     async def __aenter__(self) -> Self:
-        await self._node.arun(self._begin_gen())
+        await self._node.arun(self._fetch_start_gen())
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -8,10 +8,7 @@ from typing import Protocol
 from coordlib.api.activities import Activities, Activity, ActivityKind
 from coordlib.api.locks.deadlocks import LockClaim
 from coordlib.api.owners import Owner, current_owner, describe_owner, has_finished, runs_in_parallel
-from coordlib.operations.request import (
-    SessionState,
-    SessionView,
-)
+from coordlib.operations.request import SessionState, SessionView
 
 __all__ = ["LockActivity"]
 

@@ -435,7 +435,7 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
     instead, so it does not call the constructor of `_WatchBase`, and overrides the methods that would use the feed.
 
     The replica records each changed key and its previous state in `watcher.before`. `Replica.take` moves these pairs to
-    `watcher.taken`, from which the inherited iteration reads them (`_found`) and converts them to changes (`_show`).
+    `watcher.taken`, from which the inherited iteration reads them (`_found`) and converts them to changes (`_to_item`).
     """
 
     def __init__(self, map: _EventualMapBase[K, V], key: K, prefix: str | bytes | None, *, has_callback: bool) -> None:
@@ -450,7 +450,7 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
             span = single_key_span(encode_key(key))
         elif prefix is not None:
             span = key_range(prefix)
-        self._has_begun = True
+        self._has_start = True
         self._is_closed = False
         self._span = span
         if has_callback:
@@ -547,7 +547,7 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
                 yield Join(wake_on_change, node.clock() + CLOSE_CHECK_MS)
             replica.take(watcher, wake=lambda: None)  # collect the changes, and unregister the finished step's `wake`
 
-    def _show(self, found: Any) -> Change[K, V]:
+    def _to_item(self, found: Any) -> Change[K, V]:
         key_data, old_state = found
         key: K = decode_key(key_data)
         strategy = self._contents.strategy

@@ -207,7 +207,7 @@ def wait_for_gen(
                 feed = MapFeed(node, name, single_key_span(key), revision)
                 encoded_values = [current]
             else:
-                rows = yield from feed.fetch_gen(until_ms)
+                rows = yield from feed.next_items_gen(until_ms)
                 encoded_values = [_value_in(ChangeRow(*row).new_record) for row in rows]
         except RevisionCompacted as error:
             log.warning("wait_for() may have missed a value: %s", error, extra={"event": "watch.reloaded"})
@@ -279,9 +279,9 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     def __init__(self, node: Node, name: str, span: Span, since: int | None, decode: Callable[[K, bytes], V]) -> None:
         if since is not None and (type(since) is not int or since < 0):
             raise UsageError(f"since must be a revision, as returned by `revision()`; got {since!r}")
-        # If no revision was requested, 0 is a placeholder until `_begin_at` sets the feed's cursor.
+        # If no revision was requested, 0 is a placeholder until `_set_start` sets the feed's cursor.
         feed = MapFeed(node, encode_name(name, "map"), span, since or 0)
-        super().__init__(node, feed, has_begun=False)
+        super().__init__(node, feed, has_start=False)
         self._requested_since = since
         self._name = name
         self._decode = decode
@@ -316,7 +316,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
 
     # -- beginning
 
-    def _now_gen(self, deadline_ms: int) -> OpGen[int]:
+    def _current_cursor_gen(self, deadline_ms: int) -> OpGen[int]:
         """Ask the cluster for its current revision, and return the revision after which the watch starts."""
         # This process's later writes wait for the reply to an `OrderedQuery`, so the watch cannot miss them.
         reply = yield OrderedQuery(RequestKind.QUERY, Transactions.read.encode(), deadline_ms)
@@ -332,10 +332,10 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             )
         return since
 
-    def _begin_at(self, since: int) -> None:
+    def _set_start(self, since: int) -> None:
         # A watch with a requested starting revision misses nothing, however long it takes to begin.
         self._is_late = self._requested_since is None and self._node.clock() >= self._late_at_ms
-        super()._begin_at(since)
+        super()._set_start(since)
 
     def _try_to_begin_gen(self) -> OpGen[None]:
         """
@@ -346,18 +346,18 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         Raises:
             NoQuorum: A setting seems to be wrong, so waiting would not help.
         """
-        if self._has_begun:
+        if self._has_start:
             return
         node = self._node
         if not self._overdue_watches:
             self._late_at_ms = node.clock() + min(node.request_timeout_ms, START_WAIT_MS_MAX)
             with suppress(NoQuorum, Overloaded):
-                yield from self._begin_gen(self._late_at_ms)
+                yield from self._fetch_start_gen(self._late_at_ms)
         # The creator stops waiting now, so the watch is late if it has not begun yet.
         self._late_at_ms = node.clock()
-        # Add the watch before checking `_has_begun`, because the node thread may receive the answer at any time.
+        # Add the watch before checking `_has_start`, because the node thread may receive the answer at any time.
         self._overdue_watches.add(self)
-        if self._has_begun:
+        if self._has_start:
             self._overdue_watches.discard(self)
         elif problems := node.driver.setting_problems():
             self.close()
@@ -368,18 +368,18 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         Make the callbacks' thread or task wait for the watch to begin, or raise NoQuorum after `CLOSE_CHECK_MS`.
 
         The short deadline lets the caller notice that the watch has been closed. A slow cluster may never answer that
-        quickly, so `_begin_soon` also keeps a query without a deadline running in the background.
+        quickly, so `_fetch_start_in_background` also keeps a query without a deadline running in the background.
         """
         try:
-            yield from self._begin_gen(self._node.clock() + CLOSE_CHECK_MS)
+            yield from self._fetch_start_gen(self._node.clock() + CLOSE_CHECK_MS)
         except NoQuorum:
-            if not self._is_asking and not self._is_closed:
-                self._begin_soon()
+            if not self._is_fetching_start and not self._is_closed:
+                self._fetch_start_in_background()
             raise
 
     # -- decoding changes
 
-    def _show(self, found: Any) -> Change[K, V]:
+    def _to_item(self, found: Any) -> Change[K, V]:
         row = ChangeRow(*found)
         key: K = decode_key(row.key)
         new = None if row.new_record is None else row.new_record[VALUE_AT:]
@@ -432,7 +432,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         stalled_at = None  # the revision at which the last outage was logged, so that each is logged once
         while not self._is_closed:
             try:
-                if not self._has_begun:
+                if not self._has_start:
                     yield from self._wait_to_begin_gen()
                 if has_missed_changes:
                     yield from self._reload_gen(at=None)
@@ -563,7 +563,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         return self._has_unfetched_changes() or bool(self._found)
 
     def _has_unfetched_changes(self) -> bool:
-        if not self._has_begun or self._is_late:
+        if not self._has_start or self._is_late:
             return True
         query = _changes_query(self._feed.name, *self._feed.span, self._feed.since)
         try:
@@ -633,7 +633,7 @@ class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
         """Wait for the watch to begin, start its thread if it has a callback, and return it."""
         self._set_callbacks(on_change, on_reload)
         if on_change is None:
-            self._node.run(self._begin_gen())
+            self._node.run(self._fetch_start_gen())
         else:
             self._node.run(self._try_to_begin_gen())
             self._node.background[self] = None
@@ -641,7 +641,7 @@ class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
         return self
 
     def _resume(self) -> None:
-        self._begin_soon()
+        self._fetch_start_in_background()
         earlier = self._thread
 
         def work() -> None:
@@ -683,7 +683,7 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
         """Request the starting revision without waiting, start a task if there is a callback, and return the watch."""
         self._set_callbacks(on_change, on_reload)
         if on_change is None:
-            self._begin_soon()
+            self._fetch_start_in_background()
         else:
             # Starting the node resumes everything in `background`. Start it before this watch is added there, or the
             # watch would get a second task.
@@ -695,7 +695,7 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
 
     async def __aenter__(self) -> Self:
         if self._task is None:  # the watch has no callback
-            await self._node.arun(self._begin_gen())
+            await self._node.arun(self._fetch_start_gen())
         else:
             await self._node.arun(self._try_to_begin_gen())
         return self
@@ -707,7 +707,7 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     def _resume(self) -> None:
         earlier = self._task
         loop = asyncio.get_running_loop()
-        self._begin_soon()
+        self._fetch_start_in_background()
 
         async def work() -> None:
             if earlier is not None and earlier.get_loop() is loop:

@@ -246,7 +246,7 @@ class WatchCache:
             RevisionCompacted: The cluster has already discarded the next changes.
         """
         if not self.feed.found:
-            yield from self.feed.poll_gen(until_ms)
+            yield from self.feed.fill_or_warn_gen(until_ms)
         unapplied = self.feed.found
         revision: int | None = None  # that of the first change
         changes: dict[str, bytes | None] = {}
@@ -302,7 +302,7 @@ class _ObserverBase(FeedIteratorBase[T]):
 
     def __init__(self, node: Node, prefix: KeyPrefix, show: Callable[[Items], T]) -> None:
         self._cache = WatchCache(prefix)
-        super().__init__(node, self._cache.feed, has_begun=True)
+        super().__init__(node, self._cache.feed, has_start=True)
         self._state_of = show
         # Each of these holds one state or is empty. None cannot stand for "no state", because it is the state of an
         # election without a leader.
@@ -313,7 +313,7 @@ class _ObserverBase(FeedIteratorBase[T]):
     def _found(self) -> deque[T]:
         return self._next
 
-    def _show(self, found: Any) -> Any:
+    def _to_item(self, found: Any) -> Any:
         return found  # `_wait_gen` has already converted it
 
     def _wait_gen(self) -> OpGen[None]:

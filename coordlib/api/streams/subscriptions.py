@@ -77,7 +77,7 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
         keep = is_wanted if readers.depends_on_stream else None
         feed_class = Feed if node.shard_count == 1 else ShardsFeed
         feed = feed_class(node, question, after or 0, keep)
-        super().__init__(node, feed, has_begun=after is not None)
+        super().__init__(node, feed, has_start=after is not None)
         self._gate = Gate(node, self._feed)
 
     @property
@@ -106,9 +106,9 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
             return feed.since
         # The feed is ahead of the application, so go back to just before the first undelivered event, in its shard.
         next_event = StoredEvent.unpack(feed.found[0])
-        return with_part(feed.since, feed.index, next_event.position - 1)
+        return with_part(feed.since, feed.shard, next_event.position - 1)
 
-    def _now_gen(self, deadline_ms: int) -> OpGen[int]:
+    def _current_cursor_gen(self, deadline_ms: int) -> OpGen[int]:
         """Return the position of the newest event, which is where a subscription without `after` starts."""
         query = OrderedQuery(RequestKind.QUERY, Streams.span.encode(), deadline_ms, to=_NEWEST_OF_EACH)
         shard_count = yield from count_gen(self._node, query)
@@ -134,10 +134,10 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
             if not self._is_closed:
                 raise
 
-    def _show(self, found: Any) -> Event:
+    def _to_item(self, found: Any) -> Event:
         """Convert a stored event to the `Event` that the application receives."""
         # Include the other shards' parts in the position, so that the application can resume after this event.
-        return self._readers.read(unpack(found, self._feed.index, self._feed.others))
+        return self._readers.read(unpack(found, self._feed.shard, self._feed.position_of_other_shards))
 
 
 class BatchSubscription(_SubscriptionBase):
@@ -162,7 +162,7 @@ class BatchSubscription(_SubscriptionBase):
     def batch_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Event]]:
         """Wait for the next batch of events. Return an empty list if none can be delivered in the time of a poll."""
         if not self._feed.found:
-            yield from self._feed.poll_gen(until_ms)
+            yield from self._feed.fill_or_warn_gen(until_ms)
         # Wait at the gate for no longer than a poll would take, so that the caller regains control regularly.
         until_ms = min(until_ms, self._node.clock() + WAIT_MS)
         while self._gate.is_closed and not self._is_closed:
@@ -171,7 +171,7 @@ class BatchSubscription(_SubscriptionBase):
                 break
         events = []
         while found := self._found:  # read again each time, because the gate may hold back any of the events
-            events.append(self._readers.read(unpack(found.popleft(), self._feed.index)))
+            events.append(self._readers.read(unpack(found.popleft(), self._feed.shard)))
         return events
 
 
@@ -213,4 +213,4 @@ class AsyncSubscription(_SubscriptionBase, AsyncFeedIterator[Event]):
 
     def __init__(self, node: Node, after: int | None, types: Sequence[Any], category: str | None) -> None:
         super().__init__(node, after, types, category, is_whole=True)
-        self._begin_soon()
+        self._fetch_start_in_background()

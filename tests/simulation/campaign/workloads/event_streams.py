@@ -319,7 +319,7 @@ class EventStreams(Service):
         subscription = _subscribe(worker, subscriber.position, subscriber.category)
 
         def follow_gen() -> OpGen[list[Event]]:
-            found = yield from subscription._feed.fetch_gen()
+            found = yield from subscription._feed.next_items_gen()
             subscription._found.extend(found)
             return [subscription._take() for _ in found]
 
@@ -349,7 +349,7 @@ class EventStreams(Service):
         subscription = _subscribe(worker, 0, None)
         found: list[Event] = []
         while subscription.position < newest:
-            yield from subscription._feed.poll_gen()
+            yield from subscription._feed.fill_or_warn_gen()
             while subscription._found:
                 found.append(subscription._take())
         self._final, self._newest = found, subscription.position

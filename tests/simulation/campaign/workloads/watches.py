@@ -83,7 +83,7 @@ class Watches(Service):
     def _fetch_gen(self, worker: Worker, name: str, span: Span, feed: Feed, seen: int, until_ms: int) -> OpGen[int]:
         """Fetch the changes after revision `seen`, compare them with the model, and return the new revision."""
         env, member = self.env, worker.process._kernel.local.member
-        rows = yield from feed.fetch_gen(until_ms)
+        rows = yield from feed.next_items_gen(until_ms)
         if rows and worker.process._kernel.local.member != member:
             env.marks.hit("watch_moved")
         if feed.since < seen:
