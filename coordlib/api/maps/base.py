@@ -144,7 +144,7 @@ class _MapBase(HasValues[K, V]):
         self._replicated = ReplicatedMap(self._node, encode_name(name, "map"))
         self._within = within  # the buffer of the transaction whose `map` method created this object, if any
         if within is not None:
-            within.use(self._node)  # raises if the transaction already uses another shard
+            within.bind_to_shard(self._node)  # raises if the transaction already uses another shard
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"

@@ -109,7 +109,7 @@ class _CounterBase:
         self._replicated = ReplicatedCounter(self._node, encode_name(name, "counter"))
         self._within = within  # the buffer of the transaction whose `counter` method created this object, if any
         if within is not None:
-            within.use(self._node)  # raises if the transaction already uses another shard
+            within.bind_to_shard(self._node)  # raises if the transaction already uses another shard
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"

@@ -420,7 +420,7 @@ class _StreamBase:
         # the caller's current transaction, if there is one.
         self._within = within
         if within is not None:
-            within.use(self._node)  # bind the transaction to this stream's shard
+            within.bind_to_shard(self._node)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
