@@ -43,7 +43,8 @@ from coordlib.api.streams.aggregates import Aggregates, AsyncAggregates
 from coordlib.api.streams.stream import Appended, AsyncStream, Event, Stream
 from coordlib.api.streams.subscriptions import AsyncSubscription, Subscription
 from coordlib.api.transactions.exports import AsyncCalleeTransaction, CalleeTransaction, ExportedCall
-from coordlib.api.transactions.initiator import Outcome, Propagation, TransactionOptions
+from coordlib.api.transactions.lookup import Outcome
+from coordlib.api.transactions.options import Propagation, TransactionOptions
 from coordlib.api.transactions.services import AsyncService, Service
 from coordlib.api.transactions.transaction import AsyncTransaction, Transaction, TransactionState
 from coordlib.errors import AbortReason, RefusalReason

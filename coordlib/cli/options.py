@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Callable
 from typing import Final
 
-from coordlib.config.sources import FLAG, SETTINGS, option_of
+from coordlib.config.table import FLAG, SETTINGS, option_of
 
 __all__ = [
     "ENVIRONMENT_HELP",

@@ -26,7 +26,7 @@ from coordlib.cli.options import ENVIRONMENT_HELP, add_setting_options
 from coordlib.cli.output import show, show_error
 from coordlib.cli.settings import START_SECONDS, member_arguments
 from coordlib.config.model import MemberSettings
-from coordlib.config.sources import MEMBER, SETTINGS
+from coordlib.config.table import MEMBER, SETTINGS
 from coordlib.errors import ConfigError, FatalError, StartError
 from coordlib.node.client.driver import ClientDriver
 from coordlib.node.loop import monotonic_ms

@@ -16,15 +16,8 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final
 
 from coordlib.config.model import ClientSettings, milliseconds
-from coordlib.config.sources import (
-    SETTINGS,
-    convert,
-    is_client_mode,
-    load_client,
-    load_member,
-    make_client_settings,
-    option_of,
-)
+from coordlib.config.sources import is_client_mode, load_client, load_member, make_client_settings
+from coordlib.config.table import SETTINGS, convert, option_of
 from coordlib.errors import ConfigError, StartError
 from coordlib.system import fork
 

@@ -25,7 +25,7 @@ from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.encoding.codec import decode_key
 from coordlib.api.locks.acquisition import Hold, context_holds
 from coordlib.api.maps.backends import ReplicatedMap
-from coordlib.config.sources import variable_of
+from coordlib.config.table import variable_of
 from coordlib.errors import CommitTimeout
 from coordlib.key_prefixes import name_in
 from coordlib.machine.locks import LockRow, Locks

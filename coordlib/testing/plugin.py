@@ -66,7 +66,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, None, None]:
     """With --coordlib-local, replace the cluster that the environment configures with one in a temporary directory."""
     if early_config.known_args_namespace.coordlib_local:
-        from coordlib.config.sources import NOT_WITH_LOCAL_DIR, variable_of
+        from coordlib.config.sources import NOT_WITH_LOCAL_DIR
+        from coordlib.config.table import variable_of
 
         patch = pytest.MonkeyPatch()
         early_config.add_cleanup(patch.undo)

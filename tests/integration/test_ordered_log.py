@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from coordlib.config.model import EtcdAddress, Tuning
+from coordlib.config.etcd import EtcdAddress
+from coordlib.config.model import Tuning
 from coordlib.errors import NotLeader
 from coordlib.machine.commands import pack_entry
 from coordlib.machine.maps import Maps

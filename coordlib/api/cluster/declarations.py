@@ -19,7 +19,7 @@ from coordlib.api.transactions.agent import RecoveryAgent
 from coordlib.api.transactions.enlisting import AutoEnlisterFinder
 from coordlib.api.transactions.hosting import Host, operations_of
 from coordlib.api.transactions.services import check_service_name, remember_service_name
-from coordlib.config.sources import check_data_path
+from coordlib.config.directories import check_data_path
 from coordlib.errors import UsageError
 from coordlib.system import triggers
 from coordlib.txn.branches import Resource

@@ -56,7 +56,7 @@ from coordlib.api.routing import root_of, shard_for
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event
 from coordlib.api.streams.subscriptions import BatchSubscription
-from coordlib.api.transactions.initiator import Options
+from coordlib.api.transactions.options import Options
 from coordlib.api.transactions.transaction import Transaction, new_transaction
 from coordlib.errors import ClusterClosed, CoordError, FlavourError, ForkedError, RevisionCompacted, UsageError
 from coordlib.frameworks import like_a_request

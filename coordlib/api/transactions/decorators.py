@@ -24,9 +24,10 @@ from coordlib.api.context.retry_queue import RetryTicket
 from coordlib.api.decorators import check_function, check_result
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.api.transactions.initiator import Options, TransactionInitiator, join_or_begin
+from coordlib.api.transactions.initiator import TransactionInitiator, join_or_begin
 from coordlib.api.transactions.lifecycle import Finisher, Lifecycle
 from coordlib.api.transactions.locks import LockHistory
+from coordlib.api.transactions.options import Options
 from coordlib.api.transactions.transaction import AsyncTransaction, Transaction
 from coordlib.errors import DefiniteError, TransactionAborted, TransactionConflict, UsageError, VoteMissing
 from coordlib.machine.commands import Part

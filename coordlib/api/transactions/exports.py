@@ -40,7 +40,7 @@ from coordlib.api.transactions.enlisting import install_patches
 from coordlib.api.transactions.hosting import Host
 from coordlib.api.transactions.lifecycle import Lifecycle
 from coordlib.api.transactions.locks import holds_lock
-from coordlib.api.transactions.services import new_execution
+from coordlib.api.transactions.service_calls import new_execution
 from coordlib.api.transactions.transaction import AsyncTransaction, Transaction, _TransactionBase
 from coordlib.errors import (
     AbortReason,

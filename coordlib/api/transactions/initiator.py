@@ -24,9 +24,8 @@ import logging
 import os
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Literal, NamedTuple, TypedDict
 
-from coordlib.api.base import Node, ask_gen, ensure_running
+from coordlib.api.base import Node, ensure_running
 from coordlib.api.context.lookup import check_for_escape, current_scope
 from coordlib.api.context.ranks import promote_lock_holder, rank_initiator
 from coordlib.api.context.retry_queue import RetryTicket
@@ -34,14 +33,14 @@ from coordlib.api.context.scope import Scope, ScopeRole
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.locks.acquisition import context_holds, enter_keeper
 from coordlib.api.maps.backends import reach_writes_gen
-from coordlib.api.routing import count_gen, once_routable, sender
+from coordlib.api.routing import once_routable, sender
 from coordlib.api.streams.gate import with_transaction
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.failures import diagnose, report
 from coordlib.api.transactions.lifecycle import NestedBlock
 from coordlib.api.transactions.locks import LockHistory, TransactionLocks
+from coordlib.api.transactions.options import Options
 from coordlib.api.transactions.stalls import without_loop_gen
-from coordlib.config.model import TRANSACTION_TIMEOUT_MS_MAX, milliseconds
 from coordlib.errors import (
     CommitTimeout,
     ConditionFailed,
@@ -51,7 +50,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.frameworks import frameworks
-from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus, TxVerdict
+from coordlib.machine.transactions import NO_DEADLINE
 from coordlib.operations.aio import asyncio
 from coordlib.operations.instruments import Result, ignore_result
 from coordlib.operations.request import Do, OpGen
@@ -61,74 +60,14 @@ from coordlib.txn.advisory import HELD_OUTSIDE, may_have_written
 from coordlib.txn.branches import BranchFailed
 from coordlib.txn.commit import abort_gen, commit_gen, leave_to_recovery
 from coordlib.txn.gtid import text_of
-from coordlib.txn.outcomes import ALL_OUTCOMES, is_presumed_abort
 from coordlib.txn.participants import labels_of
 from coordlib.txn.refusals import as_refusal
 from coordlib.txn.transaction import State, TransactionRecord
 from coordlib.txn.view_batches import running_batch
-from coordlib.wire.messages import RequestKind
 
-__all__ = [
-    "Options",
-    "Outcome",
-    "Propagation",
-    "TransactionInitiator",
-    "TransactionOptions",
-    "join_or_begin",
-    "outcome_gen",
-]
+__all__ = ["TransactionInitiator", "join_or_begin"]
 
 log = logging.getLogger("coordlib")
-
-Propagation = Literal["join", "requires_new"]
-"""The values of the option `propagation`. See `TransactionOptions`."""
-
-Outcome = Literal["committed", "aborted", "none", "unknown"]
-"""The results of `Cluster.outcome`."""
-
-
-class TransactionOptions(TypedDict, total=False):
-    """
-    The options of `Cluster.transaction` and `Cluster.transactional`.
-
-    Attributes:
-        timeout: The number of seconds after which an undecided transaction is aborted, at most 600. The default is the
-            setting `transaction_timeout`, or 5. For a decorated function it covers all runs.
-        read_only: If True, writes to maps, counters and streams raise `UsageError`. If a database, a service or a
-            callee has written, the commit rolls everything back and raises `UsageError`. PostgreSQL counts a row lock
-            as a write. Locks, leases, ids, outcome hooks and independent work are not restricted.
-        propagation: What to do inside another transaction: "join" it, which is the default, or begin an independent one
-            ("requires_new"). A block that joins has the outer transaction's `timeout` and `read_only`, not its own.
-    """
-
-    timeout: float
-    read_only: bool
-    propagation: Propagation
-
-
-class Options(NamedTuple):
-    """The validated form of `TransactionOptions`."""
-
-    timeout_ms: int
-    is_read_only: bool
-    requires_new: bool
-    spent_ms: int = 0  # the part of the timeout that earlier runs of a `@transactional` function have used
-
-    @classmethod
-    def of(
-        cls, node: Node, /, timeout: object = ..., read_only: bool = False, propagation: str = "join", **unknown: object
-    ) -> Options:
-        """Validate the application's options. Raise `UsageError` if one is unknown or has an invalid value."""
-        if unknown:
-            raise UsageError(
-                f"a transaction has no option {min(unknown)!r}; its options are timeout, read_only and propagation"
-            )
-        if propagation not in ("join", "requires_new"):
-            raise UsageError(f"propagation must be 'join' or 'requires_new'; got {propagation!r}")
-        timeout_ms = node.transaction_timeout_ms
-        if timeout is not ...:  # `...` means that the option was not given
-            timeout_ms = milliseconds(timeout, "timeout", high=TRANSACTION_TIMEOUT_MS_MAX)
-        return cls(timeout_ms, bool(read_only), propagation == "requires_new")
 
 
 def join_or_begin(
@@ -155,44 +94,6 @@ def join_or_begin(
         # Refuse to begin if the caller works for a transaction that it cannot join, such as another cluster object's.
         check_for_escape(node, "a transaction")
     return TransactionInitiator(node, options, is_async=is_async, ticket=ticket, history=history)
-
-
-@dataclass(slots=True)
-class _InitiatorFailures:
-    """The `FailureRecorder` of a transaction that this process has begun."""
-
-    _coordinator: Coordinator
-    _record: TransactionRecord
-
-    def fail(self, why: BaseException | str) -> None:
-        self._record.fail(why)
-
-    def fail_request(self, error: Exception) -> None:
-        self._coordinator.explain_timeout(self._record, error)  # the web framework is about to log it
-        self._record.fail_request(error)
-
-
-def _add_veto_note(error: BaseException, record: TransactionRecord) -> None:
-    """
-    Add the transaction's veto to an error that does not already show it.
-
-    Normally the commit reports the veto. But if a called application refuses with an HTTP error, for example, then
-    `raise_for_status()` ends the block before the commit.
-    """
-    for mentioned in (error, error.__cause__):
-        if mentioned is not None and record.veto in text_of_error(mentioned):
-            return
-    add_explanation(error, f"Transaction {text_of(record.identify())} could not have committed: {record.veto}")
-
-
-def _warn_of_unfinished(record: TransactionRecord) -> None:
-    log.warning(
-        "transaction %s has committed, but %s did not confirm it in time. Its changes there may remain "
-        "invisible until recovery has finished them",
-        text_of(record.gtid),
-        " and ".join(record.unfinished),
-        extra={"event": "transaction.unfinished", "gtid": text_of(record.gtid)},
-    )
 
 
 class TransactionInitiator:
@@ -402,30 +303,39 @@ class TransactionInitiator:
             self.end_measurement()
 
 
-_OUTCOMES: Final[dict[TxStatus, Outcome]] = {
-    TxStatus.NONE: "none",
-    TxStatus.COMMITTED: "committed",
-    TxStatus.ABORTED: "aborted",
-    TxStatus.UNKNOWN: "unknown",
-}
+@dataclass(slots=True)
+class _InitiatorFailures:
+    """The `FailureRecorder` of a transaction that this process has begun."""
+
+    _coordinator: Coordinator
+    _record: TransactionRecord
+
+    def fail(self, why: BaseException | str) -> None:
+        self._record.fail(why)
+
+    def fail_request(self, error: Exception) -> None:
+        self._coordinator.explain_timeout(self._record, error)  # the web framework is about to log it
+        self._record.fail_request(error)
 
 
-def outcome_gen(node: Node, gtid: bytes) -> OpGen[Outcome]:
+def _add_veto_note(error: BaseException, record: TransactionRecord) -> None:
     """
-    Look up the recorded outcome of a transaction.
+    Add the transaction's veto to an error that does not already show it.
 
-    Unlike recovery, this does not abort a transaction that is still undecided. See `Cluster.outcome`.
+    Normally the commit reports the veto. But if a called application refuses with an HTTP error, for example, then
+    `raise_for_status()` ends the block before the commit.
     """
-    if type(gtid) is not bytes or len(gtid) != 16:
-        raise UsageError(
-            f"a gtid is 16 bytes; got {gtid!r}. Log messages show it as 32 digits, which bytes.fromhex() converts. A "
-            "transaction without a database or a service has no gtid"
-        )
-    yield from count_gen(node)  # learn the number of shards, because the query goes to all of them
-    query = Transactions.state.encode(gtid)
-    fields = yield from ask_gen(node, RequestKind.QUERY, query, to=ALL_OUTCOMES)
-    verdict = TxVerdict.from_fields(fields)
-    if is_presumed_abort(verdict.status, verdict.revision):
-        # The log has no record. Recovery takes that for an abort, but a commit in one phase leaves no record either.
-        return "unknown"
-    return _OUTCOMES[TxStatus(verdict.status)]
+    for mentioned in (error, error.__cause__):
+        if mentioned is not None and record.veto in text_of_error(mentioned):
+            return
+    add_explanation(error, f"Transaction {text_of(record.identify())} could not have committed: {record.veto}")
+
+
+def _warn_of_unfinished(record: TransactionRecord) -> None:
+    log.warning(
+        "transaction %s has committed, but %s did not confirm it in time. Its changes there may remain "
+        "invisible until recovery has finished them",
+        text_of(record.gtid),
+        " and ".join(record.unfinished),
+        extra={"event": "transaction.unfinished", "gtid": text_of(record.gtid)},
+    )

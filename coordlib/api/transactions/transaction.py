@@ -29,8 +29,9 @@ from coordlib.api.maps.counters import AsyncCounter, Counter
 from coordlib.api.maps.map import Map
 from coordlib.api.streams.stream import AsyncStream, Stream
 from coordlib.api.transactions import enlisting
-from coordlib.api.transactions.initiator import Options, join_or_begin
+from coordlib.api.transactions.initiator import join_or_begin
 from coordlib.api.transactions.lifecycle import Lifecycle
+from coordlib.api.transactions.options import Options
 from coordlib.api.transactions.services import AsyncService, Service, service_for
 from coordlib.errors import UsageError
 from coordlib.operations.request import run

@@ -32,7 +32,7 @@ from grpclib.const import Cardinality, Status
 from grpclib.encoding.proto import ProtoCodec
 from grpclib.exceptions import GRPCError
 
-from coordlib.config.model import EtcdAddress
+from coordlib.config.etcd import EtcdAddress
 from coordlib.errors import StartError
 from coordlib.node.etcd_log.messages import decode_items, encode_txn, pb
 from coordlib.node.etcd_log.requests import (

@@ -21,7 +21,8 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib import system
-from coordlib.config.model import EtcdAddress, MemberSettings
+from coordlib.config.etcd import EtcdAddress
+from coordlib.config.model import MemberSettings
 from coordlib.errors import ConfigError, StartError
 from coordlib.node.actions import LogEvent
 from coordlib.node.etcd_log.client import EtcdClient

@@ -33,7 +33,8 @@ from itertools import chain
 from typing import Any, Final
 
 from coordlib import cbor
-from coordlib.config.model import EtcdAddress, check_secrets
+from coordlib.config.etcd import EtcdAddress
+from coordlib.config.model import check_secrets
 from coordlib.errors import UsageError
 from coordlib.machine.consequences import EventsAppended
 from coordlib.machine.kind import EventSource

@@ -694,8 +694,8 @@ def test_no_thread_of_coordlib_imports_a_module(environment: dict[str, str], iso
 FORKED = """
 import queue
 from tests.support.programs import service_of
-from coordlib.api.transactions import services
-services.HOST_WAIT_SHARE = 0
+from coordlib.api.transactions import service_calls
+service_calls.HOST_WAIT_SHARE = 0
 changes = queue.SimpleQueue()
 cluster.participant("who")(service_of(pid=os.getpid))
 cluster.host_services()

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 import coordlib
-from coordlib.api.transactions import hosting, services
+from coordlib.api.transactions import hosting, service_calls
 from coordlib.api.transactions.hosting import Host
 from coordlib.errors import ServiceUnreachable, TransactionAborted, TransactionConflict
 from coordlib.node.actions import InboundCall
@@ -379,7 +379,7 @@ def test_a_host_that_closes_answers_a_running_call(connect: Connect) -> None:
 def test_a_call_waits_for_the_next_host(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     """A service can briefly have no host, because gunicorn stops its old workers before the new ones are ready."""
     caller, is_waiting = connect(), threading.Event()
-    monkeypatch.setattr(services, "backoff", lambda *_: is_waiting.set() or 0.01)  # type: ignore[func-returns-value]
+    monkeypatch.setattr(service_calls, "backoff", lambda *_: is_waiting.set() or 0.01)  # type: ignore[func-returns-value]
     with ThreadPoolExecutor(1) as pool:
         name = pool.submit(caller.transactional(timeout=30)(caller.service("who").name))
         assert is_waiting.wait(30)
@@ -466,7 +466,7 @@ def test_an_interruption_between_the_attempts_of_a_call_dooms_the_transaction(
     driver, dispatch = host._node.driver, host._node.component(Host)._dispatch
     answers = [(CallStatus.UNKNOWN, b"")]
     driver.set_call_handler(lambda inbound: driver.answer(inbound, *answers.pop()) if answers else dispatch(inbound))
-    monkeypatch.setattr(services, "Pause", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr(service_calls, "Pause", Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(TransactionAborted, match="was given up"), caller.transaction(timeout=300):
         caller.map("orders")["o-1"] = "placed"
         with suppress(KeyboardInterrupt):

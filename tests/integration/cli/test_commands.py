@@ -14,7 +14,7 @@ import pytest
 import coordlib
 from coordlib.cli import main
 from coordlib.cli.app import _parser
-from coordlib.cli.doctor import _file_system_problem
+from coordlib.cli.doctor.disk import _file_system_problem
 from coordlib.machine.locks import Locks
 from coordlib.node.member.kernel import MemberKernel
 from coordlib.wire.keys import ClusterKeys
@@ -98,7 +98,7 @@ def test_doctor_passes_on_a_healthy_machine_and_leaves_no_files(tmp_path: Path, 
 def test_doctor_reports_a_busy_port_an_unwritable_directory_and_invalid_settings(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, cli: CommandLine, solo: Members
 ) -> None:
-    monkeypatch.setattr("coordlib.cli.doctor.tempfile.TemporaryFile", _refuse)
+    monkeypatch.setattr("coordlib.cli.doctor.disk.tempfile.TemporaryFile", _refuse)
     cli.use(solo)
     cli.set(node="a", members=f"a={solo.endpoints['solo']},b={free_endpoint()}", data_dir=tmp_path)
     out = cli("doctor", 1)
@@ -157,7 +157,7 @@ def test_doctor_names_the_member_whose_state_differs(
 def test_doctor_warns_of_a_slow_disk_and_a_low_limit_on_open_files(
     cli: CommandLine, solo: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coordlib.cli.doctor.SLOW_SYNC_MS", -1)
+    monkeypatch.setattr("coordlib.cli.doctor.disk.SLOW_SYNC_MS", -1)
     monkeypatch.setattr("coordlib.system.open_files_max", lambda: 256)
     cli.use(solo, "solo")
     out = cli("doctor")

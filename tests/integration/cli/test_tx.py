@@ -12,7 +12,8 @@ import pytest
 from coordlib import Cluster, TransactionAborted
 from coordlib.api.base import ask_gen
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.cli import tx
+from coordlib.cli.tx.client import TxClient
+from coordlib.cli.tx.reports import _newest_decisions
 from coordlib.machine.transactions import Transactions, TxRow, TxStatus
 from coordlib.txn.gtid import (
     BranchName,
@@ -128,7 +129,7 @@ def test_only_the_newest_part_of_a_long_list_is_read(ages_ms: Sequence[int], rea
     client: Any = fake
     for count in (1, 50):
         fake.read = 0
-        rows = tx._newest(client, count, is_only_pending=False)
+        rows = _newest_decisions(client, count, is_only_pending=False)
         assert [row.gtid for row in rows] == fake.gtids[::-1][: count + 1]
         assert fake.read <= read_max
 
@@ -209,14 +210,14 @@ def test_a_manually_resolved_branch_is_recorded_until_it_is_forgotten(shop: Shop
 def test_an_abort_is_refused_if_the_transaction_commits_in_the_meantime(
     shop: Shop, cli: CommandLine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    gtid, read_state = shop.gtid(), tx._TxClient.state
+    gtid, read_state = shop.gtid(), TxClient.state
 
     def read_and_then_commit(client: Any, gtid: bytes, bqual: bytes) -> Any:
         state = read_state(client, gtid, bqual)
         shop.commit(gtid, shop.bqual(1))
         return state
 
-    monkeypatch.setattr(tx._TxClient, "state", read_and_then_commit)
+    monkeypatch.setattr(TxClient, "state", read_and_then_commit)
     abort = f"tx resolve {gtid.hex()} --abort --branch {shop.bqual(1).hex()} --force"
     assert "was decided in the meantime: committed" in cli.refusal(abort)
     assert shop.state(gtid)[0] == TxStatus.COMMITTED

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from coordlib.config.model import EtcdAddress
+from coordlib.config.etcd import EtcdAddress
 from coordlib.errors import ConfigError, StartError
 from coordlib.node.etcd_log.client import EtcdClient
 from coordlib.node.etcd_log.requests import (

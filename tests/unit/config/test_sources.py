@@ -15,7 +15,7 @@ import coordlib
 from coordlib.cli.app import _parser
 from coordlib.cli.settings import client_settings, member_arguments
 from coordlib.config.model import ClientSettings, Timing
-from coordlib.config.sources import CLIENT, MEMBER, SETTINGS, option_of
+from coordlib.config.table import CLIENT, MEMBER, SETTINGS, option_of
 from coordlib.wire.keys import generate_secret
 
 SECRET, OTHER_SECRET = generate_secret(bytes), generate_secret(lambda size: b"x" * size)

@@ -1,0 +1,319 @@
+"""
+Making a call to a service, inside or outside a transaction. The proxies in `services` delegate to `ServiceCaller`.
+
+A *host* is a process that serves the service, and an *operation* is one of the service's methods. A call tries the
+hosts in turn until one receives it. In a transaction, that host becomes a *participant*: it gets all of the
+transaction's later calls to the service, and votes on the commit.
+
+The protocol is in `coordlib.txn.service`, and `node.network.calls` transports the calls.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from coordlib.api.activities import Activity, ActivityKind
+from coordlib.api.base import Node
+from coordlib.api.context.lookup import check_for_escape, current_scope
+from coordlib.api.context.scope import Scope, current_context
+from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.service_directory import HostDirectory
+from coordlib.api.transactions.service_errors import error_for_caller
+from coordlib.api.transactions.signatures import Operation
+from coordlib.errors import (
+    CallLost,
+    CallTimeout,
+    Overloaded,
+    ServiceUnreachable,
+    TransactionAborted,
+    UsageError,
+    VoteMissing,
+)
+from coordlib.operations.backoff import backoff
+from coordlib.operations.request import Interruption, OpGen, Pause, Request
+from coordlib.txn.aborts import TransactionFault
+from coordlib.txn.participants import check_all_can_prepare
+from coordlib.txn.service import (
+    EXECUTION_MIN,
+    ErrorReport,
+    RemoteParticipant,
+    ServiceCall,
+    ServiceReply,
+    Status,
+    Verb,
+    decode_error_report,
+    decode_service_reply,
+)
+from coordlib.txn.transaction import BRANCHES_MAX, TransactionRecord, Work
+
+__all__ = ["ServiceCaller", "new_execution"]
+
+SERVICES_MAX: Final = BRANCHES_MAX // 4  # the number of services that one transaction may call
+POLL_SECONDS: Final = 0.002  # how often a call checks whether its transaction's previous call has finished
+RETRY_SECONDS: Final = 0.02  # the pause before a call is sent again, and the first pause in the search for a host
+RETRY_SECONDS_MAX: Final = 0.2  # the longest pause in that search
+HOST_WAIT_SHARE: Final = 0.5
+"""The fraction of its remaining time that a call waits for a host to appear, for example while a web server reloads."""
+
+
+class ServiceCaller:
+    """
+    The logic that `Service` and `AsyncService` share.
+
+    Every call begins in `call_gen`. Outside a transaction, it goes straight to `_try_hosts_gen`. Inside one, it passes
+    through these steps:
+
+    1. `_call_in_transaction_gen` waits for the transaction's previous call to this service.
+    2. `_call_participant_gen` chooses the host. For the first call, it tries each host with `_first_call_gen`.
+    3. `_call_with_retries_gen` sends the call until there is a reply, which `_check_answer` examines.
+    """
+
+    def __init__(self, node: Node, name: str, within: Scope | None) -> None:
+        self._within = within  # the transaction that `Transaction.service` has bound this proxy to, if any
+        self._node = node
+        self._name = name
+
+    def call_gen(self, method: Operation, args: tuple[Any, ...], kwargs: dict[str, Any]) -> OpGen[Any]:
+        """Call `method`, in the caller's transaction if there is one, and return its result or raise its exception."""
+        operation = method.name
+        payload = method.encode_arguments(args, kwargs)
+        scope = self._within or current_scope(self._node)
+        if scope is None:
+            # This raises if the caller is working for a transaction that the call would silently bypass.
+            check_for_escape(self._node, "a call to a service")
+            deadline_ms = self._node.clock() + self._node.request_timeout_ms
+            # `may_wait` lets the call queue for one of the host's threads.
+            call = ServiceCall(Verb.CALL, self._name, operation=operation, payload=payload, may_wait=True)
+            attempt_gen = partial(_call_outside_transaction_gen, call, deadline_ms)
+            name = f"a call to {self._name}.{operation}"
+            # Record the call as work in progress, for `Cluster.close`.
+            with Activity(self._node.activities, ActivityKind.APPLICATION, name, deadline_ms):
+                answer = yield from self._try_hosts_gen(attempt_gen, deadline_ms)
+        else:
+            answer = yield from self._call_in_transaction_gen(scope, operation, payload)
+        if answer.status == Status.RETURNED and type(answer.payload) is bytes:
+            return method.decode_result(answer.payload)
+        if answer.status == Status.RAISED:
+            gtid = b"" if scope is None else scope.work.gtid
+            report = decode_error_report(answer)
+            if scope is not None:
+                self._note_exception(scope.work, operation, report)
+            raise error_for_caller(report, method.declared_errors, f"{self._name}.{operation}", gtid)
+        raise ServiceUnreachable(f"service {self._name!r} refused the call: {answer.payload}")
+
+    def _note_exception(self, work: Work, operation: str, report: ErrorReport) -> None:
+        """
+        Record that an operation has raised an exception, which means that its host will vote against the commit.
+
+        The application may catch the exception, so the reason is kept in `work` for the error that the commit raises.
+        A declared exception is a deliberate answer. Any other is a failure, and if it arrives when the transaction's
+        time is up, this method raises `TransactionAborted` for the timeout instead.
+        """
+        why = f"{self._name}.{operation} raised {report.type_name}: {report.message}"
+        work.note_veto(why)
+        if report.class_names:  # the service has declared this exception
+            work.is_declined = True
+            return
+        if self._is_out_of_time(work):
+            raise work.abort_later("deadline", why, self._node.clock())
+        work.note_fault(TransactionFault("vote-no", why))
+
+    def _is_out_of_time(self, work: Work) -> bool:
+        """Return True if there is no time left for another attempt."""
+        return self._node.clock() + RETRY_SECONDS * 1000 >= work.expires_ms
+
+    def _timed_out(
+        self, work: Work, operation: str, began_ms: int, problem: str = "did not answer in time"
+    ) -> TransactionAborted:
+        """Prevent the commit, and return the error for a call that has run into the transaction's timeout."""
+        return work.abort_later(
+            "deadline", f"{self._name}.{operation} {problem}", self._node.clock(), since_ms=began_ms
+        )
+
+    def _try_hosts_gen(self, call_gen: Callable[[int], OpGen[ServiceReply]], deadline_ms: int) -> OpGen[ServiceReply]:
+        """
+        Try the hosts of the service one after the other, until one of them receives the call.
+
+        More than one attempt may be needed, because a host that has died stays registered until its session expires.
+        `call_gen` makes the call to the host with a given session id.
+        """
+        now = self._node.clock()
+        give_up_ms = now + HOST_WAIT_SHARE * (deadline_ms - now)
+        directory = self._node.component(HostDirectory)
+        for attempt in itertools.count():
+            hosts = directory.cached(self._name) if attempt == 0 else []
+            is_from_cache = bool(hosts)
+            if not is_from_cache:
+                hosts = yield from directory.fetch_gen(self._name)
+            for session in hosts:
+                try:
+                    return (yield from call_gen(session))
+                except ServiceUnreachable:  # the call was certainly not delivered, so another host may run it
+                    directory.invalidate(self._name)
+                    if self._node.clock() >= deadline_ms:
+                        raise  # the time ran out, so the error below could wrongly claim that there is no host
+            if is_from_cache:
+                continue  # the cached hosts may have been replaced, so fetch the list without a pause
+            if self._node.clock() >= give_up_ms:
+                break
+            yield Pause(backoff(attempt, RETRY_SECONDS, RETRY_SECONDS_MAX))
+        raise ServiceUnreachable(
+            f"no reachable process hosts service {self._name!r}; nothing was done. Start one, or try again. A "
+            "process hosts its services only after it has called cluster.host_services(), and a forked child "
+            "must call that itself"
+        )
+
+    def _call_in_transaction_gen(self, scope: Scope, operation: str, payload: bytes) -> OpGen[ServiceReply]:
+        """
+        Call the service inside a transaction.
+
+        Concurrent calls to the same service run one at a time, because they share the host's database connections.
+        """
+        calls = scope.work.calls_in_progress
+        this_call = object()
+        try:
+            scope.buffer.check_open()
+            # `setdefault` takes the service's entry if it is free, and otherwise returns the other call's marker.
+            while calls.setdefault(self._name, this_call) is not this_call:
+                yield Pause(POLL_SECONDS)
+                scope.buffer.check_open()
+            yield from self._node.component(Coordinator).ensure_gtid_gen(scope)
+            began_ms = self._node.clock()
+            answer = yield from self._call_participant_gen(scope.work, operation, payload)
+            if answer.status == Status.RETURNED:
+                scope.work.note_wait(f"{self._name}.{operation}", self._node.clock() - began_ms)
+            return answer
+        finally:
+            if calls.get(self._name) is this_call:
+                del calls[self._name]
+
+    def _call_participant_gen(self, work: Work, operation: str, payload: bytes) -> OpGen[ServiceReply]:
+        """Call the host that already takes part in the transaction, or find one if this is the first call."""
+        if (participant := work.services.get(self._name)) is not None:
+            try:
+                return (yield from self._call_with_retries_gen(work, participant, operation, payload))
+            except ServiceUnreachable:
+                # No other host can take over, because this one holds the work of the earlier calls.
+                work.doom(f"{self._name}.{operation} could not reach the host of the earlier calls")
+                raise
+        if len(work.services) >= SERVICES_MAX:
+            raise UsageError(f"a transaction can call at most {SERVICES_MAX} services")
+        check_all_can_prepare(work.participants)  # with a further participant, they need two-phase commit
+        # This number identifies the service's part of the transaction in every message to its host.
+        number = work.number_service(self._name) if isinstance(work, TransactionRecord) else new_execution()
+        first_call_gen = partial(self._first_call_gen, work, number, operation, payload)
+        return (yield from self._try_hosts_gen(first_call_gen, work.expires_ms))
+
+    def _first_call_gen(
+        self, work: Work, number: int, operation: str, payload: bytes, target: int
+    ) -> OpGen[ServiceReply]:
+        """Add the host `target` to the transaction and call it. Remove the host again if it was unreachable."""
+        is_initiator = number < EXECUTION_MIN  # a callee draws its numbers from `new_execution`
+        # The call of the very first participant may queue at the host, because no other participant holds anything yet.
+        is_first = is_initiator and not work.participants
+        participant = RemoteParticipant(self._name, target, work.gtid, number, work.deadline_ms, is_first=is_first)
+        work.services[self._name] = participant
+        work.participants.append(participant)
+        try:
+            return (yield from self._call_with_retries_gen(work, participant, operation, payload))
+        except ServiceUnreachable:
+            work.participants.remove(participant)
+            del work.services[self._name]
+            raise
+
+    def _call_with_retries_gen(
+        self, work: Work, participant: RemoteParticipant, operation: str, payload: bytes
+    ) -> OpGen[ServiceReply]:
+        """
+        Call a service that has joined the transaction, and resend the call if the reply is lost.
+
+        If no reply ever arrives, the transaction can no longer commit.
+        """
+        began_ms = self._node.clock()
+        request = participant.call(operation, payload, work.expires_ms)
+        # `work.calls` detects calls that may have missed each other's uncommitted writes.
+        work.calls.note_sent(participant, current_context.get().independent_calls_id)
+        may_have_arrived = False  # whether the host may have received an earlier attempt
+        while True:
+            try:
+                answer = yield from _send_gen(request)
+                if answer.status != Status.BUSY:
+                    break
+                may_have_arrived = True  # the host is still running the first attempt
+            except ServiceUnreachable as error:
+                if not may_have_arrived:
+                    raise
+                if self._is_out_of_time(work):
+                    raise self._timed_out(work, operation, began_ms) from error
+                why = f"the host of {self._name}.{operation} became unreachable before it had answered"
+                raise work.abort_later("doomed", why, self._node.clock()) from error
+            except (CallLost, CallTimeout, Overloaded) as error:
+                # Send it again. The host recognizes the sequence number, so the operation does not run twice.
+                if not isinstance(error, Overloaded):  # `Overloaded` means that this attempt was not accepted
+                    may_have_arrived = True
+                if self._is_out_of_time(work):
+                    problem = "did not answer in time" if may_have_arrived else "was overloaded until the timeout"
+                    raise self._timed_out(work, operation, began_ms, problem) from error
+            except BaseException:
+                # The caller was cancelled and may continue, but we do not know whether the operation ran.
+                work.doom(f"the call of {self._name}.{operation} was given up")
+                raise
+            try:
+                yield Pause(RETRY_SECONDS)
+            except BaseException:
+                work.doom(f"the call of {self._name}.{operation} was given up")
+                raise
+            request = participant.call_again(operation, payload, work.expires_ms)
+        work.calls.note_answered(participant, work.participants)
+        self._check_answer(work, participant, operation, answer, began_ms)
+        return answer
+
+    def _check_answer(
+        self, work: Work, participant: RemoteParticipant, operation: str, answer: ServiceReply, began_ms: int
+    ) -> None:
+        """Raise an error or prevent the commit if the answer shows that the service cannot take part in it."""
+        if answer.status in (Status.REFUSED, Status.ENDED):
+            if self._is_out_of_time(work):
+                raise self._timed_out(work, operation, began_ms)
+            # The host has no branch that could vote YES. Asking it to commit would only leave the outcome in doubt.
+            work.doom(f"the host refused {self._name}.{operation}")
+        elif answer.status == Status.UNSURE:
+            # The service has called a further application, which did not vote and may have committed on its own.
+            work.missing_vote = answer.payload
+            raise VoteMissing.of(answer.payload, work.gtid)
+        elif answer.status == Status.CONFLICT:
+            raise participant.conflict(answer)
+
+
+def _call_outside_transaction_gen(call: ServiceCall, deadline_ms: int, target: int) -> OpGen[ServiceReply]:
+    """Call the host `target` outside a transaction."""
+    return _send_gen(call.request(target, deadline_ms))
+
+
+def _send_gen(request: Request) -> OpGen[ServiceReply]:
+    """Send a call and return its reply. If the caller stops waiting before the call has been sent, it is dropped."""
+    try:
+        reply = yield request
+    except BaseException as error:
+        # Set the flag first, because the thread that sends requests may reach this one before the `Interruption`.
+        request.is_cancelled = True
+        # A request that has failed needs no interruption, and a generator that is being closed must not yield.
+        if request.error is None and not isinstance(error, GeneratorExit):
+            yield Interruption(request)
+        raise
+    return decode_service_reply(reply)
+
+
+def new_execution() -> int:
+    """
+    Return a number that identifies an *execution*, which is one callee's part of a transaction.
+
+    The number is random, so the initiator need not assign it. It is at least `EXECUTION_MIN`, so it differs from the
+    numbers that the initiator does assign, which count from 0.
+    """
+    random_61_bits = int.from_bytes(os.urandom(8)) >> 3  # the protocol limits integers to 62 bits
+    return EXECUTION_MIN + random_61_bits

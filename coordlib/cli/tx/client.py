@@ -1,0 +1,184 @@
+"""
+The requests that `coordlib tx` sends to the cluster, and the parsing of the names of transactions and branches.
+
+A *gtid* identifies a transaction, and a *bqual* identifies a branch within it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+from coordlib import system
+from coordlib.cli.client import PAGE, Client
+from coordlib.errors import KeyMissing, UsageError
+from coordlib.machine.transactions import HeuristicRow, Transactions, TxClock, TxReport, TxRow, TxStatus
+from coordlib.node.loop import wall_ms
+from coordlib.system import fork
+from coordlib.txn.gtid import (
+    FORMAT_ID,
+    GTID_SIZE,
+    GTRID_LENGTH,
+    BranchName,
+    bqual_text,
+    cluster_tag,
+    gtrid_of,
+    is_local_id,
+    parse_postgresql_gid,
+    parse_xa_data,
+    postgresql_gid,
+)
+from coordlib.txn.outcomes import ALL_HIGHEST, ALL_LISTED, ALL_OUTCOMES, is_presumed_abort
+from coordlib.txn.recovery import IN_DOUBT
+
+# This command's own reason for an unknown outcome. The cluster never sends it. See `TxClient.state`.
+NO_RECORD: Final = "no-record"
+
+
+class TxBranch(NamedTuple):
+    """A transaction branch, with the names that an operator needs to find it in its database."""
+
+    gtid: bytes
+    bqual: bytes
+    resource: str = ""  # the name of its database or service, or "" if unknown
+    node: str = ""  # the process that prepared it, or "" if unknown
+
+
+class TxState(NamedTuple):
+    """The state of one transaction as recorded in the cluster, including its outcome and unfinished branches."""
+
+    gtid: bytes
+    status: TxStatus  # NONE means undecided
+    reason: str  # why it was aborted or its outcome is unknown, and otherwise ""
+    revision: int  # the log index of the decision, or 0 if there is no record of one
+    is_initiator_alive: bool
+    pending: tuple[TxBranch, ...]
+    heuristics: tuple[HeuristicRow, ...]
+
+    @property
+    def in_doubt(self) -> list[TxBranch]:
+        """The branches that are still prepared after a failover, and wait for an operator's decision."""
+        return [TxBranch(self.gtid, note.bqual) for note in self.heuristics if note.outcome == IN_DOUBT]
+
+
+class TxClient(Client):
+    """
+    A client with the transaction queries that `coordlib tx` needs.
+
+    Any shard may have decided a transaction. The destinations `ALL_OUTCOMES`, `ALL_LISTED` and `ALL_HIGHEST` therefore
+    send a request to every shard, and merge the replies into one.
+    """
+
+    who = f"{system.user_name()} by coordlib tx"  # the author of the heuristic notes that this command writes
+
+    def tag(self) -> bytes:
+        """Return the tag that identifies this cluster's branches in a database."""
+        return cluster_tag(self.cluster._node.cluster_uuid)
+
+    def state(self, gtid: bytes, bqual: bytes | None) -> TxState:
+        """Return the state of a transaction. `bqual` is a branch that it has prepared, if the operator knows one."""
+        report = TxReport.from_fields(self.query(Transactions.state.encode(gtid), to=ALL_OUTCOMES))
+        # The log reports an old transaction without a record as aborted. That is only certain if it has prepared a
+        # branch, because a transaction that commits in one phase, without preparing, leaves no record either.
+        if bqual is None and is_presumed_abort(report.status, report.revision):
+            report = report._replace(status=TxStatus.UNKNOWN, reason=NO_RECORD)
+        return TxState(
+            gtid=gtid,
+            status=TxStatus(report.status),
+            reason=report.reason,
+            revision=report.revision,
+            is_initiator_alive=report.is_initiator_alive,
+            pending=tuple(TxBranch(gtid, branch.bqual, branch.resource, branch.node) for branch in report.pending),
+            heuristics=tuple(HeuristicRow(gtid, *note) for note in report.notes),
+        )
+
+    def decisions(self, *, is_only_pending: bool = False, after: bytes | None = None) -> Iterator[TxRow]:
+        """Yield the transaction decisions that the cluster still retains, oldest first."""
+        rows = self.rows(
+            lambda after: Transactions.listing.encode(after, PAGE, is_only_pending), after=after, to=ALL_LISTED
+        )
+        return (TxRow.from_fields(row) for row in rows)
+
+    def heuristics(self) -> Iterator[HeuristicRow]:
+        """Yield the records of branches that an operator has finished manually, or needs to check."""
+
+        def key_of(row: Any) -> tuple[bytes, bytes]:
+            note = HeuristicRow(*row)
+            return note.gtid, note.bqual
+
+        rows = self.rows(lambda after: Transactions.heuristics_listing.encode(after, PAGE), key=key_of)
+        return (HeuristicRow(*row) for row in rows)
+
+    def clock(self) -> TxClock:
+        return TxClock(*self.query(Transactions.clock.encode(), to=ALL_HIGHEST))
+
+    def now_ms(self) -> int:
+        """Return the current transaction time."""
+        return self.clock().now_ms
+
+    @fork.cached_property
+    def date_offset_ms(self) -> int:
+        """The offset to add to a transaction timestamp to convert it to wall-clock time."""
+        return wall_ms() - self.now_ms()
+
+    def parse_name(self, text: str) -> tuple[bytes, bytes | None]:
+        """
+        Parse a transaction id (32 hexadecimal digits) or a database's name for a branch, and return `(gtid, bqual)`.
+
+        `bqual` is None for a transaction id.
+
+        Raises:
+            UsageError: The text has neither form, or names a branch of another cluster.
+            KeyMissing: The id belongs to a transaction that is known only to its own process.
+        """
+        if text.startswith(f"{FORMAT_ID}_"):  # a name from PostgreSQL's pg_prepared_xacts
+            names = parse_postgresql_gid(self.tag(), text)
+        elif len(text) > GTRID_LENGTH:  # a name from XA RECOVER in MySQL or MariaDB
+            names = parse_xa_data(self.tag(), text)
+        else:
+            gtid = parse_hex(text, "a transaction", GTID_SIZE)
+            if is_local_id(gtid):
+                raise KeyMissing(
+                    f"transaction {text} used no database or service, so the cluster has no record of it. Search the "
+                    "log of its application for this id"
+                )
+            return gtid, None
+        if names is None:
+            raise UsageError(f"{text} is not a branch of a transaction of this cluster")
+        return names
+
+    def statements(self, branch: TxBranch, *, is_commit: bool) -> list[str]:
+        """Return the SQL statements that commit or roll back `branch` in PostgreSQL, and in MySQL or MariaDB."""
+        verb = "COMMIT" if is_commit else "ROLLBACK"
+        tag = self.tag()
+        gid = postgresql_gid(tag, branch.gtid, branch.bqual)
+        return [
+            f"    PostgreSQL: {verb} PREPARED '{gid}';",
+            f"    MySQL, MariaDB: XA {verb} '{gtrid_of(tag, branch.gtid)}','{bqual_text(branch.bqual)}',{FORMAT_ID};",
+        ]
+
+
+def parse_hex(text: str, thing: str, size: int = 0) -> bytes:
+    """Parse the hexadecimal name of `thing`. `size` is the number of bytes in a gtid, or 0 for a bqual of any size."""
+    try:
+        data = bytes.fromhex(text)
+    except ValueError:
+        data = b""
+    if not data or (size and len(data) != size):
+        digits = f"{2 * size} hexadecimal digits" if size else "hexadecimal digits"
+        source = "an error or `coordlib tx list`" if size else "`coordlib tx show` or `tx in-doubt`"
+        raise UsageError(f"{text!r} is not the name of {thing}: give the {digits} from {source}")
+    return data
+
+
+def is_unlisted(bqual: bytes, state: TxState) -> bool:
+    """
+    Return True if `bqual` is a callee's branch that the commit decision omits, or no longer lists.
+
+    The decision omits a callee's branch if the initiator never received that callee's vote, and stops listing a branch
+    once it has finished.
+    """
+    name = BranchName.unpack(bqual)
+    is_of_callee = name is not None and name.execution != 0  # 0 in the initiator's own branches
+    is_pending = any(branch.bqual == bqual for branch in state.pending)
+    return state.status is TxStatus.COMMITTED and is_of_callee and not is_pending

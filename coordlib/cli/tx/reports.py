@@ -1,0 +1,234 @@
+"""`tx list`, `tx show` and `tx in-doubt`: the actions that report on transactions, and change nothing."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections import deque
+from typing import Any, Final, NamedTuple
+
+from coordlib.cli.client import PAGE, format_records
+from coordlib.cli.output import show
+from coordlib.cli.tx.client import TxBranch, TxClient, TxState, is_unlisted
+from coordlib.cli.tx.texts import ABORT_REASONS, describe_branch, describe_note, describe_outcome, format_time, label_of
+from coordlib.errors import UsageError
+from coordlib.machine.transactions import HeuristicRow, TxRow, TxStatus
+from coordlib.monitoring.health import IN_DOUBT_MS_MAX, format_duration
+from coordlib.node.loop import wall_ms
+from coordlib.txn.gtid import (
+    join_gtid,
+    mint_ms_of,
+    postgresql_gid,
+    text_of,
+)
+
+SPAN_ROWS_MAX: Final = 2 * PAGE
+"""The number of rows after which `tx list` switches to a shorter time span, unless more rows were requested."""
+
+FIRST_SPAN_MS: Final = 1000
+"""The first time span that `tx list` reads."""
+
+# --- tx list ------------------------------------------------------------------------------------------------
+
+
+def run_list(arguments: argparse.Namespace, client: TxClient) -> int:
+    if arguments.count < 1:
+        raise UsageError("-n must be 1 or more")
+    rows = _newest_decisions(client, arguments.count, is_only_pending=arguments.pending)
+    table: list[dict[str, Any]] = [
+        {
+            "transaction": text_of(row.gtid),
+            "begun": format_time(mint_ms_of(row.gtid) + client.date_offset_ms),
+            "outcome": TxStatus(row.status).name.lower(),
+            "reason": row.reason,
+            "pending": len(row.pending),
+        }
+        for row in rows[: arguments.count]
+    ]
+    if arguments.json:
+        show(json.dumps(table))
+    elif not table:
+        show("no unfinished transactions" if arguments.pending else "no decided transactions")
+    else:
+        show(*format_records(table))
+        if len(rows) > len(table):
+            show("... and older ones (-n)")
+        reasons = {row["reason"] for row in table if row["reason"]}
+        for reason in sorted(reasons):
+            if reason in ABORT_REASONS:
+                show(f"{reason}: {ABORT_REASONS[reason]}")
+        if reasons:
+            show("For the cause of an abort, search the application's log for its id. Most aborts are not listed here.")
+    return 0
+
+
+def _newest_decisions(client: TxClient, count: int, *, is_only_pending: bool) -> list[TxRow]:
+    """
+    Return the `count` most recent decisions, newest first, plus one extra row if there are more.
+
+    There may be millions of decisions. The cluster lists them in order of their ids, which begin with a timestamp, so
+    this function requests the last second and then widens the time span until it has enough. If a span contains far too
+    many rows, it narrows the span again.
+    """
+    now_ms = client.now_ms()
+    rows_max = max(SPAN_ROWS_MAX, 2 * count)
+    too_short_ms = 0  # the longest span so far that had too few rows
+    too_long_ms = 0  # the shortest span so far that had too many, or 0 if none had
+    span_ms = FIRST_SPAN_MS
+    while True:
+        since_ms = max(0, now_ms - span_ms)
+        # Once the bisection has narrowed to 1 ms, no span has a suitable number of rows. `_next_span_ms` then repeats
+        # the shortest one that had too many, which has to be read in full.
+        is_last_resort = span_ms == too_long_ms
+        newest: deque[TxRow] = deque(maxlen=count + 1)
+        # Start after the lowest possible gtid with the timestamp `since_ms`.
+        rows = client.decisions(is_only_pending=is_only_pending, after=join_gtid(since_ms, session=0, counter=0))
+        is_too_long = False
+        for number, row in enumerate(rows, start=1):
+            newest.append(row)
+            if number > rows_max and not is_last_resort:
+                is_too_long = True
+                break
+
+        if is_too_long:
+            too_long_ms = span_ms
+        elif len(newest) > count or since_ms == 0 or is_last_resort:
+            return list(reversed(newest))
+        else:
+            too_short_ms = span_ms
+        span_ms = _next_span_ms(too_short_ms, too_long_ms)
+
+
+def _next_span_ms(too_short_ms: int, too_long_ms: int) -> int:
+    """Return the next span for `_newest_decisions` to try. It grows until one is too long, and is then found by bisection."""
+    if too_long_ms == 0:
+        return 8 * too_short_ms
+    if too_long_ms - too_short_ms > 1:
+        return (too_short_ms + too_long_ms) // 2
+    return too_long_ms
+
+
+# --- tx show ------------------------------------------------------------------------------------------------
+
+
+def run_show(arguments: argparse.Namespace, client: TxClient) -> int:
+    gtid, bqual = client.parse_name(arguments.transaction)
+    state = client.state(gtid, bqual)
+    begun_ms = mint_ms_of(gtid) + client.date_offset_ms
+    age_ms = max(0, wall_ms() - begun_ms)
+    if arguments.json:
+        show(json.dumps({"begun_ms": begun_ms, "age_ms": age_ms, **_state_json(state)}))
+        return 0
+    show(f"transaction {text_of(gtid)}, begun {format_time(begun_ms)}, {format_duration(age_ms)} ago")
+    show(f"outcome: {describe_outcome(state)}")
+    for branch in state.pending:
+        show(f"unfinished: {describe_branch(branch)}", *client.statements(branch, is_commit=True))
+    for note in state.heuristics:
+        show(f"{label_of(note)}: {describe_note(note)}")
+    for branch in state.in_doubt:
+        show(
+            f"{postgresql_gid(client.tag(), gtid, branch.bqual)} in pg_prepared_xacts waits for your decision. If the "
+            "transaction has committed and its database lacks this work, run the following command. Otherwise, as for "
+            "a duplicate request, run it with --abort instead of --commit:",
+            f"    coordlib tx resolve {text_of(gtid)} --commit --branch {branch.bqual.hex()} --force",
+        )
+    if len(state.in_doubt) > 1:
+        show("branches in the same database may be duplicates of one request: commit at most one of those")
+    if bqual is not None and TxBranch(gtid, bqual) not in state.in_doubt:
+        show(_advice(bqual, state))
+    return 0
+
+
+def _advice(bqual: bytes, state: TxState) -> str:
+    """Return advice for the operator on a branch that is still prepared in its database."""
+    if state.status is TxStatus.NONE and state.is_initiator_alive:
+        return "this branch waits for its initiator, which is alive"
+    if state.status is TxStatus.UNKNOWN:
+        return "compare this branch with the other databases of the transaction, then use `coordlib tx resolve`"
+    if is_unlisted(bqual, state):
+        return (
+            "the decision does not list this branch of a callee: if it is still prepared, recovery rolls it back, "
+            "unless PostgreSQL has failed over or an operator has decided otherwise"
+        )
+    return "any process that has registered this database ends the branch within half a minute"
+
+
+# --- tx in-doubt --------------------------------------------------------------------------------------------
+
+
+class _PendingBranch(NamedTuple):
+    age_ms: int  # of its transaction
+    branch: TxBranch
+
+
+def run_in_doubt(arguments: argparse.Namespace, client: TxClient) -> int:
+    """
+    List the pending branches and all heuristic notes, including those of branches that are in doubt.
+
+    Return the exit code 1 if there is a note, or if a transaction with a pending branch is older than
+    `IN_DOUBT_MS_MAX`.
+    """
+    now_ms = client.now_ms()
+    pending: list[_PendingBranch] = []
+    for row in client.decisions(is_only_pending=True):
+        age_ms = max(0, now_ms - mint_ms_of(row.gtid))
+        for listed in row.pending:
+            pending.append(_PendingBranch(age_ms, TxBranch(row.gtid, listed.bqual, listed.resource, listed.node)))
+    pending.sort(key=lambda entry: (-entry.age_ms, entry.branch))  # oldest first
+    notes = list(client.heuristics())
+    oldest_ms = max((entry.age_ms for entry in pending), default=0)
+    if arguments.json:
+        answer = {
+            "pending": [{"age_s": round(age_ms / 1000, 1), **_branch_json(branch)} for age_ms, branch in pending],
+            "heuristics": [_note_json(note) for note in notes],
+            "oldest_s": round(oldest_ms / 1000, 1),
+        }
+        show(json.dumps(answer))
+    else:
+        for age_ms, branch in pending:
+            age = format_duration(age_ms)
+            show(f"{text_of(branch.gtid)}  committed, unfinished for {age}: {describe_branch(branch)}")
+        for note in notes:
+            show(f"{text_of(note.gtid)}  {label_of(note)}: {describe_note(note)}")
+        if not pending and not notes:
+            show("the log has no unfinished branches")
+        show(
+            "Prepared branches of undecided transactions are known only to their databases: see pg_prepared_xacts or "
+            "XA RECOVER, then `coordlib tx show NAME`"
+        )
+    needs_attention = bool(notes) or oldest_ms > IN_DOUBT_MS_MAX
+    return 1 if needs_attention else 0
+
+
+# --- JSON output --------------------------------------------------------------------------------------------
+
+
+def _state_json(state: TxState) -> dict[str, Any]:
+    return {
+        "transaction": text_of(state.gtid),
+        "outcome": state.status.name.lower(),
+        "reason": state.reason,
+        "index": state.revision,
+        "is_initiator_alive": state.is_initiator_alive,
+        "pending": [_branch_json(branch) for branch in state.pending],
+        "heuristics": [_note_json(note) for note in state.heuristics],
+    }
+
+
+def _branch_json(branch: TxBranch) -> dict[str, Any]:
+    return {
+        "transaction": text_of(branch.gtid),
+        "branch": branch.bqual.hex(),
+        "resource": branch.resource,
+        "node": branch.node,
+    }
+
+
+def _note_json(note: HeuristicRow) -> dict[str, Any]:
+    return {
+        "transaction": text_of(note.gtid),
+        "branch": note.bqual.hex(),
+        "outcome": note.outcome,
+        "who": note.person,
+        "time_ms": note.date_ms,
+    }
