@@ -2,14 +2,10 @@
 The settings of members and clients, which are validated individually and against each other on creation.
 
 A *member* stores the replicated state and takes part in elections, whereas a *client* only sends requests to members.
-*Node* is the word for either. The members keep the log of commands themselves, using Raft, unless the setting `log`
-puts it in etcd. A cluster can be split into *shards*, each of which is a separate Raft group on every member.
-
-The cluster classes and the command line build a `MemberSettings` or a `ClientSettings`, and pass it to the node. Both
-contain a `Timing` and a `Tuning`. The file begins with the checks of single values.
+*Node* is the word for either. The cluster classes and the command line build a `MemberSettings` or a `ClientSettings`,
+and pass it to the node. Both contain a `Timing` and a `Tuning`.
 
 Times in this module are whole milliseconds, whereas the public constructors take seconds, as the standard library does.
-Every `ConfigError` names the setting and explains how to fix it.
 """
 
 from __future__ import annotations
@@ -36,6 +32,9 @@ _ENDPOINT = re.compile(r"(tcp://(\[[0-9A-Fa-f:.]+\]|[^:/\s\[\]]+):(?P<port>\d{1,
 MEMBERS_MAX = 15
 TRANSACTION_TIMEOUT_MS_MAX = 600_000
 CLIENT_MODE_ADVICE = "If this host should not run a member, set COORDLIB_MODE=client"
+
+
+# --- checking and converting single values ------------------------------------------------------------------
 
 
 def plain_name(name: T) -> T:
@@ -117,6 +116,9 @@ def drift_percent(bound: object) -> int:
     if isinstance(bound, bool) or not isinstance(bound, int | float) or not 0 <= bound <= 0.2:
         raise ConfigError(f"drift_bound must be between 0 and 0.2; got {bound!r}")
     return math.ceil(round(bound * 100, 6))  # without `round`, 0.07 * 100 is slightly above 7
+
+
+# --- the parts that members and clients have in common ------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -351,6 +353,9 @@ class Tuning:
             )
 
 
+# --- the complete settings of a member or a client ----------------------------------------------------------
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberSettings:
     """
@@ -369,7 +374,7 @@ class MemberSettings:
             "quorum".
         segment_size_bytes: The size of the files into which the log is divided on disk.
         group: The number of the shard's Raft group, on the wire and on disk. See `sharding.group_of`.
-        log: The URL of an `EtcdAddress`, or "" if the members keep the log.
+        log: The URL of an `EtcdAddress`, or "" if the members keep the log of commands themselves, using Raft.
         is_restart: True if the member has run before, so that it must rejoin its cluster instead of forming a new one.
         runtime_dir: If the log is in etcd, the temporary directory that replaces `data_dir` as the member's
             `directory`. It is "" until `with_directory` fills it in.
@@ -398,13 +403,12 @@ class MemberSettings:
             check_endpoint(self.bind, "bind")
         if self.reads not in ("quorum", "lease"):
             raise ConfigError(f"reads must be 'quorum' or 'lease'; got {self.reads!r}")
-        if self.log != "":
-            self._check_for_etcd()
+        if self.has_log_in_etcd:
+            self._check_with_log_in_etcd()
         else:
-            self._check_for_raft()
+            self._check_with_own_log()
 
-    def _check_for_raft(self) -> None:
-        """Validate the settings of a member that keeps the log itself."""
+    def _check_with_own_log(self) -> None:
         try:
             check_name(self.node, "node")
         except ConfigError as error:
@@ -438,7 +442,7 @@ class MemberSettings:
         if self.data_dir is not None and (not isinstance(self.data_dir, str) or not self.data_dir):
             raise ConfigError(f"data_dir must be a path; got {self.data_dir!r}")
 
-    def _check_for_etcd(self) -> None:
+    def _check_with_log_in_etcd(self) -> None:
         """
         Validate the settings of a member whose log is in etcd.
 
@@ -461,6 +465,10 @@ class MemberSettings:
             check_endpoint(self.endpoint, f"the endpoint of member {self.node!r}")
 
     @property
+    def has_log_in_etcd(self) -> bool:
+        return self.log != ""
+
+    @property
     def endpoint(self) -> str:
         """
         This member's endpoint.
@@ -476,7 +484,7 @@ class MemberSettings:
 
         If the log is in etcd, this is a private temporary directory whose name is derived from the member's identity.
         """
-        if not self.log:
+        if not self.has_log_in_etcd:
             return self.data_dir
         return self.runtime_dir or self._find_runtime_dir(create=False)
 
@@ -486,7 +494,9 @@ class MemberSettings:
 
         Only a member whose log is in etcd needs this temporary directory. Other settings are returned unchanged.
         """
-        return replace(self, runtime_dir=self._find_runtime_dir(create=True)) if self.log else self
+        if not self.has_log_in_etcd:
+            return self
+        return replace(self, runtime_dir=self._find_runtime_dir(create=True))
 
     def _find_runtime_dir(self, *, create: bool) -> str:
         """Return the runtime directory. This user's processes find the same one if they describe the same member."""
@@ -509,6 +519,8 @@ class MemberSettings:
     def for_shard(self, index: int, count: int) -> MemberSettings:
         """
         Return the settings for this member's replica of shard `index` out of `count`.
+
+        Each *shard* of a cluster is a separate Raft group, with its own port and directory on every member.
 
         Raises:
             ConfigError: The shard's port is out of range, or is used by another member.

@@ -1,5 +1,5 @@
 """
-The table of all settings, and the code that reads them from arguments, a TOML file and the environment.
+Reading the settings from arguments, a TOML file and the environment.
 
 The sources take precedence in that order, and command-line options count as arguments. This module only converts
 values, which the classes in `coordlib.config.model` then validate.
@@ -30,18 +30,18 @@ log = logging.getLogger("coordlib")
 
 # Each of these two groups lists alternative ways to say the same thing. If a source has any setting of a group, the
 # whole group is ignored in sources with lower precedence. For example, --secret-file overrides COORDLIB_SECRET.
-# `_ADDRESSES` is such a group only for a client, because a member can have both `members` and `log`.
-_SECRET: Final = ("secret", "secret_file")
-_ADDRESSES: Final = ("endpoints", "members", "log")
+# `_ADDRESS_ALTERNATIVES` is such a group only for a client, because a member can have both `members` and `log`.
+_SECRET_ALTERNATIVES: Final = ("secret", "secret_file")
+_ADDRESS_ALTERNATIVES: Final = ("endpoints", "members", "log")
 
 # The settings whose values `check_data_path` checks.
 _DIRECTORIES: Final = ("data_dir", "local_dir")
 
 # The settings that describe a real cluster, and therefore cannot be combined with `local_dir`.
-NOT_WITH_LOCAL_DIR: Final = ("cluster", "node", "data_dir", "bind", *_SECRET, *_ADDRESSES)
+NOT_WITH_LOCAL_DIR: Final = ("cluster", "node", "data_dir", "bind", *_SECRET_ALTERNATIVES, *_ADDRESS_ALTERNATIVES)
 
 # The arguments of `Timing.from_seconds`.
-_TIMES: Final = (
+_TIMING_ARGUMENTS: Final = (
     "heartbeat",
     "election_timeout",
     "session_ttl",
@@ -63,7 +63,7 @@ _SERVICE_LINK: Final = re.compile(
 
 def is_client_mode(path: FilePath | None = None, environment: Mapping[str, str] | None = None) -> bool:
     """Return True if `mode` is "client" in the TOML file `path`, or in the environment if the file does not set it."""
-    values = _merge(["mode"], groups=[], arguments={}, path=path, environment=environment)
+    values = _merge(["mode"], alternatives=[], arguments={}, path=path, environment=environment)
     return values.get("mode") == "client"
 
 
@@ -79,7 +79,7 @@ def load_member(
     Raises:
         ConfigError: A setting is missing, unknown or malformed, or a file cannot be read.
     """
-    values = _load(MEMBER, [_SECRET], arguments, path, environment)
+    values = _merge_and_expand(MEMBER, [_SECRET_ALTERNATIVES], arguments, path, environment)
     required = ["cluster"] if "log" in values else ["cluster", "node", "members"]
     _require(values, required)
     # Warn if the data directory is relative and came from the environment, which processes with different working
@@ -106,8 +106,8 @@ def load_client(
     arguments: Mapping[str, object], path: FilePath | None = None, environment: Mapping[str, str] | None = None
 ) -> dict[str, Any]:
     """Collect a client's settings from the arguments, a TOML file and the environment, for `make_client_settings`."""
-    values = _load(CLIENT, [_SECRET, _ADDRESSES], arguments, path, environment)
-    has_address = any(name in values for name in _ADDRESSES)
+    values = _merge_and_expand(CLIENT, [_SECRET_ALTERNATIVES, _ADDRESS_ALTERNATIVES], arguments, path, environment)
+    has_address = any(name in values for name in _ADDRESS_ALTERNATIVES)
     required = ["cluster"] if has_address else ["cluster", "endpoints"]
     _require(values, required)
     return values
@@ -115,7 +115,7 @@ def load_client(
 
 def load_secret(arguments: Mapping[str, object], path: FilePath | None = None) -> dict[str, Any]:
     """Collect settings as `load_client` does, for a command that needs only the cluster's name and secret."""
-    values = _load(CLIENT, [_SECRET], arguments, path, environment=None)
+    values = _merge_and_expand(CLIENT, [_SECRET_ALTERNATIVES], arguments, path, environment=None)
     _require(values, ["cluster"])
     return values
 
@@ -149,7 +149,7 @@ def make_client_settings(given: Mapping[str, Any], name: str) -> ClientSettings:
 
 def timing_of(values: Mapping[str, Any]) -> Timing:
     """Build a `Timing` from the times in `values`, with a client's defaults for any that are missing."""
-    return Timing.from_seconds(**{name: values.get(name, _CLIENT_DEFAULTS[name]) for name in _TIMES})
+    return Timing.from_seconds(**{name: values.get(name, _CLIENT_DEFAULTS[name]) for name in _TIMING_ARGUMENTS})
 
 
 def local_timing(transaction_timeout: float | None) -> Timing:
@@ -166,16 +166,16 @@ def local_timing(transaction_timeout: float | None) -> Timing:
 # --- merging the sources ------------------------------------------------------------------------------------
 
 
-def _load(
+def _merge_and_expand(
     role: frozenset[str],
-    groups: Iterable[tuple[str, ...]],
+    alternatives: Iterable[tuple[str, ...]],
     arguments: Mapping[str, object],
     path: FilePath | None,
     environment: Mapping[str, str] | None,
 ) -> dict[str, Any]:
     """Merge the settings of `role` from all sources, then expand `local_dir` and `secret_file`."""
-    names = [name for name, setting in SETTINGS.items() if role <= setting.roles]  # a test for a subset
-    values = _merge(names, groups, arguments, path, environment)
+    names = [name for name, setting in SETTINGS.items() if role.issubset(setting.roles)]
+    values = _merge(names, alternatives, arguments, path, environment)
     for name in values.keys() & _DIRECTORIES:
         check_data_path(values[name], f"{name} ({variable_of(name)})")
     if "local_dir" in values:
@@ -196,7 +196,7 @@ def _load(
 
 def _merge(
     names: list[str],
-    groups: Iterable[tuple[str, ...]],
+    alternatives: Iterable[tuple[str, ...]],
     arguments: Mapping[str, object],
     path: FilePath | None,
     environment: Mapping[str, str] | None,
@@ -204,7 +204,7 @@ def _merge(
     """
     Merge the settings in `names` from the arguments, the file and the environment.
 
-    A source that has one setting of a group in `groups` overrides all the settings of that group.
+    A source that has one setting of a group in `alternatives` overrides all the settings of that group.
     """
     if environment is None:
         environment = os.environ
@@ -212,7 +212,7 @@ def _merge(
     from_file = {} if path is None else _read_file(os.fspath(path), names)
     from_arguments = {name: arguments[name] for name in names if arguments.get(name) is not None}
     for source in (from_file, from_arguments):  # in order of increasing precedence
-        for group in groups:
+        for group in alternatives:
             if any(name in source for name in group):
                 values = {name: value for name, value in values.items() if name not in group}
         values |= source

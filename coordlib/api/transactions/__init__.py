@@ -24,9 +24,11 @@ The modules of this package, in an order for reading:
 
 * `transaction` has the public classes, and `lifecycle` their state machine. `initiator` and `callee` are the finishers.
 * `enlisting` adds databases to a transaction, `locks` retains its locks, and `failures` reports why it has failed.
+* `options` validates the options of a transaction, and `lookup` finds its outcome in the log.
 * `decorators` runs a function again after a conflict.
-* `services` calls other applications, and `hosting` answers those calls. `signatures` and `service_errors` convert
-  their values and exceptions. `exports` carries a transaction over HTTP.
+* `services` has the proxies for other applications. `service_calls` makes their calls, to the hosts that
+  `service_directory` finds, and `hosting` answers them. `signatures` and `service_errors` convert their values and
+  exceptions. `exports` carries a transaction over HTTP.
 * `admission` limits the transactions that run at once, and `stalls` finishes those whose event loop is blocked.
 * `coordinator` is shared by all transactions of a cluster object. It assigns their ids (`gtids`), and has the `agent`
   that finishes interrupted commits. `migrations` waits for that agent before a schema migration.

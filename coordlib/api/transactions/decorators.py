@@ -220,7 +220,7 @@ class _Call:
             return []
         locks = self._initiator.locks
         return [
-            (acquisition.spec.node, acquisition.name, locks.reacquire_gen(acquisition))
+            (acquisition.spec.node, acquisition.name, locks.take_in_advance_gen(acquisition))
             for acquisition in self._locks.new_acquisitions()
         ]
 

@@ -3,19 +3,7 @@ Beginning a transaction, and then committing it or rolling it back. The process 
 
 `join_or_begin` creates a `TransactionInitiator`, whose methods `Lifecycle` calls at the end of the `with` block. After
 a successful block, `flush_gen` runs the before-commit hooks and `finish_gen` commits. After an exception, `fail_gen`
-rolls back. Both paths then *conclude*: they release the transaction's locks, and call its on-commit or on-abort hooks.
-
-These terms are used below:
-
-* The *participants* are the databases and other applications that take part. A transaction only gets a global id
-  (*gtid*) once it has a participant.
-* The *record* holds what the commit protocol needs: the id, the deadline, the participants and the state.
-* The *buffer* holds the reads and pending writes of maps, counters and streams.
-* A *fault* is the cause to report for a failure, such as a timeout (see `failures`).
-* A *veto* is the reason that coordlib or a called application gave when it first refused to let the transaction commit.
-* *Recovery* is the background work that finishes the participants if the initiator cannot (see `agent`).
-
-The module also validates the options of a transaction, and implements `Cluster.outcome`.
+rolls back. Both paths then release the transaction's locks, and call its on-commit or on-abort hooks.
 """
 
 from __future__ import annotations
@@ -97,7 +85,16 @@ def join_or_begin(
 
 
 class TransactionInitiator:
-    """The `Finisher` that commits or rolls back a transaction that this process has begun."""
+    """
+    The `Finisher` that commits or rolls back a transaction that this process has begun.
+
+    Attributes:
+        record: What the commit protocol needs: the global id (*gtid*), the deadline, the state, and the *participants*,
+            which are the databases and other applications that take part.
+        scope: What the application's code works with. Its `buffer` holds the reads and pending writes of maps, counters
+            and streams.
+        locks: The locks that stay held until the transaction has finished.
+    """
 
     owns_scope = True
 
@@ -126,13 +123,14 @@ class TransactionInitiator:
         self._ticket = ticket
         # `@transactional` calls `report_failure` and `end_measurement` itself, once it knows whether it will retry.
         self._is_decorated = history is not None
-        self._is_concluded = False
-        self._fault: TransactionFault | None = None
+        self._has_released_locks = False
+        self._fault: TransactionFault | None = None  # the cause to report if the transaction fails (see `failures`)
         rank_initiator(self.record)  # set its precedence in the wait for database connections (see `admission`)
         enter_keeper(self.locks)  # the transaction retains any lock that the block takes
-        self._finish_measurement = node.instruments.begin("transaction")
+        self._submit_result = node.instruments.begin("transaction")
 
     def enter_loop_gen(self, loop: asyncio.AbstractEventLoop) -> OpGen[None]:
+        """Note that a coroutine in `loop` runs the block, and wait until it may use database connections."""
         self.scope.loop = loop
         # The transactions that have the database connections may be waiting for a lock that the caller holds, or for
         # its turn in a retry queue. In that case, this transaction must not wait behind them for a connection.
@@ -142,7 +140,10 @@ class TransactionInitiator:
         self._coordinator.stalls.watch(loop, self.record, self.locks)
         return self._coordinator.admission.admit_initiator_gen(self.record)
 
+    # -- committing
+
     def flush_gen(self) -> OpGen[None]:
+        """Run the before-commit hooks, and check that nothing forbids the commit."""
         ensure_running(self._node)  # the cluster object may have been closed during the block
         # A web framework may have marked the request for rollback without raising an exception.
         for framework in frameworks:
@@ -165,7 +166,7 @@ class TransactionInitiator:
         if self._node.instruments.is_enabled:
             commit = self._node.instruments.measure(commit, "transactions.commit", labels_of(self.record.participants))
         yield from without_loop_gen(self.scope, self._driver, commit)
-        yield from self._conclude_gen()
+        yield from self._release_and_announce_gen()
         self.end_measurement()
 
     def _commit_gen(self) -> OpGen[None]:
@@ -203,9 +204,9 @@ class TransactionInitiator:
         if record.unfinished:
             _warn_of_unfinished(record)
         if record.change.writes:
-            yield from self._reach_writes_gen()
+            yield from self._wait_for_own_writes_gen()
 
-    def _reach_writes_gen(self) -> OpGen[None]:
+    def _wait_for_own_writes_gen(self) -> OpGen[None]:
         """Wait until the maps that this process reads locally have the commit, so that it sees its own writes."""
         # A write is a tuple of its command's number and arguments. For a map, the first argument is the map's name.
         written = [write[1] for write in self.record.change.writes]
@@ -215,6 +216,8 @@ class TransactionInitiator:
             # Raising this error would suggest that the outcome is unknown, but the transaction has committed.
             log.warning("a transaction has committed: %s", error, extra={"event": "transaction.unfinished"})
 
+    # -- rolling back
+
     def fail_gen(self, error: BaseException) -> OpGen[None]:
         self._fault = diagnose(self._coordinator, self.record, error)
         if self.record.state is State.ACTIVE:
@@ -223,35 +226,15 @@ class TransactionInitiator:
         elif self.record.state is State.COMMITTED:
             # The error came after the decision to commit, which some participants may not have received yet.
             leave_to_recovery(self.record, self._coordinator.context)
+        # The veto is the first reason that coordlib or a called application gave for refusing to commit, if any.
         is_veto_reported = self._fault is not None and self.record.veto in self._fault.summary
         if self.record.veto and not is_veto_reported:
             _add_veto_note(error, self.record)
         if not self._is_decorated:
             self.report_failure(error)
-        yield from self._conclude_gen()
+        yield from self._release_and_announce_gen()
         if not self._is_decorated:
             self.end_measurement()
-
-    def report_failure(self, error: BaseException) -> None:
-        """Log why the transaction has failed, unless the application caused that. `error` is what its caller gets."""
-        if self._fault is None:
-            return
-        # Diagnose again, because `@transactional` may have replaced the error that `fail_gen` saw.
-        self._fault = diagnose(self._coordinator, self.record, error) or self._fault
-        report(self.record, error, self._fault, self._node.clock())
-
-    def end_measurement(self) -> None:
-        """End the transaction's span and record its metrics, unless that has been done already."""
-        finish = self._finish_measurement
-        if finish is ignore_result:  # nothing is being measured, or the measurement has ended
-            return
-        self._finish_measurement = ignore_result
-        record = self.record
-        outcome = "unknown" if record.outcome is None else record.outcome.value
-        if self._fault is None:
-            finish(Result(gtid=record.gtid or record.local_id, outcome=outcome))
-        else:
-            finish(Result(self._fault.reason, self._fault.for_log, record.identify(), outcome))
 
     def _roll_back_gen(self) -> OpGen[None]:
         self._coordinator.context.count("rolled_back")
@@ -262,20 +245,22 @@ class TransactionInitiator:
             extra = {"event": "transaction.rollback-failed", "gtid": name}
             log.warning("the rollback of transaction %s failed: %s", name, failure, extra=extra)
 
-    def _conclude_gen(self) -> OpGen[None]:
+    # -- cleaning up, whatever the outcome
+
+    def _release_and_announce_gen(self) -> OpGen[None]:
         """Release the transaction's locks and then call its outcome hooks, which may need to acquire the same locks."""
-        if self._is_concluded:
+        if self._has_released_locks:
             return
         self.record.reservations.release()  # admit the next transaction that is waiting for database connections
         if self.record.gtid:
             self._coordinator.agent.ended(self.record.gtid)
         yield from self.locks.release_gen()
-        self._is_concluded = True
+        self._has_released_locks = True
         yield from self._announce_outcome_gen()
 
     def _announce_outcome_gen(self) -> OpGen[None]:
         """Record the outcome, reset the ORM sessions unless it is a commit, and call the hooks that wait for it."""
-        is_committed = None  # the outcome is unknown
+        is_committed: bool | None = None  # stays None if the outcome is unknown
         if self.record.outcome is not None:
             is_committed = self.record.outcome is State.COMMITTED
         if self.record.request_error is not None:
@@ -293,7 +278,8 @@ class TransactionInitiator:
             yield from self.scope.outcome_hooks_gen(is_committed)
 
     def abandon(self) -> None:
-        if not self._is_concluded:
+        """Clean up without waiting. Recovery finishes the participants in the background."""
+        if not self._has_released_locks:
             leave_to_recovery(self.record, self._coordinator.context)
             self._coordinator.agent.ended(self.record.gtid)
             self.record.reservations.release()
@@ -301,6 +287,29 @@ class TransactionInitiator:
             self.locks.abandon()
         if not self._is_decorated:
             self.end_measurement()
+
+    # -- logging and metrics
+
+    def report_failure(self, error: BaseException) -> None:
+        """Log why the transaction has failed, unless the application caused that. `error` is what its caller gets."""
+        if self._fault is None:
+            return
+        # Diagnose again, because `@transactional` may have replaced the error that `fail_gen` saw.
+        self._fault = diagnose(self._coordinator, self.record, error) or self._fault
+        report(self.record, error, self._fault, self._node.clock())
+
+    def end_measurement(self) -> None:
+        """End the transaction's span and record its metrics, unless that has been done already."""
+        submit_result = self._submit_result
+        if submit_result is ignore_result:  # nothing is being measured, or the measurement has ended
+            return
+        self._submit_result = ignore_result
+        record = self.record
+        outcome = "unknown" if record.outcome is None else record.outcome.value
+        if self._fault is None:
+            submit_result(Result(gtid=record.gtid or record.local_id, outcome=outcome))
+        else:
+            submit_result(Result(self._fault.reason, self._fault.for_log, record.identify(), outcome))
 
 
 @dataclass(slots=True)

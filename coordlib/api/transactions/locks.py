@@ -4,25 +4,11 @@ How a transaction treats the locks that are acquired inside it or already held w
 If a lock were released before the commit, its next holder could read data without the transaction's writes. A
 transaction therefore *retains* every lock that is acquired or released inside it, through any cluster object. Such a
 lock stays held after its own `with` block, like `pg_advisory_xact_lock`, and a later block in the same transaction gets
-the same grant. At the commit, the transaction also retains the locks whose blocks enclose it. `TransactionLocks` does
-this for one transaction in one process. Lock objects call it to acquire a lock, and the code that ends the transaction
-calls it to list the locks, which the commit checks, and then to release them.
+the same grant. At the commit, the transaction also retains the locks whose blocks enclose it.
 
 Transactions that retain locks can deadlock, both with each other and with the row locks of a database, and no process
 can see all of those waits. So a transaction that already holds something limits its wait, and reports a conflict when
-the limit is reached. A `@transactional` function then runs again. Before that next *run*, the locks that it needed are
-acquired in the order of their names, so that two such retries cannot deadlock over them. `LockHistory` carries the list
-of those locks from one run to the next.
-
-Terms:
-
-* An `Acquisition` is one request for a lock, together with its grant. A `Hold` is one use of that grant by the
-  application, such as a `with` block.
-* A lock's *keys* are its encoded names, in sorted order. Only a multilock has more than one. Its *permits* are the
-  number of holders that it allows: 1 for an exclusive lock, `SHARED` for a read lock, or the size of a semaphore.
-* A lock that was acquired before a run is *unclaimed* until the function asks for it.
-* `work` is the commit protocol's record of the transaction, with its deadline and its *participants*, which are the
-  databases and services that it has used. A *branch* is the transaction's part in one database.
+the limit is reached. A `@transactional` function then runs again, and takes its locks *in advance* (see `LockHistory`).
 """
 
 from __future__ import annotations
@@ -63,22 +49,12 @@ This matches PostgreSQL's `deadlock_timeout`.
 POLL_SECONDS: Final = 0.002  # how often a task checks whether another task of its transaction has finished with a lock
 
 
-def holds_lock(node: Node) -> bool:
-    """
-    Return True if the caller or its transaction has a lock.
-
-    This raises the caller's precedence where only a limited number of transactions may run at once, because the running
-    transactions may be waiting for that lock.
-    """
-    if context_holds():
-        return True
-    keeper = current_keeper(node)
-    return keeper is not None and not keeper.is_empty
-
-
 class LockHistory:
     """
-    The locks used by earlier runs of a `@transactional` function, which a retry acquires up front.
+    The locks that the earlier runs of a `@transactional` function have needed.
+
+    Before the next run, they are acquired in advance and in the order of their names, so that two retries cannot
+    deadlock over them.
 
     Attributes:
         retries_left: The number of further runs that the application allows, or None if it has given no `retries`.
@@ -105,7 +81,7 @@ class LockHistory:
 
     def remember(self, template: Acquisition) -> None:
         """Record a lock that was granted or caused a conflict, replacing recorded locks that share a name with it."""
-        self._needed = [other for other in self._needed if not _overlap(other.spec, template.spec)]
+        self._needed = [other for other in self._needed if not _share_a_name(other.spec, template.spec)]
         self._needed.append(template)
 
     def new_acquisitions(self) -> list[Acquisition]:
@@ -116,11 +92,12 @@ class LockHistory:
 
 class TransactionLocks:
     """
-    The locks that this process keeps held until a transaction finishes.
+    The locks that this process retains until a transaction finishes.
 
-    Locks are added by `acquire_gen` when the application asks for one, by `reacquire_gen` before a retry, and by `keep`
-    if they are already granted. At the commit, `collect` adds the enclosing locks and lists them all. Finally,
-    `release_gen` releases them and waits for the cluster, or `abandon` does so without waiting.
+    Each is an `Acquisition`: one request for a lock, together with its grant. Locks are added by `acquire_gen` when the
+    application asks for one, by `take_in_advance_gen` before a retry, and by `keep` if they are already granted. At the
+    commit, `collect` adds the enclosing locks and lists them all. Finally, `release_gen` releases them and waits for
+    the cluster, or `abandon` does so without waiting.
 
     Several threads or tasks may work in one transaction, so the methods iterate over copies of the collections. This
     class implements the protocols `LockKeeper` and `ServiceLocks`.
@@ -135,22 +112,23 @@ class TransactionLocks:
         self.is_open = True
         self.needs_owner = isinstance(work, TransactionRecord)
         self._node = node
-        self._work = work
+        self._work = work  # has the transaction's deadline, and its participants: the databases and services it uses
         self._history = history or LockHistory()
-        self._kept: dict[Acquisition, None] = {}  # the retained locks, as an ordered set
-        # The request in progress for each lock key. Only one task at a time may request a given lock.
-        self._requesting: dict[bytes, Acquisition] = {}
-        # The locks that `reacquire_gen` has taken, and that this run has not asked for yet.
-        self._unclaimed: set[Acquisition] = set()
-        # The keys and the timeout of each lock that `reacquire_gen` could not get. When the function makes the same
+        self._retained: dict[Acquisition, None] = {}  # an ordered set
+        # Only one task at a time may request a given lock, so a request reserves the lock's *keys*. These are its
+        # encoded names, in sorted order. Only a multilock has more than one.
+        self._reserved_keys: dict[bytes, Acquisition] = {}
+        # The locks that were taken in advance, and that the function has not asked for yet.
+        self._taken_in_advance: set[Acquisition] = set()
+        # The keys and the timeout of each lock that could not be taken in advance. When the function makes the same
         # request, it does not wait a second time.
         self._timed_out_requests: set[tuple[tuple[bytes, ...], float | None]] = set()
         # The keys of those locks. Another run would not get them either, so further waits for them are not cut short.
-        self._busy_keys: set[tuple[bytes, ...]] = set()
+        self._timed_out_keys: set[tuple[bytes, ...]] = set()
 
     @property
     def is_empty(self) -> bool:
-        return not self._kept
+        return not self._retained
 
     def applies_to(self, node: Node) -> bool:
         """Return True if this transaction retains the locks that the caller uses through `node`."""
@@ -163,9 +141,9 @@ class TransactionLocks:
 
     def keep(self, acquisition: Acquisition) -> None:
         """Retain a granted lock until the transaction finishes."""
-        self._kept[acquisition] = None
+        self._retained[acquisition] = None
         if not acquisition.retain(self):
-            self._kept.pop(acquisition, None)  # another thread has just released it
+            self._retained.pop(acquisition, None)  # another thread has just released it
         if not self.is_open:
             self.abandon()  # another thread has just ended the transaction
 
@@ -175,7 +153,8 @@ class TransactionLocks:
         """
         Acquire a lock on behalf of the transaction, reusing a grant that it already has if possible, and start `hold`.
 
-        Besides the errors of `Acquisition.acquire_gen`, this raises:
+        `hold` is this use of the grant by the application, such as a `with` block. Besides the errors of
+        `Acquisition.acquire_gen`, this raises:
 
         * `TransactionConflict` if the wait may be a deadlock, or if a database has already taken its snapshot.
         * `TransactionAborted` if the transaction times out.
@@ -184,63 +163,68 @@ class TransactionLocks:
         scope = current_scope(self._node)
         assert scope is not None  # `applies_to` was true
         scope.buffer.check_open()
-        self._forget_lost_unclaimed()
-        if self._kept or self._requesting:
-            yield from _identify_cluster_gen(acquisition.spec.node)  # `_overlap` compares the ids of clusters
-        self._check_overlaps(acquisition.spec)
+        self._forget_lost_advance_locks()
+        if self._retained or self._reserved_keys:
+            yield from _wait_for_cluster_id_gen(acquisition.spec.node)  # `_share_a_name` compares the ids of clusters
+        self._check_shared_names(acquisition.spec)
         template = acquisition.repeat()  # copied now, because `limit_wait` changes the timeout
         request = (acquisition.spec.keys, acquisition.timeout)
         if request in self._timed_out_requests:
             self._timed_out_requests.remove(request)
             acquisition.limit_wait(0)  # its timeout was used up at the start of this run
         try:
-            granted = yield from self._wait_for_other_tasks_gen(acquisition)
-            if granted is None:
+            reusable = yield from self._wait_for_other_tasks_gen(acquisition)
+            if reusable is None:
                 granted = acquisition
-                yield from self._request_gen(acquisition)
+                yield from self._request_and_retain_gen(acquisition)
                 self._history.remember(template)
             else:
+                granted = reusable
                 granted.reuse_for(acquisition)
-            self._unclaimed.discard(granted)
+            self._taken_in_advance.discard(granted)
             scope.buffer.note_lock_acquired()  # values that were read before now are checked again if they are reread
             hold.begin(granted)
         except TransactionConflict:
             self._history.remember(template)
             raise
         finally:
-            self._stop_requesting(acquisition)
+            self._unreserve_keys(acquisition)
 
-    def reacquire_gen(self, acquisition: Acquisition) -> OpGen[None]:
+    def take_in_advance_gen(self, acquisition: Acquisition) -> OpGen[None]:
         """Acquire a lock that an earlier run needed, before the function is retried."""
         scope = current_scope(self._node)
         assert scope is not None
         try:
-            yield from self._request_gen(acquisition)
+            yield from self._request_and_retain_gen(acquisition)
         except LockTimeout:
             # The function may handle `LockTimeout` around its own request, so the error is not raised here. That
             # request fails without waiting if the lock is still busy.
             self._timed_out_requests.add((acquisition.spec.keys, acquisition.timeout))
-            self._busy_keys.add(acquisition.spec.keys)
+            self._timed_out_keys.add(acquisition.spec.keys)
         else:
-            self._unclaimed.add(acquisition)
+            self._taken_in_advance.add(acquisition)
             scope.buffer.note_lock_acquired()
         finally:
             acquisition.abandon()  # does nothing if it was retained
 
-    def _forget_lost_unclaimed(self) -> None:
-        """Discard locks that were acquired up front for a retry, but were lost before the function asked for them."""
-        for acquisition in self._unclaimed.copy():
+    def _forget_lost_advance_locks(self) -> None:
+        """Discard the locks that were taken in advance, but were lost before the function asked for them."""
+        for acquisition in self._taken_in_advance.copy():
             if acquisition.lost:
-                self._unclaimed.discard(acquisition)
+                self._taken_in_advance.discard(acquisition)
                 self._stop_retaining(acquisition)
 
-    def _check_overlaps(self, spec: LockSpec) -> None:
-        """Refuse a lock that shares a name with a different lock of this transaction, unless that one is unclaimed."""
-        for other in self._kept.copy():
+    def _check_shared_names(self, spec: LockSpec) -> None:
+        """
+        Refuse a lock that shares a name with a different lock of this transaction.
+
+        If that other lock was only taken in advance, release it instead.
+        """
+        for other in self._retained.copy():
             is_same_lock = other.spec.keys == spec.keys and other.spec.permits == spec.permits
-            if is_same_lock or not _overlap(other.spec, spec):
+            if is_same_lock or not _share_a_name(other.spec, spec):
                 continue
-            if other not in self._unclaimed:
+            if other not in self._taken_in_advance:
                 raise unsupported_in_transaction(
                     f"this transaction already holds lock {other.spec.name!r}, so it cannot take {spec.name!r} in "
                     "another mode or as part of another multilock. Take the strongest lock that you need at the start"
@@ -253,24 +237,26 @@ class TransactionLocks:
 
         The tasks cannot queue in the cluster, because a release inside a transaction is not sent to it. Return an
         acquisition that can be reused, or None if the lock has to be requested from the cluster. In both cases, the
-        lock's keys stay reserved in `_requesting` until the caller calls `_stop_requesting`.
+        lock's keys stay reserved in `_reserved_keys` until the caller calls `_unreserve_keys`.
         """
         spec = acquisition.spec
         while True:
             # Reserve each key for this request, unless another task has reserved it.
-            is_our_turn = all(self._requesting.setdefault(key, acquisition) is acquisition for key in spec.keys)
+            is_our_turn = all(self._reserved_keys.setdefault(key, acquisition) is acquisition for key in spec.keys)
             if is_our_turn:
-                self._check_overlaps(spec)  # again, because another task may have added a lock during the wait
+                self._check_shared_names(spec)  # again, because another task may have added a lock during the wait
                 # The transaction's grants of this very lock. Only a semaphore can have several.
                 grants = [
-                    other for other in self._kept.copy() if other.spec.keys == spec.keys and _overlap(other.spec, spec)
+                    other
+                    for other in self._retained.copy()
+                    if other.spec.keys == spec.keys and _share_a_name(other.spec, spec)
                 ]
                 for grant in grants:
-                    if _may_share(grant, acquisition):
+                    if _may_reuse(grant, acquisition):
                         return grant
-                if len(grants) < spec.permits:
+                if len(grants) < spec.permits:  # 1 for an exclusive lock, or the size of a semaphore
                     return None  # the transaction does not use up all permits itself
-            self._stop_requesting(acquisition)
+            self._unreserve_keys(acquisition)
             acquisition.check_cancelled()
             if not acquisition.has_timeout and (why := explain_endless_wait(acquisition, context_holds())):
                 raise UsageError(why)
@@ -282,20 +268,20 @@ class TransactionLocks:
                 raise self._work.abort_later("deadline", why, now)
             yield Pause(POLL_SECONDS)
 
-    def _stop_requesting(self, acquisition: Acquisition) -> None:
+    def _unreserve_keys(self, acquisition: Acquisition) -> None:
         for key in acquisition.spec.keys:
-            if self._requesting.get(key) is acquisition:
-                del self._requesting[key]
+            if self._reserved_keys.get(key) is acquisition:
+                del self._reserved_keys[key]
 
-    def _request_gen(self, acquisition: Acquisition) -> OpGen[None]:
+    def _request_and_retain_gen(self, acquisition: Acquisition) -> OpGen[None]:
         """Request a lock from the cluster, and retain it until the transaction finishes."""
         spec = acquisition.spec
-        is_limited = acquisition.limit_wait(self._deadlock_limit_ms(spec))
+        is_wait_shortened = acquisition.limit_wait(self._deadlock_limit_ms(spec))
         began_ms = self._node.clock()
         try:
             yield from acquisition.acquire_gen()
         except LockTimeout:
-            if not is_limited:  # the caller's own timeout has expired
+            if not is_wait_shortened:  # the caller's own timeout has expired
                 self._work.note_wait(f"lock {spec.name!r}", self._node.clock() - began_ms)
                 raise
             timeout = LockTimeout(
@@ -307,9 +293,11 @@ class TransactionLocks:
         if not self.is_open:
             return  # the transaction has ended, so the caller holds the lock independently
         self.keep(acquisition)
-        # Exclusive locks and read locks protect data. A semaphore does not, so an earlier snapshot is harmless.
-        if spec.permits in (1, SHARED):
+        is_semaphore = spec.permits not in (1, SHARED)  # neither an exclusive lock nor a read lock
+        if not is_semaphore:  # a semaphore protects no data, so an earlier snapshot is harmless
             yield from self._check_snapshots_gen(spec)
+
+    # -- detecting conflicts
 
     def _deadlock_limit_ms(self, spec: LockSpec) -> int:
         """
@@ -320,14 +308,14 @@ class TransactionLocks:
         whose row locks have no such order. A transaction that holds nothing may use all of its remaining time.
         """
         left_ms = self._work.expires_ms - self._node.clock()
-        is_out_of_order = any(other.spec.keys[-1] >= spec.keys[0] for other in self._kept.copy())
-        if spec.keys in self._busy_keys or not self._history.may_run_again(self._work):
+        is_out_of_order = any(other.spec.keys[-1] >= spec.keys[0] for other in self._retained.copy())
+        if spec.keys in self._timed_out_keys or not self._history.may_run_again(self._work):
             # A retry is either pointless or not allowed, so wait for as long as possible. If the request is out of
             # order, give up halfway, so that the other transaction in a deadlock still has time to commit.
             limit_ms = left_ms // 2 if is_out_of_order else left_ms
         elif is_out_of_order or self._work.participants:
             limit_ms = min(RISKY_WAIT_MS, left_ms)
-        elif self._kept:
+        elif self._retained:
             limit_ms = min(ORDERED_WAIT_MS, left_ms // 2)
         else:
             limit_ms = left_ms
@@ -349,7 +337,7 @@ class TransactionLocks:
                     "snapshot, so reads under the lock could be stale. Take the lock first"
                 )
                 self._work.doom(why)
-                raise self._conflict(why)
+                raise self._note_conflict(why)
 
     def _error_at_wait_limit(self, timeout: LockTimeout) -> TransactionAborted:
         """
@@ -359,50 +347,52 @@ class TransactionLocks:
         error is a `TransactionConflict`.
         """
         now_ms = self._node.clock()
-        if not (self._kept or self._work.participants):
+        if not (self._retained or self._work.participants):
             return self._work.abort_later("deadline", timeout.message, now_ms)
-        used = [f"lock {acquisition.name!r}" for acquisition in self._kept.copy()]
+        used = [f"lock {acquisition.name!r}" for acquisition in self._retained.copy()]
         used += [participant.label for participant in self._work.participants]
         others = f" and {len(used) - 1} more" if len(used) > 1 else ""
         why = f"{timeout.message}. The transaction was already using {used[0]}{others}"
         if now_ms >= self._work.expires_ms:
             return self._work.abort_later("deadline", why, now_ms, TransactionConflict)
-        return self._conflict(why)
+        return self._note_conflict(why)
 
-    def _conflict(self, why: str) -> TransactionAborted:
+    def _note_conflict(self, why: str) -> TransactionAborted:
         self._history.caused_conflict = True
         return self._work.error_for(TransactionFault("conflict", why), self._node.clock())
 
     # -- committing and releasing
 
-    def collect(self, home: Node | None = None) -> list[HeldLock]:
+    def collect(self, deciding_shard: Node | None = None) -> list[HeldLock]:
         """
         Add the locks that the caller acquired outside the transaction, and return all locks for the commit to check.
 
         The lock of an enclosing `with` block is always added, because it must still be held at the commit. A lock from
         `acquire()` may be unrelated to this transaction, so it is skipped if it has been lost. Otherwise, it is added
-        to keep other processes from acquiring it before the participants have finished. See `held` for `home`.
+        to keep other processes from acquiring it before the participants have finished.
+
+        See `held` for `deciding_shard`.
         """
-        if self._unclaimed:
-            self._forget_lost_unclaimed()
+        if self._taken_in_advance:
+            self._forget_lost_advance_locks()
         for hold in context_holds():
             acquisition = hold.acquisition
             if not hold.is_open or acquisition.session.state is SessionState.INHERITED:
                 continue  # it has been released, or belongs to the parent process
             if hold.is_block or (self._work.participants and not acquisition.lost):
                 self.keep(acquisition)
-        return self.held(home) if self._kept else []
+        return self.held(deciding_shard) if self._retained else []
 
-    def held(self, home: Node | None = None) -> list[HeldLock]:
+    def held(self, deciding_shard: Node | None = None) -> list[HeldLock]:
         """
         Return the transaction's locks for the commit to check.
 
-        `home` is the shard that will record the decision to commit. It is None in a process that has joined another
-        application's transaction, because that process makes no decision.
+        `deciding_shard` is None in a process that has joined another application's transaction, because that process
+        does not record the decision to commit.
         """
-        return [self._describe(acquisition, home) for acquisition in self._kept.copy()]
+        return [self._describe_for_commit(acquisition, deciding_shard) for acquisition in self._retained.copy()]
 
-    def _describe(self, acquisition: Acquisition, home: Node | None) -> HeldLock:
+    def _describe_for_commit(self, acquisition: Acquisition, deciding_shard: Node | None) -> HeldLock:
         """
         Describe a lock for the commit.
 
@@ -414,23 +404,23 @@ class TransactionLocks:
         with suppress(CoordError):  # its cluster object was closed, which `ensure_held` will report
             if _is_same_cluster(node, self._node):
                 guard = acquisition.spec.keys[0], acquisition.token
-        if home is None:
-            is_on_home_shard = False
+        if deciding_shard is None:
+            is_on_deciding_shard = False
         elif node.shard_count == 1:
-            is_on_home_shard = True
+            is_on_deciding_shard = True
         else:
             # `shard_count` is 0 until the cluster object has learnt it.
-            is_on_home_shard = home.shard_count > 0 and index_of(home) == index_of(node)
-        other_shard = None if is_on_home_shard else index_of(node)
+            is_on_deciding_shard = deciding_shard.shard_count > 0 and index_of(deciding_shard) == index_of(node)
+        other_shard = None if is_on_deciding_shard else index_of(node)
         return HeldLock(acquisition.ensure_held, guard, other_shard)
 
     def release_gen(self) -> OpGen[None]:
         """Release the locks that the application no longer holds, and wait briefly for the cluster to confirm that."""
         self.is_open = False
-        if not self._kept:
+        if not self._retained:
             return
         unused = []
-        for acquisition in self._kept.copy():
+        for acquisition in self._retained.copy():
             remaining_users = acquisition.drop(self)
             # Requests from here go through our own cluster object, so `abandon` releases the locks of other ones.
             if remaining_users == 0 and root_of(acquisition.spec.node) is self._node:
@@ -447,14 +437,27 @@ class TransactionLocks:
         on it have finished.
         """
         self.is_open = False
-        for acquisition in self._kept.copy():
+        for acquisition in self._retained.copy():
             self._stop_retaining(acquisition)
 
     def _stop_retaining(self, acquisition: Acquisition) -> None:
         """Stop retaining a lock, and release it in the background unless the application is still using it."""
         acquisition.drop(self)
         acquisition.abandon()
-        self._kept.pop(acquisition, None)
+        self._retained.pop(acquisition, None)
+
+
+def holds_lock(node: Node) -> bool:
+    """
+    Return True if the caller or its transaction has a lock.
+
+    This raises the caller's precedence where only a limited number of transactions may run at once, because the running
+    transactions may be waiting for that lock.
+    """
+    if context_holds():
+        return True
+    keeper = current_keeper(node)
+    return keeper is not None and not keeper.is_empty
 
 
 def _release_all_gen(acquisitions: list[Acquisition]) -> OpGen[None]:
@@ -468,12 +471,12 @@ def _release_all_gen(acquisitions: list[Acquisition]) -> OpGen[None]:
             acquisition.confirm_release()
 
 
-def _overlap(one: LockSpec, other: LockSpec) -> bool:
+def _share_a_name(one: LockSpec, other: LockSpec) -> bool:
     """Return True if two locks have a name in common, in the same cluster."""
     return not set(one.keys).isdisjoint(other.keys) and _is_same_cluster(one.node, other.node)
 
 
-def _identify_cluster_gen(node: Node) -> OpGen[None]:
+def _wait_for_cluster_id_gen(node: Node) -> OpGen[None]:
     """Wait until `node` knows the id of its cluster, which a cluster object learns with its first reply."""
     if not node.driver.cluster_uuid:
         yield from ask_gen(node, RequestKind.QUERY, Transactions.read.encode())
@@ -483,7 +486,7 @@ def _is_same_cluster(one: Node, other: Node) -> bool:
     return root_of(one) is root_of(other) or one.cluster_uuid == other.cluster_uuid
 
 
-def _may_share(held: Acquisition, wanted: Acquisition) -> bool:
+def _may_reuse(held: Acquisition, wanted: Acquisition) -> bool:
     """
     Return True if the lock request `wanted` can reuse the transaction's existing grant `held`.
 

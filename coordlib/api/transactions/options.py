@@ -6,9 +6,7 @@ from typing import Literal, NamedTuple, TypedDict
 
 from coordlib.api.base import Node
 from coordlib.config.model import TRANSACTION_TIMEOUT_MS_MAX, milliseconds
-from coordlib.errors import (
-    UsageError,
-)
+from coordlib.errors import UsageError
 
 __all__ = ["Options", "Propagation", "TransactionOptions"]
 

@@ -62,14 +62,17 @@ HOST_WAIT_SHARE: Final = 0.5
 
 class ServiceCaller:
     """
-    The logic that `Service` and `AsyncService` share.
+    The calls to one service.
 
     Every call begins in `call_gen`. Outside a transaction, it goes straight to `_try_hosts_gen`. Inside one, it passes
     through these steps:
 
     1. `_call_in_transaction_gen` waits for the transaction's previous call to this service.
-    2. `_call_participant_gen` chooses the host. For the first call, it tries each host with `_first_call_gen`.
-    3. `_call_with_retries_gen` sends the call until there is a reply, which `_check_answer` examines.
+    2. `_choose_host_and_call_gen` uses the host of the earlier calls, or tries each with `_enlist_and_call_gen`.
+    3. `_send_until_answered_gen` repeats the call until there is a reply, which `_check_answer` examines.
+
+    `work` is the commit protocol's record of the transaction. `work.doom` makes the commit fail later.
+    `work.abort_later` does the same, and also returns an error to raise now.
     """
 
     def __init__(self, node: Node, name: str, within: Scope | None) -> None:
@@ -88,7 +91,7 @@ class ServiceCaller:
             deadline_ms = self._node.clock() + self._node.request_timeout_ms
             # `may_wait` lets the call queue for one of the host's threads.
             call = ServiceCall(Verb.CALL, self._name, operation=operation, payload=payload, may_wait=True)
-            attempt_gen = partial(_call_outside_transaction_gen, call, deadline_ms)
+            attempt_gen = partial(_send_to_host_gen, call, deadline_ms)
             name = f"a call to {self._name}.{operation}"
             # Record the call as work in progress, for `Cluster.close`.
             with Activity(self._node.activities, ActivityKind.APPLICATION, name, deadline_ms):
@@ -105,41 +108,14 @@ class ServiceCaller:
             raise error_for_caller(report, method.declared_errors, f"{self._name}.{operation}", gtid)
         raise ServiceUnreachable(f"service {self._name!r} refused the call: {answer.payload}")
 
-    def _note_exception(self, work: Work, operation: str, report: ErrorReport) -> None:
-        """
-        Record that an operation has raised an exception, which means that its host will vote against the commit.
-
-        The application may catch the exception, so the reason is kept in `work` for the error that the commit raises.
-        A declared exception is a deliberate answer. Any other is a failure, and if it arrives when the transaction's
-        time is up, this method raises `TransactionAborted` for the timeout instead.
-        """
-        why = f"{self._name}.{operation} raised {report.type_name}: {report.message}"
-        work.note_veto(why)
-        if report.class_names:  # the service has declared this exception
-            work.is_declined = True
-            return
-        if self._is_out_of_time(work):
-            raise work.abort_later("deadline", why, self._node.clock())
-        work.note_fault(TransactionFault("vote-no", why))
-
-    def _is_out_of_time(self, work: Work) -> bool:
-        """Return True if there is no time left for another attempt."""
-        return self._node.clock() + RETRY_SECONDS * 1000 >= work.expires_ms
-
-    def _timed_out(
-        self, work: Work, operation: str, began_ms: int, problem: str = "did not answer in time"
-    ) -> TransactionAborted:
-        """Prevent the commit, and return the error for a call that has run into the transaction's timeout."""
-        return work.abort_later(
-            "deadline", f"{self._name}.{operation} {problem}", self._node.clock(), since_ms=began_ms
-        )
-
-    def _try_hosts_gen(self, call_gen: Callable[[int], OpGen[ServiceReply]], deadline_ms: int) -> OpGen[ServiceReply]:
+    def _try_hosts_gen(
+        self, attempt_gen: Callable[[int], OpGen[ServiceReply]], deadline_ms: int
+    ) -> OpGen[ServiceReply]:
         """
         Try the hosts of the service one after the other, until one of them receives the call.
 
         More than one attempt may be needed, because a host that has died stays registered until its session expires.
-        `call_gen` makes the call to the host with a given session id.
+        `attempt_gen` makes the call to the host with a given session id.
         """
         now = self._node.clock()
         give_up_ms = now + HOST_WAIT_SHARE * (deadline_ms - now)
@@ -149,9 +125,9 @@ class ServiceCaller:
             is_from_cache = bool(hosts)
             if not is_from_cache:
                 hosts = yield from directory.fetch_gen(self._name)
-            for session in hosts:
+            for host in hosts:
                 try:
-                    return (yield from call_gen(session))
+                    return (yield from attempt_gen(host))
                 except ServiceUnreachable:  # the call was certainly not delivered, so another host may run it
                     directory.invalidate(self._name)
                     if self._node.clock() >= deadline_ms:
@@ -166,6 +142,8 @@ class ServiceCaller:
             "process hosts its services only after it has called cluster.host_services(), and a forked child "
             "must call that itself"
         )
+
+    # -- inside a transaction
 
     def _call_in_transaction_gen(self, scope: Scope, operation: str, payload: bytes) -> OpGen[ServiceReply]:
         """
@@ -183,7 +161,7 @@ class ServiceCaller:
                 scope.buffer.check_open()
             yield from self._node.component(Coordinator).ensure_gtid_gen(scope)
             began_ms = self._node.clock()
-            answer = yield from self._call_participant_gen(scope.work, operation, payload)
+            answer = yield from self._choose_host_and_call_gen(scope.work, operation, payload)
             if answer.status == Status.RETURNED:
                 scope.work.note_wait(f"{self._name}.{operation}", self._node.clock() - began_ms)
             return answer
@@ -191,11 +169,11 @@ class ServiceCaller:
             if calls.get(self._name) is this_call:
                 del calls[self._name]
 
-    def _call_participant_gen(self, work: Work, operation: str, payload: bytes) -> OpGen[ServiceReply]:
+    def _choose_host_and_call_gen(self, work: Work, operation: str, payload: bytes) -> OpGen[ServiceReply]:
         """Call the host that already takes part in the transaction, or find one if this is the first call."""
         if (participant := work.services.get(self._name)) is not None:
             try:
-                return (yield from self._call_with_retries_gen(work, participant, operation, payload))
+                return (yield from self._send_until_answered_gen(work, participant, operation, payload))
             except ServiceUnreachable:
                 # No other host can take over, because this one holds the work of the earlier calls.
                 work.doom(f"{self._name}.{operation} could not reach the host of the earlier calls")
@@ -203,29 +181,30 @@ class ServiceCaller:
         if len(work.services) >= SERVICES_MAX:
             raise UsageError(f"a transaction can call at most {SERVICES_MAX} services")
         check_all_can_prepare(work.participants)  # with a further participant, they need two-phase commit
-        # This number identifies the service's part of the transaction in every message to its host.
+        # This number identifies the service's part of the transaction in every message to its host. Only the process
+        # that began the transaction can count the services, so a process that has joined it draws a random number.
         number = work.number_service(self._name) if isinstance(work, TransactionRecord) else new_execution()
-        first_call_gen = partial(self._first_call_gen, work, number, operation, payload)
-        return (yield from self._try_hosts_gen(first_call_gen, work.expires_ms))
+        attempt_gen = partial(self._enlist_and_call_gen, work, number, operation, payload)
+        return (yield from self._try_hosts_gen(attempt_gen, work.expires_ms))
 
-    def _first_call_gen(
-        self, work: Work, number: int, operation: str, payload: bytes, target: int
+    def _enlist_and_call_gen(
+        self, work: Work, number: int, operation: str, payload: bytes, host: int
     ) -> OpGen[ServiceReply]:
-        """Add the host `target` to the transaction and call it. Remove the host again if it was unreachable."""
-        is_initiator = number < EXECUTION_MIN  # a callee draws its numbers from `new_execution`
+        """Add `host` to the transaction and call it. Remove the host again if it was unreachable."""
+        is_initiator = isinstance(work, TransactionRecord)  # whether this process began the transaction
         # The call of the very first participant may queue at the host, because no other participant holds anything yet.
         is_first = is_initiator and not work.participants
-        participant = RemoteParticipant(self._name, target, work.gtid, number, work.deadline_ms, is_first=is_first)
+        participant = RemoteParticipant(self._name, host, work.gtid, number, work.deadline_ms, is_first=is_first)
         work.services[self._name] = participant
         work.participants.append(participant)
         try:
-            return (yield from self._call_with_retries_gen(work, participant, operation, payload))
+            return (yield from self._send_until_answered_gen(work, participant, operation, payload))
         except ServiceUnreachable:
             work.participants.remove(participant)
             del work.services[self._name]
             raise
 
-    def _call_with_retries_gen(
+    def _send_until_answered_gen(
         self, work: Work, participant: RemoteParticipant, operation: str, payload: bytes
     ) -> OpGen[ServiceReply]:
         """
@@ -248,7 +227,7 @@ class ServiceCaller:
                 if not may_have_arrived:
                     raise
                 if self._is_out_of_time(work):
-                    raise self._timed_out(work, operation, began_ms) from error
+                    raise self._abort_for_timeout(work, operation, began_ms) from error
                 why = f"the host of {self._name}.{operation} became unreachable before it had answered"
                 raise work.abort_later("doomed", why, self._node.clock()) from error
             except (CallLost, CallTimeout, Overloaded) as error:
@@ -257,7 +236,7 @@ class ServiceCaller:
                     may_have_arrived = True
                 if self._is_out_of_time(work):
                     problem = "did not answer in time" if may_have_arrived else "was overloaded until the timeout"
-                    raise self._timed_out(work, operation, began_ms, problem) from error
+                    raise self._abort_for_timeout(work, operation, began_ms, problem) from error
             except BaseException:
                 # The caller was cancelled and may continue, but we do not know whether the operation ran.
                 work.doom(f"the call of {self._name}.{operation} was given up")
@@ -272,13 +251,15 @@ class ServiceCaller:
         self._check_answer(work, participant, operation, answer, began_ms)
         return answer
 
+    # -- when a call keeps its transaction from committing
+
     def _check_answer(
         self, work: Work, participant: RemoteParticipant, operation: str, answer: ServiceReply, began_ms: int
     ) -> None:
         """Raise an error or prevent the commit if the answer shows that the service cannot take part in it."""
         if answer.status in (Status.REFUSED, Status.ENDED):
             if self._is_out_of_time(work):
-                raise self._timed_out(work, operation, began_ms)
+                raise self._abort_for_timeout(work, operation, began_ms)
             # The host has no branch that could vote YES. Asking it to commit would only leave the outcome in doubt.
             work.doom(f"the host refused {self._name}.{operation}")
         elif answer.status == Status.UNSURE:
@@ -288,10 +269,39 @@ class ServiceCaller:
         elif answer.status == Status.CONFLICT:
             raise participant.conflict(answer)
 
+    def _note_exception(self, work: Work, operation: str, report: ErrorReport) -> None:
+        """
+        Record that an operation has raised an exception, which means that its host will vote against the commit.
 
-def _call_outside_transaction_gen(call: ServiceCall, deadline_ms: int, target: int) -> OpGen[ServiceReply]:
-    """Call the host `target` outside a transaction."""
-    return _send_gen(call.request(target, deadline_ms))
+        The application may catch the exception, so the reason is kept in `work` for the error that the commit raises.
+        A declared exception is a deliberate answer. Any other is a failure, and if it arrives when the transaction's
+        time is up, this method raises `TransactionAborted` for the timeout instead.
+        """
+        why = f"{self._name}.{operation} raised {report.type_name}: {report.message}"
+        work.note_veto(why)
+        if report.class_names:  # the service has declared this exception
+            work.is_declined = True
+            return
+        if self._is_out_of_time(work):
+            raise work.abort_later("deadline", why, self._node.clock())
+        work.note_fault(TransactionFault("vote-no", why))
+
+    def _is_out_of_time(self, work: Work) -> bool:
+        """Return True if there is no time left for another attempt."""
+        return self._node.clock() + RETRY_SECONDS * 1000 >= work.expires_ms
+
+    def _abort_for_timeout(
+        self, work: Work, operation: str, began_ms: int, problem: str = "did not answer in time"
+    ) -> TransactionAborted:
+        """Prevent the commit, and return the error for a call that has run into the transaction's timeout."""
+        return work.abort_later(
+            "deadline", f"{self._name}.{operation} {problem}", self._node.clock(), since_ms=began_ms
+        )
+
+
+def _send_to_host_gen(call: ServiceCall, deadline_ms: int, host: int) -> OpGen[ServiceReply]:
+    """Call `host` outside a transaction."""
+    return _send_gen(call.request(host, deadline_ms))
 
 
 def _send_gen(request: Request) -> OpGen[ServiceReply]:

@@ -1,5 +1,5 @@
 """
-The calling side of services, inside or outside a transaction.
+The proxies through which an application calls a service.
 
 ::
 
@@ -7,23 +7,9 @@ The calling side of services, inside or outside a transaction.
     with cluster.transaction():
         inventory.reserve("sku-1", 1)  # joins the transaction, whose calls all go to the same host
 
-A *host* is a process that serves the service, and is addressed by the id of its session with the cluster. An
-*operation* is one of the service's methods. A call tries the hosts in turn until one receives it. In a transaction,
-that host becomes a *participant*, which votes on the commit, and a call whose reply is lost is sent again.
-
-The code for transactions uses these terms:
-
-* The *initiator* is the process that began the transaction. A *callee* has joined it to serve a call, and may call
-  further services. A *branch* is a participant's part of the transaction.
-* `scope` is the transaction as the application's code in this process shares it. Its `work` is the commit protocol's
-  record, which has the deadline, the participants and the transaction's id, `gtid`.
-* `work.doom` makes the commit fail later. `work.abort_later` does the same, and also returns an error to raise now.
-
-`_HostDirectory` finds the hosts, and `_ServiceBase` makes the calls. `Service` and `AsyncService` are the public
-proxies, and `_TypedService` wraps one of them if the application has given the service's class.
-
-`signatures` converts arguments and results. The protocol is in `coordlib.txn.service`, and `node.network.calls`
-transports the calls.
+`Service` and `AsyncService` are the public proxies, and `_TypedService` wraps one of them if the application has given
+the service's class. They turn a method into an `Operation`, which converts its arguments and result, and leave the call
+itself to `service_calls`.
 """
 
 from __future__ import annotations
@@ -38,17 +24,14 @@ from coordlib.api.context.scope import Scope
 from coordlib.api.transactions.service_calls import ServiceCaller
 from coordlib.api.transactions.signatures import Operation
 from coordlib.config.model import plain_name
-from coordlib.errors import (
-    FlavourError,
-    UsageError,
-)
+from coordlib.errors import FlavourError, UsageError
 
 __all__ = ["AsyncService", "Service", "check_service_name", "remember_service_name", "service_for"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_NAMES: Final = "_coordlib_service_names"  # an attribute of hosted classes
+_HOSTED_NAMES_ATTRIBUTE: Final = "_coordlib_service_names"  # see `remember_service_name`
 
 
 class _ServiceBase:
@@ -155,28 +138,28 @@ class AsyncService(_ServiceBase):
 class _TypedService:
     """A proxy that type checkers treat as an instance of the service's class. It offers only that class's methods."""
 
-    def __init__(self, name: str, service: Service | AsyncService, kind: type) -> None:
+    def __init__(self, name: str, service: Service | AsyncService, service_class: type) -> None:
         self._name = plain_name(name)
         self._service = service
-        self._kind = kind
+        self._service_class = service_class
 
     def __repr__(self) -> str:
         return repr(self._service)
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        method: Any = None if name.startswith("_") else getattr(self._kind, name)
+        method: Any = None if name.startswith("_") else getattr(self._service_class, name)
         if not inspect.isroutine(method):
             raise AttributeError(f"a service has only the public methods of its class, and {name!r} is not one")
         is_async = inspect.iscoroutinefunction(method)
         if is_async != isinstance(self._service, AsyncService):
-            qualified_name = f"{self._kind.__name__}.{name}"
+            qualified_name = f"{self._service_class.__name__}.{name}"
             flavour = "an `async def`" if is_async else "a plain function"
             prefix = "" if is_async else "await "
             raise FlavourError(
                 f"{qualified_name} is {flavour}, unlike the calls of this cluster object: write "
                 f"{prefix}cluster.service({self._name!r}).call({qualified_name}, ...)"
             )
-        has_self = not isinstance(inspect.getattr_static(self._kind, name), staticmethod | classmethod)
+        has_self = not isinstance(inspect.getattr_static(self._service_class, name), staticmethod | classmethod)
         operation: Any = _operation_of(name, method, has_self=has_self)
         return partial(self._service.call, operation)
 
@@ -184,19 +167,19 @@ class _TypedService:
 # --- finding a service by its name or class -----------------------------------------------------------------
 
 
-def service_for(make: Callable[[str], Service | AsyncService], service: Any, name: str | None) -> Any:
-    """Return a proxy for a service that is given by name or by class. `make` creates the untyped proxy for a name."""
+def service_for(make_proxy: Callable[[str], Service | AsyncService], service: Any, name: str | None) -> Any:
+    """Return a proxy for a service that is given by name or by class. `make_proxy` creates an untyped one."""
     if not isinstance(service, type):
         if name is not None:
             raise UsageError(f"name= is only allowed together with the class of a service; got {service!r}")
-        return make(service)
+        return make_proxy(service)
     if name is None:
         default_name = service.__name__.lower()
-        hosted_names = vars(service).get(_NAMES, [default_name])
+        hosted_names = vars(service).get(_HOSTED_NAMES_ATTRIBUTE, [default_name])
         name, *others = sorted(hosted_names)
         if others:
             raise UsageError(f"{service.__name__} is hosted as {name!r} and as {others[0]!r}: give name=")
-    return _TypedService(name, make(name), service)
+    return _TypedService(name, make_proxy(name), service)
 
 
 def check_service_name(name: str) -> str:
@@ -206,10 +189,11 @@ def check_service_name(name: str) -> str:
     return plain_name(name)
 
 
-def remember_service_name(kind: type, name: str) -> None:
-    """Record on the class `kind` that it is hosted as `name`, so that callers can look the service up by class."""
-    earlier_names = vars(kind).get(_NAMES, ())  # `vars` leaves out the names of its base classes
-    setattr(kind, _NAMES, {*earlier_names, name})
+def remember_service_name(service_class: type, name: str) -> None:
+    """Record on `service_class` that it is hosted as `name`, so that callers can look the service up by class."""
+    # Unlike `getattr`, `vars` leaves out the names of its base classes.
+    earlier_names = vars(service_class).get(_HOSTED_NAMES_ATTRIBUTE, ())
+    setattr(service_class, _HOSTED_NAMES_ATTRIBUTE, {*earlier_names, name})
 
 
 # --- finding an operation -----------------------------------------------------------------------------------

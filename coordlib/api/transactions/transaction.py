@@ -44,10 +44,10 @@ if TYPE_CHECKING:
 
 __all__ = ["AsyncTransaction", "Transaction", "TransactionState", "current_transaction", "new_transaction"]
 
-T = TypeVar("T")
+T = TypeVar("T")  # the class of a service
 B = TypeVar("B", bound=Branch[Any])
-C = TypeVar("C")
-X = TypeVar("X", bound="_TransactionBase")
+C = TypeVar("C")  # a database connection or an ORM's session
+TransactionT = TypeVar("TransactionT", bound="_TransactionBase")
 
 TransactionState = Literal["new", Stage]
 """The values of `Transaction.state`: "new", and then the stages of the commit protocol."""
@@ -63,6 +63,8 @@ class _TransactionBase:
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.state}>"
+
+    # -- its state
 
     @property
     def gtid(self) -> bytes:
@@ -118,6 +120,8 @@ class _TransactionBase:
         scope = self._scope
         return max(0, scope.work.expires_ms - scope.node.clock()) / 1000
 
+    # -- influencing the outcome
+
     def doom(self, reason: str = "doom() was called") -> None:
         """Prevent the transaction from committing. The end of the block then raises `TransactionAborted`."""
         self._scope.work.doom(str(reason) or "doom() was called")
@@ -171,6 +175,8 @@ class _TransactionBase:
             )
         return scope.savepoint()
 
+    # -- hooks
+
     def before_commit(self, hook: Hook) -> None:
         """
         Register `hook` to be called at the end of the outermost block, just before the commit.
@@ -211,6 +217,8 @@ class _TransactionBase:
             A method of a hosted service can register hooks.
         """
         self._lifecycle.scope.add_hook("on_abort", hook)
+
+    # -- `async with`, which a `Transaction` supports too
 
     async def __aenter__(self) -> Self:
         await self._lifecycle.abegin(self, is_block=True, is_async=self._is_async)
@@ -277,6 +285,8 @@ class Transaction(_TransactionBase):
             self._lifecycle.check_may_end("rollback")
             # End it like a block that has raised an exception. This error is only the reason, and is not raised.
             self.__exit__(UsageError, UsageError("rollback() was called"), None)
+
+    # -- using databases, maps, counters, streams and services
 
     @overload
     def enlist(self, resource: Resource[Any], *, using: C) -> C: ...
@@ -374,6 +384,8 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
             self._lifecycle.check_may_end("rollback")
             await self.__aexit__(UsageError, UsageError("rollback() was called"), None)
 
+    # -- using databases, maps, counters, streams and services
+
     @overload
     async def enlist(self, resource: Resource[Any], *, using: C) -> C: ...
 
@@ -423,15 +435,15 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
         return service_for(partial(AsyncService, scope.node, within=scope), service, name)
 
 
-def new_transaction(kind: type[X], node: Node, options: Options) -> X:
-    """Return a transaction object of class `kind` that has not begun yet. This implements `Cluster.transaction`."""
+def new_transaction(transaction_class: type[TransactionT], node: Node, options: Options) -> TransactionT:
+    """Return a transaction object that has not begun yet. This implements `Cluster.transaction`."""
     # The life cycle calls this when the transaction begins. It joins the enclosing transaction or starts a new one, and
     # returns a `Finisher`, the object that does whatever is needed at the end of the block.
-    open_finisher = partial(join_or_begin, node, options, is_async=issubclass(kind, AsyncTransaction))
-    return kind(Lifecycle(open_finisher))
+    open_finisher = partial(join_or_begin, node, options, is_async=issubclass(transaction_class, AsyncTransaction))
+    return transaction_class(Lifecycle(open_finisher))
 
 
-def current_transaction(kind: type[X], node: Node) -> X:
+def current_transaction(transaction_class: type[TransactionT], node: Node) -> TransactionT:
     """
     Return the transaction that the caller is in, or raise UsageError.
 
@@ -444,8 +456,8 @@ def current_transaction(kind: type[X], node: Node) -> X:
         )
     scope.check_active()
     transaction = scope.transaction
-    if isinstance(transaction, kind):
+    if isinstance(transaction, transaction_class):
         return transaction
     # The existing object is not of the class that the caller needs, for example because a service's `async def` runs in
     # a block that a thread has begun. Return a second object for the same scope, which cannot end the transaction.
-    return kind(Lifecycle.observing(scope))
+    return transaction_class(Lifecycle.observing(scope))

@@ -1,19 +1,9 @@
 """
 `coordlib doctor`: check that this machine and its settings suit a member, and that the cluster is healthy.
 
-Each check returns a list of `Finding`s, which `run` prints at the end. Which checks run depends on whether this host
-is a client (`_check_client`), a member with a disk (`_check_member`), or a member whose log is in etcd
-(`_check_member_with_etcd`). After those three, the file has one section for each subject: this machine, databases,
-etcd, the running cluster, the network and the data directory.
-
-These names recur:
-
-* `values` holds the member's settings, as keyword arguments for `Cluster`. In it, "node" is the name of this host's
-  member, and "log" is the URL of etcd, if the member keeps its Raft log there instead of on its disk.
-* `observer` is a client that asks each member directly for its status, so it works without a leader.
-* A `Survey` has the statuses of the members that answered, by name. `surveys` has one for each shard. The shards are
-  separate Raft groups on the same hosts, so checks that do not depend on the shard use `surveys[0]`.
-* `stored` gives access to a cluster's data in etcd.
+Each check returns a list of `Finding`s, which `run` prints at the end. This module chooses the checks, depending on
+whether the host is a client, a member with a disk, or a member whose log is in etcd. The checks themselves are in one
+module for each subject: `machine`, `mysql`, `network`, `disk`, `etcd` and `cluster`.
 """
 
 from __future__ import annotations
@@ -37,7 +27,7 @@ from coordlib.cli.doctor.network import (
     check_member_list,
     check_peers,
     check_port,
-    has_own_address,
+    has_reachable_address,
     listening_endpoint,
 )
 from coordlib.cli.options import ENVIRONMENT_HELP, add_setting_options
@@ -107,11 +97,11 @@ def _asks_about_cluster(arguments: argparse.Namespace) -> bool:
 def _looks_like_client(arguments: argparse.Namespace) -> bool:
     """Return True if the environment specifies a cluster, but no setting configures a member on this host."""
     with suppress(ConfigError):  # the check that `run` chooses reports invalid settings
-        values = member_arguments(arguments)
-        if "node" not in values:
+        settings = member_arguments(arguments)
+        if "node" not in settings:
             # Only a member whose log is in etcd needs no name. A client of such a cluster has the same settings, except
             # that it may have a client key in place of the cluster's secret.
-            newest_secret = check_secrets(values.get("secret"))[0]
+            newest_secret = check_secrets(settings.get("secret"))[0]
             if newest_secret.startswith(CLIENT_KEY_PREFIX):
                 return True
     member_options = ("config", "cluster", "node", "members", "data_dir", "secret_file")
@@ -145,54 +135,63 @@ def _check_client(arguments: argparse.Namespace, reason: str) -> list[Finding]:
     return findings + state_findings
 
 
-def _check_member(values: dict[str, Any], arguments: argparse.Namespace) -> list[Finding]:
-    """Check a member's settings, network and disk, and its cluster. The member need not be running."""
-    cluster = Cluster(**values)  # validates all settings without starting anything
-    if values.get("log"):
-        return _check_member_with_etcd(cluster, values, compares_states=arguments.state)
-    node = values["node"]
-    members = values["members"]
-    with closing(_observer(cluster, list(members.values()))) as observer:
+def _check_member(settings: dict[str, Any], arguments: argparse.Namespace) -> list[Finding]:
+    """
+    Check a member's settings, network and disk, and its cluster. The member need not be running.
+
+    `settings` holds the member's keyword arguments for `Cluster`.
+    """
+    cluster = Cluster(**settings)  # validates all settings without starting anything
+    if settings.get("log"):  # the URL of etcd
+        return _check_member_with_log_in_etcd(cluster, settings, compares_states=arguments.state)
+    node = settings["node"]
+    members = settings["members"]
+    with closing(_observer_of(cluster, list(members.values()))) as observer:
         observer.check_hosts(node)
         event_findings = check_events(observer) if arguments.events else []
         state_findings = check_states(observer) if arguments.state else []
+        # There is one survey for each shard. All shards run on the same hosts, so some checks need only the first.
         surveys = observer.surveys()
 
-    findings = [Finding(OK, f"settings: member {node!r} of {len(members)} in cluster {values['cluster']!r}")]
+    findings = [Finding(OK, f"settings: member {node!r} of {len(members)} in cluster {settings['cluster']!r}")]
     findings += check_member_list(members, surveys[0])
-    findings += check_loopback(values, surveys[0])
+    findings += check_loopback(settings, surveys[0])
     findings += check_cores(shard_count=len(surveys))
     for shard, survey in enumerate(surveys):
         if node not in survey.statuses:  # a running member is already using its port
-            findings += check_port(endpoint_of(listening_endpoint(values), shard))
-        findings += check_peers(values, survey, shard)
-    findings += check_disk(values, surveys)
+            findings += check_port(endpoint_of(listening_endpoint(settings), shard))
+        findings += check_peers(settings, survey, shard)
+    findings += check_disk(settings, surveys)
     findings += check_cluster(surveys, node)
     return findings + event_findings + state_findings
 
 
-def _check_member_with_etcd(cluster: Cluster, values: dict[str, Any], *, compares_states: bool) -> list[Finding]:
+def _check_member_with_log_in_etcd(
+    cluster: Cluster, settings: dict[str, Any], *, compares_states: bool
+) -> list[Finding]:
     """Check etcd first, then the address that this member would announce, and then the members that etcd lists."""
     from coordlib.node.etcd_log.driver import own_host  # needs the optional dependencies for etcd
 
     state_findings = [STATES_NOT_COMPARED] if compares_states else []  # replaced below if any member runs
-    with stored_cluster(values["log"], values["cluster"], values["secret"]) as stored:
-        findings = [Finding(OK, f"settings: a member of cluster {values['cluster']!r}, with the log {stored.address}")]
+    with stored_cluster(settings["log"], settings["cluster"], settings["secret"]) as in_etcd:
+        findings = [
+            Finding(OK, f"settings: a member of cluster {settings['cluster']!r}, with the log {in_etcd.address}")
+        ]
         try:
-            stored.client.refresh()
-            endpoints = stored.endpoints()
-            has_cluster = stored.exists()
-            write_ms = time_etcd_write(stored)
+            in_etcd.client.refresh()
+            endpoints = in_etcd.endpoints()
+            has_cluster = in_etcd.exists()
+            write_ms = time_etcd_write(in_etcd)
         except CoordError as error:
             findings.append(Finding(FAIL, f"log: {error.message}"))
             return findings + state_findings
         level = WARN if write_ms > SLOW_SYNC_MS else OK
         findings.append(Finding(level, f"log: a write to etcd takes {write_ms:.1f} ms"))
-        findings += check_etcd_servers(stored)
+        findings += check_etcd_servers(in_etcd)
 
-    if not has_own_address(values):
+    if not has_reachable_address(settings):
         # The member will then announce the address from which it reaches etcd.
-        host = own_host(stored.address)
+        host = own_host(in_etcd.address)
         if host.strip("[]") in LOCAL_HOSTS:
             advice = "If members run on other machines, give the address of this machine in `bind`"
             findings.append(Finding(WARN, f"members: etcd is reached from {host}. {advice}"))
@@ -201,7 +200,7 @@ def _check_member_with_etcd(cluster: Cluster, values: dict[str, Any], *, compare
         findings.append(Finding(level, "cluster: no member runs"))
         return findings + state_findings
 
-    with closing(_observer(cluster, endpoints)) as observer:
+    with closing(_observer_of(cluster, endpoints)) as observer:
         observer.check_hosts()
         if compares_states:
             state_findings = check_states(observer)
@@ -212,8 +211,12 @@ def _check_member_with_etcd(cluster: Cluster, values: dict[str, Any], *, compare
     return findings + state_findings
 
 
-def _observer(cluster: Cluster, member_endpoints: list[str]) -> MonitoringClient:
-    """Return a monitoring client for all shards of `cluster`, given the members' endpoints for shard 0."""
+def _observer_of(cluster: Cluster, member_endpoints: list[str]) -> MonitoringClient:
+    """
+    Return a client that asks each member of `cluster` directly for its status, so that it works without a leader.
+
+    `member_endpoints` are those of shard 0, from which the endpoints of the other shards are derived.
+    """
     timing = Timing(request_timeout_ms=round(REPLY_SECONDS * 1000))
     shards = []
     for index, shard in enumerate(cluster._node.shards):

@@ -10,18 +10,13 @@ from typing import Final
 
 from coordlib.cli.doctor.findings import FAIL, OK, WARN, Finding
 from coordlib.monitoring.comparison import StateComparison
-from coordlib.monitoring.health import (
-    Survey,
-    by_shard,
-    headline_of,
-    problems_of,
-)
+from coordlib.monitoring.health import Survey, by_shard, headline_of, problems_of
 from coordlib.monitoring.observer import MonitoringClient
 
 STATES_NOT_COMPARED: Final = Finding(FAIL, "state: not compared, because no member was reached")
 
 
-def check_cluster(surveys: list[Survey], node: str = "") -> list[Finding]:
+def check_cluster(surveys: list[Survey], node: str | None = None) -> list[Finding]:
     """Report the health of the cluster. `node` is the name of this host's member, if that is known."""
     fullest = max(surveys, key=lambda survey: len(survey.statuses))  # the shard in which most members answered
     if not fullest.statuses:

@@ -18,10 +18,7 @@ from typing import Any, Final
 from coordlib import system
 from coordlib.cli.doctor.findings import FAIL, OK, SLOW_SYNC_MS, WARN, Finding
 from coordlib.errors import CoordError
-from coordlib.monitoring.health import (
-    Survey,
-    disk_problem,
-)
+from coordlib.monitoring.health import Survey, disk_problem
 from coordlib.sharding import directory_of
 from coordlib.storage.base import check_identity
 from coordlib.storage.files import PosixFileSystem, check_mode
@@ -40,37 +37,40 @@ UNFIT_FILE_SYSTEMS: Final = {
 }
 
 
-def check_disk(values: dict[str, Any], surveys: list[Survey]) -> list[Finding]:
+def check_disk(settings: dict[str, Any], surveys: list[Survey]) -> list[Finding]:
     """Check that the data directory is usable, fast and durable, and that its content fits the running cluster."""
-    directory = values.get("data_dir")
+    directory = settings.get("data_dir")
     if directory is None:
         return [Finding(WARN, "data_dir: missing, so this member loses its data when it stops")]
     subject = f"data_dir {directory}"
     # Test the nearest existing directory. The member creates the rest of the path.
-    existing = ownership.nearest_directory(directory)
+    nearest_directory = ownership.nearest_directory(directory)
     has_joined = False  # whether the directory shows that this member has been part of a formed cluster
     try:
-        if existing == os.path.abspath(directory):  # the data directory itself exists
-            check_mode(existing)
-            if problem := _foreign_file_problem(existing):
+        if nearest_directory == os.path.abspath(directory):  # the data directory itself exists
+            check_mode(nearest_directory)
+            if problem := _foreign_file_problem(nearest_directory):
                 return [Finding(FAIL, f"{subject}: {problem}")]
-            count = len(surveys)
-            check_shards(existing, count)
-            has_joined = all(_has_joined(values, directory_of(existing, shard, count)) for shard in range(count))
-        sync_times_ms = _measure_syncs(existing)
+            shard_count = len(surveys)
+            check_shards(nearest_directory, shard_count)
+            has_joined = all(
+                _has_joined(settings, directory_of(nearest_directory, shard, shard_count))
+                for shard in range(shard_count)
+            )
+        sync_times_ms = _measure_syncs(nearest_directory)
     except OSError as exc:
         reason = f"{exc.strerror or exc}{ownership.chown_advice(exc, directory)}"
-        return [Finding(FAIL, f"{subject}: {existing} cannot be used: {reason}")]
+        return [Finding(FAIL, f"{subject}: {nearest_directory} cannot be used: {reason}")]
     except CoordError as error:
         return [Finding(FAIL, f"data_dir: {error.message}")]
 
-    space_problem = disk_problem(shutil.disk_usage(existing).free)
+    space_problem = disk_problem(shutil.disk_usage(nearest_directory).free)
     findings = [_describe_syncs(sync_times_ms)]
-    if problem := _file_system_problem(existing):
+    if problem := _file_system_problem(nearest_directory):
         findings.append(Finding(WARN, problem))
     if space_problem:
         findings.append(Finding(FAIL, space_problem))
-    if problem := _membership_problem(values["node"], surveys, has_joined=has_joined):
+    if problem := _membership_problem(settings["node"], surveys, has_joined=has_joined):
         findings.append(Finding(FAIL, problem))
     if not os.path.isabs(directory):
         text = "a process with another working directory would not find it. Give an absolute path"
@@ -99,12 +99,12 @@ def _foreign_file_problem(directory: str) -> str:
     return ""
 
 
-def _has_joined(values: dict[str, Any], directory: str) -> bool:
+def _has_joined(settings: dict[str, Any], directory: str) -> bool:
     """Return True if a shard's `directory` belongs to a formed cluster. Raise an error if it is another member's."""
     if not os.path.isdir(directory) or IDENTITY_NAME not in os.listdir(directory):
         return False
     identity = read_identity(PosixFileSystem(), directory)
-    check_identity(identity, directory, values["node"], values["cluster"])
+    check_identity(identity, directory, settings["node"], settings["cluster"])
     return bool(identity.cluster_uuid)
 
 

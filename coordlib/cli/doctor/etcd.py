@@ -6,10 +6,7 @@ import time
 from typing import TYPE_CHECKING
 
 from coordlib.cli.doctor.findings import FAIL, OK, WARN, Finding
-from coordlib.monitoring.health import (
-    etcd_problems,
-    format_size,
-)
+from coordlib.monitoring.health import etcd_problems, format_size
 from coordlib.node.etcd_log.releases import release_warning
 from coordlib.node.etcd_log.requests import Compare, PutOp, Txn
 
@@ -17,17 +14,17 @@ if TYPE_CHECKING:
     from coordlib.node.process.move import StoredCluster
 
 
-def time_etcd_write(stored: StoredCluster) -> float:
+def time_etcd_write(in_etcd: StoredCluster) -> float:
     """Return the duration of one write to etcd, in milliseconds."""
     begin = time.perf_counter()
     # This is a conditional write whose condition is false, so it changes nothing. Like a real write, it still needs
     # write permission, a quorum and free space.
-    stored.client.ask(Txn((Compare(b"probe", b"never"),), (PutOp(b"probe", b"never"),)))
+    in_etcd.client.ask(Txn((Compare(b"probe", b"never"),), (PutOp(b"probe", b"never"),)))
     return (time.perf_counter() - begin) * 1000
 
 
-def check_etcd_servers(stored: StoredCluster) -> list[Finding]:
-    client = stored.client
+def check_etcd_servers(in_etcd: StoredCluster) -> list[Finding]:
+    client = in_etcd.client
     findings = []
     for name, server in client.status()["servers"].items():
         if "version" in server:  # the server has reported its status

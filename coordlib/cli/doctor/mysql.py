@@ -21,10 +21,10 @@ DATABASES_NOTE: Final = (
 def check_databases(urls: list[str]) -> list[Finding]:
     if not urls:
         return [Finding(NOTE, DATABASES_NOTE)]
-    return [_try_database(url) for url in urls]
+    return [_check_database(url) for url in urls]
 
 
-def _try_database(url: str) -> Finding:
+def _check_database(url: str) -> Finding:
     try:
         parameters = _connection_parameters(url)
         with closing(databases.MySQL(parameters["database"], **parameters)) as resource:

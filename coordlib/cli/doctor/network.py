@@ -12,9 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.cli.doctor.findings import FAIL, OK, WARN, Finding
 from coordlib.config.model import host_of, is_loopback
-from coordlib.monitoring.health import (
-    Survey,
-)
+from coordlib.monitoring.health import Survey
 from coordlib.node.member.driver import loopback_problem
 from coordlib.sharding import endpoint_of
 
@@ -48,11 +46,11 @@ def check_member_list(members: dict[str, str], survey: Survey) -> list[Finding]:
     return findings
 
 
-def check_loopback(values: dict[str, Any], survey: Survey) -> list[Finding]:
+def check_loopback(settings: dict[str, Any], survey: Survey) -> list[Finding]:
     """Warn if the member listens only on a loopback address, although the configuration suggests several hosts."""
-    node = values["node"]
-    members = values["members"]
-    endpoint = listening_endpoint(values)
+    node = settings["node"]
+    members = settings["members"]
+    endpoint = listening_endpoint(settings)
     address = _loopback_address(endpoint)
     if not address:
         return []
@@ -85,13 +83,13 @@ def check_port(endpoint: str) -> list[Finding]:
     return [Finding(OK, f"listening at {endpoint}: the address is free")]
 
 
-def check_peers(values: dict[str, Any], survey: Survey, shard: int) -> list[Finding]:
+def check_peers(settings: dict[str, Any], survey: Survey, shard: int) -> list[Finding]:
     """Try a plain TCP connection to each other member that did not answer the survey."""
     findings = []
-    for name in sorted(values["members"]):
-        endpoint = endpoint_of(values["members"][name], shard)
+    for name in sorted(settings["members"]):
+        endpoint = endpoint_of(settings["members"][name], shard)
         address = _tcp_address(endpoint)
-        if name == values["node"] or address is None:
+        if name == settings["node"] or address is None:
             continue
         if name in survey.statuses or endpoint in survey.strangers:
             # A member of this cluster, or a "stranger" from another one, has answered there. It would count a plain TCP
@@ -107,16 +105,16 @@ def check_peers(values: dict[str, Any], survey: Survey, shard: int) -> list[Find
     return findings
 
 
-def has_own_address(values: dict[str, Any]) -> bool:
+def has_reachable_address(settings: dict[str, Any]) -> bool:
     """Return True if the settings of a member with its log in etcd say where other machines can reach it."""
-    bound = _tcp_address(values.get("bind") or "")
-    if values.get("members"):
+    bound = _tcp_address(settings.get("bind") or "")
+    if settings.get("members"):
         return True
     return bound is not None and bound.host not in LOCAL_HOSTS
 
 
-def listening_endpoint(values: dict[str, Any]) -> str:
-    endpoint: str = values.get("bind") or values["members"][values["node"]]
+def listening_endpoint(settings: dict[str, Any]) -> str:
+    endpoint: str = settings.get("bind") or settings["members"][settings["node"]]
     return endpoint
 
 

@@ -1,28 +1,14 @@
 """
 `coordlib tx`: list transactions, show unfinished ones, and record an operator's manual decisions.
 
-Transactions use two-phase commit, and the cluster's log records their decisions. This module uses these terms:
-
-* A *branch* is a transaction's work in one database or service. A *gtid* identifies the transaction, and a *bqual*
-  identifies a branch within it. A *prepared* branch keeps its locks until it is committed or rolled back.
-* The *initiator* is the process that began the transaction. A *callee* is a service that joined it.
-* *Recovery* is the background work that finishes prepared branches if their initiator does not.
-* After a commit, each branch is *pending* until it has been committed too.
-* A *heuristic note* records that a branch did not simply follow the decision: an operator finished it, or a database
-  failover has made its fate uncertain. If the branch is still prepared after such a failover, it stays in doubt until
-  an operator decides. `TxState.in_doubt` lists only these branches.
-* *Transaction time* is the cluster's own clock, which never goes backwards and may differ from the date. A gtid begins
-  with the initiator's estimate of the transaction time at which it was created ("minted").
+Transactions use two-phase commit, and the cluster's log records their decisions. A *branch* is a transaction's work in
+one database or service. Once *prepared*, it keeps its locks until it is committed or rolled back. The process that
+began the transaction (its *initiator*) normally does that, and otherwise *recovery* does it in the background.
 
 The command asks the leader for the state in the log. A prepared branch in a database that no process is watching does
 not appear in the log. Look up its name in the database, and pass that to `tx show`.
 
-The command cannot change a decision. `resolve --abort` aborts an undecided transaction that has a prepared branch. In
-all other cases, `resolve` only writes a heuristic note, which says that an operator has finished a branch manually, or
-is about to. Recovery follows that note if the log no longer knows the branch, as after a database failover.
-
-The file has four parts: the client and the parser, the actions that only show, those that record manual decisions, and
-the helpers that produce texts.
+`reports` has the actions that only read, and `manual` those that write. Both use `client` and `texts`.
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ from coordlib.errors import KeyMissing, UsageError
 from coordlib.machine.transactions import HeuristicRow, Transactions, TxClock, TxReport, TxRow, TxStatus
 from coordlib.node.loop import wall_ms
 from coordlib.system import fork
+from coordlib.txn.branches import Finish
 from coordlib.txn.gtid import (
     FORMAT_ID,
     GTID_SIZE,
@@ -48,17 +49,35 @@ class TxState(NamedTuple):
     """The state of one transaction as recorded in the cluster, including its outcome and unfinished branches."""
 
     gtid: bytes
-    status: TxStatus  # NONE means undecided
+    status: TxStatus
     reason: str  # why it was aborted or its outcome is unknown, and otherwise ""
     revision: int  # the log index of the decision, or 0 if there is no record of one
     is_initiator_alive: bool
-    pending: tuple[TxBranch, ...]
-    heuristics: tuple[HeuristicRow, ...]
+    pending: tuple[TxBranch, ...]  # after a commit, the branches that have not been committed yet
+    # A *heuristic note* records that a branch did not simply follow the decision: an operator has finished it, or a
+    # database failover has made its fate uncertain.
+    notes: tuple[HeuristicRow, ...]
+
+    @property
+    def is_undecided(self) -> bool:
+        return self.status is TxStatus.NONE
 
     @property
     def in_doubt(self) -> list[TxBranch]:
         """The branches that are still prepared after a failover, and wait for an operator's decision."""
-        return [TxBranch(self.gtid, note.bqual) for note in self.heuristics if note.outcome == IN_DOUBT]
+        return [TxBranch(self.gtid, note.bqual) for note in self.notes if note.outcome == IN_DOUBT]
+
+    def omits_callee_branch(self, bqual: bytes) -> bool:
+        """
+        Return True if `bqual` is a callee's branch that the commit decision omits, or no longer lists.
+
+        A *callee* is a service that has joined the transaction. The decision omits its branch if the initiator never
+        received its vote, and stops listing a branch once it has finished.
+        """
+        name = BranchName.unpack(bqual)
+        is_of_callee = name is not None and name.execution != 0  # 0 in the initiator's own branches
+        is_pending = any(branch.bqual == bqual for branch in self.pending)
+        return self.status is TxStatus.COMMITTED and is_of_callee and not is_pending
 
 
 class TxClient(Client):
@@ -66,10 +85,10 @@ class TxClient(Client):
     A client with the transaction queries that `coordlib tx` needs.
 
     Any shard may have decided a transaction. The destinations `ALL_OUTCOMES`, `ALL_LISTED` and `ALL_HIGHEST` therefore
-    send a request to every shard, and merge the replies into one.
+    send a request to every shard. They differ only in how they merge the replies into one.
     """
 
-    who = f"{system.user_name()} by coordlib tx"  # the author of the heuristic notes that this command writes
+    _note_author = f"{system.user_name()} by coordlib tx"
 
     def tag(self) -> bytes:
         """Return the tag that identifies this cluster's branches in a database."""
@@ -89,7 +108,7 @@ class TxClient(Client):
             revision=report.revision,
             is_initiator_alive=report.is_initiator_alive,
             pending=tuple(TxBranch(gtid, branch.bqual, branch.resource, branch.node) for branch in report.pending),
-            heuristics=tuple(HeuristicRow(gtid, *note) for note in report.notes),
+            notes=tuple(HeuristicRow(gtid, *note) for note in report.notes),
         )
 
     def decisions(self, *, is_only_pending: bool = False, after: bytes | None = None) -> Iterator[TxRow]:
@@ -99,8 +118,8 @@ class TxClient(Client):
         )
         return (TxRow.from_fields(row) for row in rows)
 
-    def heuristics(self) -> Iterator[HeuristicRow]:
-        """Yield the records of branches that an operator has finished manually, or needs to check."""
+    def notes(self) -> Iterator[HeuristicRow]:
+        """Yield the heuristic notes, about branches that an operator has finished manually, or needs to check."""
 
         def key_of(row: Any) -> tuple[bytes, bytes]:
             note = HeuristicRow(*row)
@@ -109,11 +128,30 @@ class TxClient(Client):
         rows = self.rows(lambda after: Transactions.heuristics_listing.encode(after, PAGE), key=key_of)
         return (HeuristicRow(*row) for row in rows)
 
+    def write_note(self, branch: TxBranch, outcome: Finish) -> None:
+        """Record on every shard that an operator has finished `branch`, or is about to."""
+        command = Transactions.heuristic.encode(branch.gtid, branch.bqual, outcome.value, self._note_author)
+        self.command(command, to=ALL_HIGHEST)
+
+    def remove_note(self, note: HeuristicRow) -> None:
+        """Remove a note from every shard, which is done by writing it with an empty outcome."""
+        command = Transactions.heuristic.encode(note.gtid, note.bqual, outcome="", person=self._note_author)
+        self.command(command, to=ALL_HIGHEST)
+
+    def advance_clock(self, time_ms: int) -> None:
+        """Advance the transaction time of every shard to `time_ms`, unless it is later already."""
+        self.command(Transactions.catch_up.encode(time_ms), to=ALL_HIGHEST)
+
     def clock(self) -> TxClock:
         return TxClock(*self.query(Transactions.clock.encode(), to=ALL_HIGHEST))
 
     def now_ms(self) -> int:
-        """Return the current transaction time."""
+        """
+        Return the current *transaction time*.
+
+        This is the cluster's own clock, which never goes backwards and may differ from the date. A gtid begins with the
+        initiator's estimate of the transaction time at which it was created, which `mint_ms_of` returns.
+        """
         return self.clock().now_ms
 
     @fork.cached_property
@@ -136,7 +174,7 @@ class TxClient(Client):
         elif len(text) > GTRID_LENGTH:  # a name from XA RECOVER in MySQL or MariaDB
             names = parse_xa_data(self.tag(), text)
         else:
-            gtid = parse_hex(text, "a transaction", GTID_SIZE)
+            gtid = _parse_gtid(text)
             if is_local_id(gtid):
                 raise KeyMissing(
                     f"transaction {text} used no database or service, so the cluster has no record of it. Search the "
@@ -158,27 +196,28 @@ class TxClient(Client):
         ]
 
 
-def parse_hex(text: str, thing: str, size: int = 0) -> bytes:
-    """Parse the hexadecimal name of `thing`. `size` is the number of bytes in a gtid, or 0 for a bqual of any size."""
+def parse_bqual(text: str) -> bytes:
+    bqual = _from_hex(text)
+    if not bqual:
+        raise UsageError(
+            f"{text!r} is not the name of a branch: give the hexadecimal digits from `coordlib tx show` or "
+            "`tx in-doubt`"
+        )
+    return bqual
+
+
+def _parse_gtid(text: str) -> bytes:
+    gtid = _from_hex(text)
+    if gtid is None or len(gtid) != GTID_SIZE:
+        raise UsageError(
+            f"{text!r} is not the name of a transaction: give the {2 * GTID_SIZE} hexadecimal digits from an error or "
+            "`coordlib tx list`"
+        )
+    return gtid
+
+
+def _from_hex(text: str) -> bytes | None:
     try:
-        data = bytes.fromhex(text)
+        return bytes.fromhex(text)
     except ValueError:
-        data = b""
-    if not data or (size and len(data) != size):
-        digits = f"{2 * size} hexadecimal digits" if size else "hexadecimal digits"
-        source = "an error or `coordlib tx list`" if size else "`coordlib tx show` or `tx in-doubt`"
-        raise UsageError(f"{text!r} is not the name of {thing}: give the {digits} from {source}")
-    return data
-
-
-def is_unlisted(bqual: bytes, state: TxState) -> bool:
-    """
-    Return True if `bqual` is a callee's branch that the commit decision omits, or no longer lists.
-
-    The decision omits a callee's branch if the initiator never received that callee's vote, and stops listing a branch
-    once it has finished.
-    """
-    name = BranchName.unpack(bqual)
-    is_of_callee = name is not None and name.execution != 0  # 0 in the initiator's own branches
-    is_pending = any(branch.bqual == bqual for branch in state.pending)
-    return state.status is TxStatus.COMMITTED and is_of_callee and not is_pending
+        return None

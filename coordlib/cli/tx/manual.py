@@ -14,17 +14,14 @@ from typing import Final
 
 from coordlib.cli.ids import time_ms
 from coordlib.cli.output import show
-from coordlib.cli.tx.client import TxBranch, TxClient, TxState, is_unlisted, parse_hex
+from coordlib.cli.tx.client import TxBranch, TxClient, TxState, parse_bqual
 from coordlib.cli.tx.texts import describe_branch, describe_note, describe_outcome, format_time
 from coordlib.errors import ConditionFailed, KeyMissing, UsageError
 from coordlib.machine.transactions import Transactions, TxStatus, TxVerdict
 from coordlib.node.loop import wall_ms
 from coordlib.txn.branches import Finish
-from coordlib.txn.gtid import (
-    BranchName,
-    text_of,
-)
-from coordlib.txn.outcomes import ALL_HIGHEST, ALL_OUTCOMES
+from coordlib.txn.gtid import BranchName, text_of
+from coordlib.txn.outcomes import ALL_OUTCOMES
 
 _NOT_FORCED: Final = """nothing was changed. With --force this will:
 
@@ -36,20 +33,29 @@ Recovery finishes all other branches within seconds, once the cluster has a quor
 If you are sure, repeat this with --force"""
 
 
-def run_resolve(arguments: argparse.Namespace, client: TxClient) -> int:
-    """Abort the transaction if it is undecided, and otherwise record that its branches are finished manually."""
+def _parse_target(arguments: argparse.Namespace, client: TxClient) -> tuple[bytes, bytes | None]:
+    """Return the gtid that the operator has named, and the bqual from the same name or from `--branch`, if any."""
     gtid, bqual = client.parse_name(arguments.transaction)
     if arguments.branch is not None:
-        bqual = parse_hex(arguments.branch, "a branch")
+        bqual = parse_bqual(arguments.branch)
+    return gtid, bqual
+
+
+# --- tx resolve ---------------------------------------------------------------------------------------------
+
+
+def run_resolve(arguments: argparse.Namespace, client: TxClient) -> int:
+    """Abort the transaction if it is undecided, and otherwise record that its branches are finished manually."""
+    gtid, bqual = _parse_target(arguments, client)
     state = client.state(gtid, bqual)
     if bqual is not None and BranchName.unpack(bqual) is None:
         raise UsageError(f"{bqual.hex()} is not the name of a branch: see `coordlib tx show` or `tx in-doubt`")
-    if state.status is TxStatus.NONE:  # undecided
-        return _abort(arguments, client, state, bqual)
+    if state.is_undecided:
+        return _abort_undecided(arguments, client, state, bqual)
     return _record_manual_finish(arguments, client, state, bqual)
 
 
-def _abort(arguments: argparse.Namespace, client: TxClient, state: TxState, bqual: bytes | None) -> int:
+def _abort_undecided(arguments: argparse.Namespace, client: TxClient, state: TxState, bqual: bytes | None) -> int:
     """Record an abort decision for an undecided transaction, provided that `--force` was given."""
     name = text_of(state.gtid)
     if arguments.is_commit:
@@ -91,17 +97,14 @@ def _record_manual_finish(arguments: argparse.Namespace, client: TxClient, state
             f"    record that branch {branch.bqual.hex()} of {name} was {verb} by hand, and no longer wait for it"
             for branch in branches
         )
-        # A branch in doubt is always resolved alone. The decision does not say what should happen to it, so neither
-        # choice is a contradiction.
-        is_in_doubt = branches[0] in state.in_doubt
+        # The decision does not say what should happen to a branch in doubt, so neither choice contradicts it.
+        is_in_doubt = any(branch in state.in_doubt for branch in branches)
         if _contradicts_decision(state, bqual, is_commit=arguments.is_commit) and not is_in_doubt:
             what += f"\n\nThis CONTRADICTS the decision: the transaction is {describe_outcome(state)}."
         raise UsageError(_NOT_FORCED.format(what=what))
     outcome = Finish.HEURISTIC_COMMIT if arguments.is_commit else Finish.HEURISTIC_ROLLBACK
     for branch in branches:
-        client.command(
-            Transactions.heuristic.encode(state.gtid, branch.bqual, outcome.value, client.who), to=ALL_HIGHEST
-        )
+        client.write_note(branch, outcome)
         if branch in state.in_doubt:
             show(
                 f"recorded: branch {branch.bqual.hex()} will be {verb} by any process that has registered its database"
@@ -133,7 +136,7 @@ def _branches_to_resolve(state: TxState, bqual: bytes | None) -> list[TxBranch]:
 
 def _contradicts_decision(state: TxState, bqual: bytes | None, *, is_commit: bool) -> bool:
     """Return True if the operator wants the opposite of what recovery would do."""
-    if bqual is not None and is_unlisted(bqual, state):
+    if bqual is not None and state.omits_callee_branch(bqual):
         return is_commit  # recovery rolls such a branch back, although its transaction has committed
     if state.status is TxStatus.COMMITTED:
         return not is_commit
@@ -142,19 +145,19 @@ def _contradicts_decision(state: TxState, bqual: bytes | None, *, is_commit: boo
     return False
 
 
+# --- tx forget and tx skip ----------------------------------------------------------------------------------
+
+
 def run_forget(arguments: argparse.Namespace, client: TxClient) -> int:
     """Remove the heuristic notes of one branch, or of all the transaction's branches if none is named."""
-    gtid, bqual = client.parse_name(arguments.transaction)
-    if arguments.branch is not None:
-        bqual = parse_hex(arguments.branch, "a branch")
+    gtid, bqual = _parse_target(arguments, client)
     state = client.state(gtid, bqual)
-    notes = [note for note in state.heuristics if bqual in (None, note.bqual)]
+    notes = [note for note in state.notes if bqual is None or note.bqual == bqual]
     if not notes:
         advice = ". Unfinished branches cannot be forgotten: see `coordlib tx resolve`" if state.pending else ""
         raise KeyMissing(f"transaction {text_of(gtid)} has no branch that was ended by hand{advice}")
     for note in notes:
-        # An empty outcome removes the record.
-        client.command(Transactions.heuristic.encode(gtid, note.bqual, outcome="", person=client.who), to=ALL_HIGHEST)
+        client.remove_note(note)
         show(f"forgotten: {describe_note(note)}")
     return 0
 
@@ -169,12 +172,15 @@ def run_skip(arguments: argparse.Namespace, client: TxClient) -> int:
     """
     clock = client.clock()
     not_before_ms = 0 if arguments.not_before is None else time_ms(arguments.not_before)
-    now_ms = max(clock.now_ms, wall_ms())  # the original kept running after the backup was taken
-    # A cluster can commit a gtid whose timestamp is up to `lifetime_ms` ahead of its own transaction time.
-    wanted_ms = max(now_ms, not_before_ms) + clock.lifetime_ms
-    # Advance transaction time first, because `skip` refuses a horizon that is too far ahead of it.
-    client.command(Transactions.catch_up.encode(now_ms), to=ALL_HIGHEST)
-    replies = [client.command(Transactions.skip.encode(wanted_ms), shard) for shard in client.shards]
+    # Suppose that the backup was taken at 10:00, and the original ran until 10:30. This cluster's clock may still show
+    # 10:00, but the date is at least 10:30. If the original's clocks were ahead, `--not-before` gives their time.
+    now_ms = max(clock.now_ms, wall_ms())
+    original_stopped_by_ms = max(now_ms, not_before_ms)
+    # The original accepted gtids whose timestamps were up to `lifetime_ms` ahead of its own clock.
+    new_horizon_ms = original_stopped_by_ms + clock.lifetime_ms
+
+    client.advance_clock(now_ms)  # `skip` refuses a horizon that is too far ahead of the clock
+    replies = [client.command(Transactions.skip.encode(new_horizon_ms), shard) for shard in client.shards]
     horizon = format_time(max(horizon_ms for horizon_ms, _is_raised in replies))
     if not any(is_raised for _horizon_ms, is_raised in replies):
         show(f"nothing to do: the outcome of unknown transactions from before {horizon} is already unknown")

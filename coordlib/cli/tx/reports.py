@@ -5,22 +5,19 @@ from __future__ import annotations
 import argparse
 import json
 from collections import deque
+from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from coordlib.cli.client import PAGE, format_records
 from coordlib.cli.output import show
-from coordlib.cli.tx.client import TxBranch, TxClient, TxState, is_unlisted
+from coordlib.cli.tx.client import TxBranch, TxClient, TxState
 from coordlib.cli.tx.texts import ABORT_REASONS, describe_branch, describe_note, describe_outcome, format_time, label_of
 from coordlib.errors import UsageError
 from coordlib.machine.transactions import HeuristicRow, TxRow, TxStatus
 from coordlib.monitoring.health import IN_DOUBT_MS_MAX, format_duration
 from coordlib.node.loop import wall_ms
-from coordlib.txn.gtid import (
-    join_gtid,
-    mint_ms_of,
-    postgresql_gid,
-    text_of,
-)
+from coordlib.txn.gtid import join_gtid, mint_ms_of, postgresql_gid, text_of
 
 SPAN_ROWS_MAX: Final = 2 * PAGE
 """The number of rows after which `tx list` switches to a shorter time span, unless more rows were requested."""
@@ -66,46 +63,35 @@ def _newest_decisions(client: TxClient, count: int, *, is_only_pending: bool) ->
     """
     Return the `count` most recent decisions, newest first, plus one extra row if there are more.
 
-    There may be millions of decisions. The cluster lists them in order of their ids, which begin with a timestamp, so
-    this function requests the last second and then widens the time span until it has enough. If a span contains far too
-    many rows, it narrows the span again.
+    There may be millions of decisions, and the cluster only lists them oldest first. But their gtids begin with a
+    timestamp, so a listing can start at any time. This function looks for a recent span of time that has enough rows,
+    but not far too many. It widens the span until it is too long, and then bisects.
     """
     now_ms = client.now_ms()
     rows_max = max(SPAN_ROWS_MAX, 2 * count)
-    too_short_ms = 0  # the longest span so far that had too few rows
-    too_long_ms = 0  # the shortest span so far that had too many, or 0 if none had
-    span_ms = FIRST_SPAN_MS
-    while True:
-        since_ms = max(0, now_ms - span_ms)
-        # Once the bisection has narrowed to 1 ms, no span has a suitable number of rows. `_next_span_ms` then repeats
-        # the shortest one that had too many, which has to be read in full.
-        is_last_resort = span_ms == too_long_ms
-        newest: deque[TxRow] = deque(maxlen=count + 1)
-        # Start after the lowest possible gtid with the timestamp `since_ms`.
-        rows = client.decisions(is_only_pending=is_only_pending, after=join_gtid(since_ms, session=0, counter=0))
-        is_too_long = False
-        for number, row in enumerate(rows, start=1):
-            newest.append(row)
-            if number > rows_max and not is_last_resort:
-                is_too_long = True
-                break
 
-        if is_too_long:
+    def decisions_of_last(span_ms: int) -> Iterator[TxRow]:
+        lowest_gtid = join_gtid(max(0, now_ms - span_ms), session=0, counter=0)
+        return client.decisions(is_only_pending=is_only_pending, after=lowest_gtid)
+
+    def newest_of(rows: Iterable[TxRow]) -> list[TxRow]:
+        return list(reversed(deque(rows, maxlen=count + 1)))
+
+    too_short_ms = 0  # the longest span so far that had too few rows
+    too_long_ms: int | None = None  # the shortest span so far that had too many
+    span_ms = FIRST_SPAN_MS
+    while too_long_ms is None or too_long_ms - too_short_ms > 1:
+        rows = list(islice(decisions_of_last(span_ms), rows_max + 1))
+        covers_all_time = span_ms >= now_ms
+        if len(rows) > rows_max:
             too_long_ms = span_ms
-        elif len(newest) > count or since_ms == 0 or is_last_resort:
-            return list(reversed(newest))
+        elif len(rows) > count or covers_all_time:
+            return newest_of(rows)
         else:
             too_short_ms = span_ms
-        span_ms = _next_span_ms(too_short_ms, too_long_ms)
-
-
-def _next_span_ms(too_short_ms: int, too_long_ms: int) -> int:
-    """Return the next span for `_newest_decisions` to try. It grows until one is too long, and is then found by bisection."""
-    if too_long_ms == 0:
-        return 8 * too_short_ms
-    if too_long_ms - too_short_ms > 1:
-        return (too_short_ms + too_long_ms) // 2
-    return too_long_ms
+        span_ms = 8 * span_ms if too_long_ms is None else (too_short_ms + too_long_ms) // 2
+    # A single millisecond makes the difference between too few rows and too many, so read them all.
+    return newest_of(decisions_of_last(too_long_ms))
 
 
 # --- tx show ------------------------------------------------------------------------------------------------
@@ -123,7 +109,7 @@ def run_show(arguments: argparse.Namespace, client: TxClient) -> int:
     show(f"outcome: {describe_outcome(state)}")
     for branch in state.pending:
         show(f"unfinished: {describe_branch(branch)}", *client.statements(branch, is_commit=True))
-    for note in state.heuristics:
+    for note in state.notes:
         show(f"{label_of(note)}: {describe_note(note)}")
     for branch in state.in_doubt:
         show(
@@ -135,17 +121,17 @@ def run_show(arguments: argparse.Namespace, client: TxClient) -> int:
     if len(state.in_doubt) > 1:
         show("branches in the same database may be duplicates of one request: commit at most one of those")
     if bqual is not None and TxBranch(gtid, bqual) not in state.in_doubt:
-        show(_advice(bqual, state))
+        show(_advice_for_prepared_branch(bqual, state))
     return 0
 
 
-def _advice(bqual: bytes, state: TxState) -> str:
+def _advice_for_prepared_branch(bqual: bytes, state: TxState) -> str:
     """Return advice for the operator on a branch that is still prepared in its database."""
-    if state.status is TxStatus.NONE and state.is_initiator_alive:
+    if state.is_undecided and state.is_initiator_alive:
         return "this branch waits for its initiator, which is alive"
     if state.status is TxStatus.UNKNOWN:
         return "compare this branch with the other databases of the transaction, then use `coordlib tx resolve`"
-    if is_unlisted(bqual, state):
+    if state.omits_callee_branch(bqual):
         return (
             "the decision does not list this branch of a callee: if it is still prepared, recovery rolls it back, "
             "unless PostgreSQL has failed over or an operator has decided otherwise"
@@ -175,7 +161,7 @@ def run_in_doubt(arguments: argparse.Namespace, client: TxClient) -> int:
         for listed in row.pending:
             pending.append(_PendingBranch(age_ms, TxBranch(row.gtid, listed.bqual, listed.resource, listed.node)))
     pending.sort(key=lambda entry: (-entry.age_ms, entry.branch))  # oldest first
-    notes = list(client.heuristics())
+    notes = list(client.notes())
     oldest_ms = max((entry.age_ms for entry in pending), default=0)
     if arguments.json:
         answer = {
@@ -211,7 +197,7 @@ def _state_json(state: TxState) -> dict[str, Any]:
         "index": state.revision,
         "is_initiator_alive": state.is_initiator_alive,
         "pending": [_branch_json(branch) for branch in state.pending],
-        "heuristics": [_note_json(note) for note in state.heuristics],
+        "heuristics": [_note_json(note) for note in state.notes],
     }
 
 

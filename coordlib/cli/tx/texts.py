@@ -30,7 +30,7 @@ _FAILOVER_LABELS: Final = {
 
 def describe_outcome(state: TxState) -> str:
     """Describe the outcome of a transaction for the operator."""
-    if state.status is TxStatus.NONE:
+    if state.is_undecided:
         initiator = "is alive" if state.is_initiator_alive else "has ended, so recovery rolls back any prepared branch"
         return (
             "undecided, or finished in one phase or aborted by its initiator, which leaves no record; its initiator "
