@@ -25,8 +25,9 @@ from coordlib.api.locks.kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore, RL
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.locked import AsyncTryLock, TryLock
 from coordlib.api.locks.spec import LockOptions
+from coordlib.api.maps.arguments import Consistency
 from coordlib.api.maps.async_map import AsyncMap, AsyncPastMap
-from coordlib.api.maps.base import Consistency, Version, VersionedValue
+from coordlib.api.maps.base import Version, VersionedValue
 from coordlib.api.maps.batches import AsyncBatch, Batch, BatchResult
 from coordlib.api.maps.counters import AsyncCounter, Counter
 from coordlib.api.maps.eventual import AsyncEventualMap, EventualMap, ResolveStrategy
@@ -34,9 +35,10 @@ from coordlib.api.maps.map import Map, PastMap
 from coordlib.api.maps.ranges import KeyRange
 from coordlib.api.maps.sequential import AsyncSequentialMap, SequentialMap
 from coordlib.api.maps.watches import AsyncWatch, Change, Watch
-from coordlib.api.recipes.barriers import AsyncBarrier, AsyncLatch, Barrier, Latch
+from coordlib.api.recipes.barriers import AsyncBarrier, Barrier
 from coordlib.api.recipes.elections import AsyncElection, Election, Leader
 from coordlib.api.recipes.groups import AsyncGroup, Group, Roster
+from coordlib.api.recipes.latches import AsyncLatch, Latch
 from coordlib.api.recipes.leases import AsyncLease, Lease, LeaseGrant
 from coordlib.api.recipes.prefixes import AsyncObserver, Observer
 from coordlib.api.streams.aggregates import Aggregates, AsyncAggregates

@@ -24,8 +24,8 @@ from coordlib.api.activities import ActivityKind
 from coordlib.api.cluster.node import ClusterNode, existing_nodes
 from coordlib.api.consumers.runner import WorkerActivity
 from coordlib.api.encoding.codec import decode_key
-from coordlib.api.maps.backends import reach_writes_gen
-from coordlib.api.maps.watches import revision_gen
+from coordlib.api.maps.changes import revision_gen
+from coordlib.api.maps.own_writes import reach_writes_gen
 from coordlib.api.stored_names import NameUse
 from coordlib.cbor import decode, encode
 from coordlib.eventual.log import KeyChange, Place

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any, Unpack, overload
 
 from coordlib.api.base import NOT_GIVEN, Absent, K, Revision, V
 from coordlib.api.context.guards import Guard
-from coordlib.api.maps.base import _NONE, Version, VersionedValue, _MapBase, _PastBase
+from coordlib.api.maps.arguments import TYPED_NONE
+from coordlib.api.maps.base import Version, VersionedValue, _MapBase, _PastBase
 from coordlib.api.maps.ranges import KeyRange
 from coordlib.api.maps.watches import AsyncWatch, Change
 from coordlib.errors import FlavourError
@@ -176,7 +177,7 @@ class AsyncMap(_AsyncMapReader[K, V]):
         """
         return await self._node.arun(self._popitem_gen(), "maps.popitem", self.name)
 
-    async def setdefault(self, key: K, default: V = _NONE, *, ttl: float | None = None) -> V:
+    async def setdefault(self, key: K, default: V = TYPED_NONE, *, ttl: float | None = None) -> V:
         """Return the value of `key`, atomically setting it to `default` first if it is missing."""
         return await self._node.arun(self._setdefault_gen(key, default, ttl), "maps.setdefault", self.name)
 

@@ -15,11 +15,11 @@ held for a write to succeed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 from functools import partial
 from itertools import starmap
-from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Unpack, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Unpack
 
 from coordlib.api.base import ABSENT, NOT_GIVEN, Absent, K, Node, Revision, V, ask_gen, encode_name
 from coordlib.api.context.guards import Guard, guard_of
@@ -28,18 +28,11 @@ from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import CANONICAL, Codec, Span, decode_key, encode_key, key_range
 from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.encoding.values import HasValues
-from coordlib.api.maps.backends import (
-    DURATION_MS_MAX,
-    KeyExpiry,
-    MapBackend,
-    MapReads,
-    PastMapReads,
-    ReplicatedMap,
-    TransactionMap,
-    encode_ttl,
-)
+from coordlib.api.maps.arguments import updated_items
+from coordlib.api.maps.backends import MapBackend, MapReads, PastMapReads, ReplicatedMap, TransactionMap
+from coordlib.api.maps.changes import revision_gen, single_key_span, wait_for_gen
+from coordlib.api.maps.expiry import DURATION_MS_MAX, KeyExpiry, encode_ttl
 from coordlib.api.maps.ranges import KeyRange, encode_keys, encode_range
-from coordlib.api.maps.watches import revision_gen, single_key_span, wait_for_gen
 from coordlib.api.routing import shard_for
 from coordlib.config.model import milliseconds
 from coordlib.errors import KeyMissing, RevisionCompacted, UsageError
@@ -49,15 +42,10 @@ from coordlib.operations.instruments import OperationName
 from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["Consistency", "Version", "VersionedValue", "is_sequential", "updated_items"]
+__all__ = ["Version", "VersionedValue"]
 
 if TYPE_CHECKING:
-    from typing import Never
-
     from coordlib.api.encoding.values import DefaultOrNone
-
-_NONE: Never = cast("Never", None)
-"""None, typed so that it can be the default of a parameter of any type, as in `setdefault`."""
 
 
 class VersionedValue(NamedTuple, Generic[V]):
@@ -67,46 +55,6 @@ class VersionedValue(NamedTuple, Generic[V]):
     create_revision: Revision
     mod_revision: Revision
     version: int
-
-
-Consistency = Literal["linearizable", "sequential", "eventual"]
-"""The values of the argument `consistency` of `Cluster.map`."""
-
-
-def is_sequential(consistency: str, resolve: str | None = None) -> bool:
-    """
-    Validate `consistency` and return True if it is "sequential". The caller has already handled "eventual".
-
-    Raises:
-        UsageError: The consistency level is unknown, or `resolve` was given although only eventual maps accept it.
-    """
-    if consistency not in ("linearizable", "sequential"):
-        raise UsageError(f"consistency must be 'linearizable', 'sequential' or 'eventual'; got {consistency!r}")
-    if resolve is not None:
-        raise UsageError(f"resolve= needs consistency='eventual': a {consistency} map has no conflicts")
-    return consistency == "sequential"
-
-
-def updated_items(other: Any, pairs: dict[str, Any], ttl: object) -> list[tuple[Any, Any]]:
-    """
-    Convert the arguments of `update(other, ttl=ttl, **pairs)` to a list of (key, value) pairs.
-
-    Raises:
-        UsageError: `ttl` could be meant as a key, as it would be for a dict. That is the case in `update(ttl=60)` and
-            `update(a=1, ttl=60)`, but not in `update({"a": 1}, ttl=60)`.
-    """
-    if ttl is not NOT_GIVEN and (pairs or other is NOT_GIVEN):
-        raise UsageError(
-            "ttl= of update() could be meant as a key here; nothing was written. Give all keys in a mapping: "
-            "update({'a': 1}, ttl=60), or update({'ttl': 60})"
-        )
-    if other is NOT_GIVEN:
-        other = ()
-    elif isinstance(other, Mapping):
-        other = other.items()
-    elif hasattr(other, "keys"):
-        other = [(key, other[key]) for key in other.keys()]  # noqa: SIM118  # the protocol of dict.update
-    return [*other, *pairs.items()]
 
 
 class Version(NamedTuple, Generic[V]):

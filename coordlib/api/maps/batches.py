@@ -30,8 +30,10 @@ from coordlib.api.context.guards import Guard, fence_of
 from coordlib.api.context.lookup import check_for_escape, current_buffer, unsupported_in_transaction
 from coordlib.api.encoding.codec import decode_key, encode_key
 from coordlib.api.maps.async_map import AsyncMap
-from coordlib.api.maps.backends import ReplicatedMap, encode_ttl, reach_writes_gen
+from coordlib.api.maps.backends import ReplicatedMap
+from coordlib.api.maps.expiry import encode_ttl
 from coordlib.api.maps.map import Map
+from coordlib.api.maps.own_writes import reach_writes_gen
 from coordlib.api.routing import root_of, together
 from coordlib.errors import QuotaExceeded, StaleGrant, UsageError, invariant
 from coordlib.machine import commands

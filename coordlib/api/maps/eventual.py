@@ -20,30 +20,25 @@ docs/guide/consistency.md.
 
 from __future__ import annotations
 
-import logging
-from collections import deque
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, MutableMapping, ValuesView
-from contextlib import suppress
-from datetime import UTC, datetime
 from functools import reduce
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Literal, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, cast, overload
 
-from coordlib.api.base import NOT_GIVEN, K, Node, Revision, V, deadline_of, encode_name
-from coordlib.api.context.lookup import check_for_escape, current_buffer, unsupported_in_transaction
-from coordlib.api.encoding.codec import EVERYTHING, Codec, decode_key, encode_key, key_range
+from coordlib.api.base import NOT_GIVEN, K, Node, V, deadline_of, encode_name
+from coordlib.api.context.lookup import check_for_escape
+from coordlib.api.encoding.codec import Codec, decode_key, encode_key
 from coordlib.api.encoding.values import HasValues
-from coordlib.api.maps.base import _NONE, updated_items
+from coordlib.api.maps.arguments import TYPED_NONE, updated_items
+from coordlib.api.maps.eventual_contents import ContentsLoader, wait_until_synced_gen
+from coordlib.api.maps.eventual_watches import AsyncEventualWatch, EventualWatch
 from coordlib.api.maps.ranges import KeyRange, encode_keys, encode_range
-from coordlib.api.maps.watches import CLOSE_CHECK_MS, AsyncWatch, Change, Watch, _WatchBase, single_key_span
+from coordlib.api.maps.watches import AsyncWatch, Change, Watch
 from coordlib.config.model import milliseconds
-from coordlib.errors import CommitTimeout, ForkedError, NoQuorum, UsageError
-from coordlib.eventual.clock import milliseconds_of
-from coordlib.eventual.replica import Contents, Replica, Watcher
+from coordlib.errors import UsageError
 from coordlib.eventual.strategies import STRATEGIES, Causal, CounterStrategy, LastWriterWins, Stamp, strategy_number
-from coordlib.operations.request import Join, OpGen, Request, run, wake_all
+from coordlib.operations.request import OpGen
 from coordlib.system.threads import check_may_wait
-from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncEventualMap", "EventualMap", "ResolveStrategy"]
 
@@ -53,24 +48,6 @@ if TYPE_CHECKING:
     from _typeshed import SupportsKeysAndGetItem
 
     from coordlib.api.encoding.values import DefaultOrNone, DefaultOrNothing
-
-log = logging.getLogger("coordlib")
-
-FIRST_READ_MS: Final = 1000
-"""How long the first use of a map waits for a member's next reply before it continues with incomplete contents."""
-
-
-def _replica_of(node: Node) -> Replica:
-    """
-    Return the node's local replica of the eventual maps.
-
-    Raise an error if the node is closed or has failed, because the replica is then no longer synchronised.
-    """
-    driver = node.driver
-    if driver.fatal is not None:
-        raise driver.fatal.with_traceback(None)
-    return driver.replica
-
 
 ResolveStrategy = Literal["last-writer-wins", "keep-all", "counter", "set", "max", "min"]
 """The values of the argument `resolve` of `Cluster.map`."""
@@ -87,70 +64,10 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         self._node = node
         self._resolve = resolve or LastWriterWins.name
         self._strategy = STRATEGIES[strategy_number(self._resolve)]
-        self._opened: tuple[Replica, Contents] | None = None  # the cached result of `_open`
+        self._loader = ContentsLoader(node, self.name, self._resolve)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}, {self._resolve}>"
-
-    def _open(self, *, wait: bool = True) -> tuple[Replica, Contents]:
-        """
-        Return this process's replica and the contents of this map.
-
-        On first use, wait for a member to send the contents, unless `wait` is false.
-
-        Raises:
-            UsageError: A transaction is active, or the map already exists with a different strategy.
-            ForkedError, ClusterClosed, FatalError: The node can no longer be used.
-        """
-        if current_buffer(self._node) is not None:
-            raise unsupported_in_transaction(
-                f"the eventual map {self.name!r} cannot be used in a transaction, because its operations "
-                "cannot be undone or repeated: use it before or after the transaction, or use a map "
-                "without consistency='eventual'"
-            )
-        replica = _replica_of(self._node)
-        opened = self._opened
-        if opened is not None:
-            opened_replica, contents = opened
-            if opened_replica is replica:  # a fork or a restart replaces the replica
-                replica.check_strategy(contents)
-                return opened
-        contents = replica.open(self.name, self._resolve)
-        if wait:
-            self._await_contents(contents)
-            self._opened = replica, contents
-        replica.check_strategy(contents)
-        return replica, contents
-
-    def _await_contents(self, contents: Contents) -> bool:
-        """Wait for the contents if this is the process's first use of the map. Return False if that wait times out."""
-        is_in_time = contents.was_awaited or run(self._node.driver, self._first_read_gen(contents))
-        contents.was_awaited = True
-        return is_in_time
-
-    def _first_read_gen(self, contents: Contents) -> OpGen[bool]:
-        """
-        Wait for the map's initial contents, and return True if they have arrived completely.
-
-        A large map arrives in several replies. Give up if no reply arrives during one wait of `FIRST_READ_MS`, or after
-        roughly the request timeout.
-        """
-        node = self._node
-        replica = _replica_of(node)
-        replies = -1  # the replica's count before the latest wait; -1 ensures that there is a first wait
-        deadline_ms = node.clock() + node.request_timeout_ms
-        while replies < replica.download_replies and node.clock() < deadline_ms:
-            replies = replica.download_replies
-            with suppress(CommitTimeout):
-                yield from self._wait_gen(contents, written=0, deadline_ms=node.clock() + FIRST_READ_MS)
-                return True
-        log.warning(
-            "the eventual map %r is being used before all of its keys have arrived; the remaining keys "
-            "will appear later",
-            self.name,
-            extra={"event": "eventual.incomplete", "map": self.name},
-        )
-        return False
 
     # -- reading
 
@@ -166,7 +83,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         return cast(V, values if strategy.keeps_all else values[0])  # "max" and "min" have a single value
 
     def __getitem__(self, key: K) -> V:
-        _, contents = self._open()
+        _, contents = self._loader.open()
         state = contents.live(encode_key(key))
         if state is None:
             raise self._missing(key)
@@ -174,7 +91,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def get(self, key: K, default: DefaultOrNone = None) -> V | DefaultOrNone:  # type: ignore[assignment]
         """Return the value of `key`, or `default` if the key does not exist."""
-        _, contents = self._open()
+        _, contents = self._loader.open()
         state = contents.live(encode_key(key))
         return default if state is None else self._value(key, state)
 
@@ -190,7 +107,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         .. versionadded:: 0.5
         """
         wanted = encode_keys(keys)
-        _, contents = self._open()
+        _, contents = self._loader.open()
         states = {key: contents.live(data) for data, key in wanted.items()}
         return {key: self._value(key, state) for key, state in states.items() if state is not None}
 
@@ -200,7 +117,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
         Raise `KeyMissing` if the key does not exist.
         """
-        replica, contents = self._open()
+        replica, contents = self._loader.open()
         state = contents.live(encode_key(key))
         if state is None:
             raise self._missing(key)
@@ -208,11 +125,11 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         return None if remaining_ms is None else remaining_ms / 1000
 
     def __contains__(self, key: object) -> bool:
-        _, contents = self._open()
+        _, contents = self._loader.open()
         return contents.live(encode_key(key)) is not None
 
     def __len__(self) -> int:
-        _, contents = self._open()
+        _, contents = self._loader.open()
         return contents.count
 
     def __iter__(self) -> Iterator[K]:
@@ -222,7 +139,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
     def _states(self, **wanted: Unpack[KeyRange[K]]) -> Iterator[tuple[K, bytes]]:
         """Return the live keys in a range with their states, in key order."""
         (start, stop), limit = encode_range(**wanted)
-        _, contents = self._open()
+        _, contents = self._loader.open()
         keys = sorted(key for key in contents.entries.copy() if start <= key and (stop is None or key < stop))
         states = ((key, contents.live(key)) for key in keys)
         live_states = ((decode_key(key), state) for key, state in states if state is not None)
@@ -256,7 +173,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         # Refuse a write from a finalizer that the garbage collector runs on coordlib's own thread, because that thread
         # may be in the middle of changing the replica.
         check_may_wait()
-        replica, contents = self._open()
+        replica, contents = self._loader.open()
         # The members refuse writes from a process with a read-only key. The caller does not wait for their answer and
         # would never find out, so refuse the write here too.
         if (claims := self._node.driver.read_only_claims) is not None:
@@ -283,7 +200,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         if isinstance(strategy, LastWriterWins):
             data = self._encode(value)
             if self._has_classes:
-                _, contents = self._open()
+                _, contents = self._loader.open()
                 if stored := contents.live(encode_key(key)):
                     data = self._merge(key, strategy.value(stored), data)
             # `strategy.put` builds a state from the new value alone, which is then merged like another process's write.
@@ -314,7 +231,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             return self._merge_all(key, self._stored_values(key, strategy), values)
         return values
 
-    def setdefault(self, key: K, default: V = _NONE, *, ttl: float | None = None) -> V:
+    def setdefault(self, key: K, default: V = TYPED_NONE, *, ttl: float | None = None) -> V:
         """Return the value of `key`, setting it to `default` first if it is missing. See `put` for `ttl`."""
         try:
             return self[key]
@@ -357,7 +274,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         self._write(key, lambda state, _: reduce(strategy.discard, encodings, state))
 
     def _stored_values(self, key: K, strategy: Causal) -> list[bytes]:
-        _, contents = self._open()
+        _, contents = self._loader.open()
         state = contents.live(encode_key(key))
         return [] if state is None else strategy.values(state)
 
@@ -416,158 +333,8 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         if timeout == -1:  # the default of `flush`
             timeout = node.request_timeout_ms / 1000
         deadline_ms = deadline_of(node, timeout)
-        replica, contents = self._open()
-        return self._wait_gen(contents, replica.written, deadline_ms)
-
-    def _wait_gen(self, contents: Contents, written: int, deadline_ms: int) -> OpGen[None]:
-        """Wait until `contents` is loaded, and this process's writes up to number `written` (0: none) are durable."""
-        yield Request(RequestKind.FLUSH, contents.id, deadline_ms, sequence=written)
-
-
-# --- watches ----------------------------------------------------------------------------------------------
-
-
-class _ReplicaWatchBase(_WatchBase[K, V]):
-    """
-    The base class for watches of eventual maps, which follow this process's replica and not the cluster.
-
-    Other watches fetch their changes from the cluster through a *feed*. This one registers a `Watcher` with the replica
-    instead, so it does not call the constructor of `_WatchBase`, and overrides the methods that would use the feed.
-
-    The replica records each changed key and its previous state in `watcher.before`. `Replica.take` moves these pairs to
-    `watcher.taken`, from which the inherited iteration reads them (`_found`) and converts them to changes (`_to_item`).
-    """
-
-    def __init__(self, map: _EventualMapBase[K, V], key: K, prefix: str | bytes | None, *, has_callback: bool) -> None:
-        if key is not NOT_GIVEN and prefix is not None:
-            raise UsageError("watch() accepts a key or a prefix, not both")
-        self._node = map._node
-        self._name = map.name
-        self._map = map
-        self._decode = map._value
-        span = EVERYTHING
-        if key is not NOT_GIVEN:
-            span = single_key_span(encode_key(key))
-        elif prefix is not None:
-            span = key_range(prefix)
-        self._has_start = True
-        self._is_closed = False
-        self._span = span
-        if has_callback:
-            self._follow_in_background()
-        else:
-            self._follow(*map._open())
-
-    def _follow_in_background(self) -> None:
-        """
-        Start a watch that has a callback.
-
-        Normally, wait for the map's initial contents first, so that they are not reported as changes. If they do not
-        arrive in time, the rest will be reported as they arrive. In that case also report the keys that are already
-        here, so that the callback receives every key and not an arbitrary part of them.
-        """
-        replica, contents = self._map._open(wait=False)
-        # If one map has waited in vain for the cluster, the others do not wait, so that the waits do not add up. The
-        # cluster's id is empty until this process has reached a member.
-        has_waited = any(other.was_awaited for other in list(replica.maps.values()))
-        is_cut_off = has_waited and not self._node.driver.cluster_uuid
-        is_late = is_cut_off or not self._map._await_contents(contents)
-        replica.check_strategy(contents)
-        with replica.lock:
-            self._follow(replica, contents)
-            if is_late:
-                for key in filter(contents.live, contents.entries):
-                    self._watcher.changed(key, b"")  # as if the key had just been created
-
-    def _follow(self, replica: Replica, contents: Contents) -> None:
-        watcher = Watcher(*self._span)
-        self._replica = replica
-        self._contents = contents
-        self._watcher = watcher
-        replica.watch(contents, watcher)
-
-    def _resume(self) -> None:
-        """
-        Resume delivering changes to the callback.
-
-        After a fork or a restart, the local replica is loaded from scratch, so the callback receives every key again.
-        """
-        replica = self._node.driver.replica
-        if replica is not self._replica:
-            self._follow(replica, replica.open(self._name, self._map._resolve))
-        super()._resume()
-
-    @property
-    def revision(self) -> Revision:
-        """The watch's revision, which is always 0 because eventual maps have no revisions."""
-        return Revision(0)
-
-    def close(self) -> None:
-        self._is_closed = True
-        self._node.background.pop(self, None)
-        self._replica.unwatch(self._contents, self._watcher)
-
-    def __del__(self) -> None:
-        if hasattr(self, "_watcher"):  # the constructor may have raised
-            self.close()
-
-    @property
-    def _found(self) -> deque[Any]:
-        return self._watcher.taken
-
-    def _has_unfetched_changes(self) -> bool:
-        return bool(self._watcher.before)
-
-    def _track_reported_key(self, change: Change[K, V]) -> None:
-        """Do nothing, because watches of eventual maps never reload and need not track the keys they reported."""
-
-    def _wait_gen(self) -> OpGen[None]:
-        """Wait until `watcher.taken` has a change, or the watch is closed."""
-        node = self._node
-        replica = self._replica
-        watcher = self._watcher
-
-        def wake_on_change(request: Request) -> None:
-            """Complete `request`, the `Join` step below, as soon as there is a change. Nothing is sent."""
-
-            def wake() -> None:
-                request.reply = b""
-                wake_all([request])
-
-            replica.take(watcher, wake)
-            if watcher.taken:
-                wake()
-
-        while not watcher.taken and not self._is_closed:
-            if _replica_of(node) is not replica:
-                raise ForkedError(
-                    "this watch was started before a fork or a restart and no longer receives changes: start a new one"
-                )
-            with suppress(NoQuorum):  # this is how a `Join` times out, so it only means that nothing has changed yet
-                yield Join(wake_on_change, node.clock() + CLOSE_CHECK_MS)
-            replica.take(watcher, wake=lambda: None)  # collect the changes, and unregister the finished step's `wake`
-
-    def _to_item(self, found: Any) -> Change[K, V]:
-        key_data, old_state = found
-        key: K = decode_key(key_data)
-        strategy = self._contents.strategy
-        new_state, _change_number = self._contents.entries.get(key_data, (b"", 0))
-        new = new_state if new_state and strategy.is_live(new_state) else None
-        old = old_state if old_state and strategy.is_live(old_state) else None
-        time = datetime.fromtimestamp(milliseconds_of(strategy.time(new_state)) / 1000, UTC)
-        value, previous = self._decode_values(key, new, old)
-        return Change(Revision(0), time, key, value, previous)
-
-
-class _EventualWatch(_ReplicaWatchBase[K, V], Watch[K, V]):
-    pass
-
-
-class _AsyncEventualWatch(_ReplicaWatchBase[K, V], AsyncWatch[K, V]):
-    pass
-
-
-# --- for users --------------------------------------------------------------------------------------------
+        replica, contents = self._loader.open()
+        return wait_until_synced_gen(contents, replica.written, deadline_ms)
 
 
 class EventualMap(_EventualMapBase[K, V]):
@@ -630,7 +397,8 @@ class EventualMap(_EventualMapBase[K, V]):
         notified about keys that were dropped by `close()`. It also receives every key if the map's contents had not
         arrived when this method returned.
         """
-        return _EventualWatch(self, key, prefix, has_callback=on_change is not None)._begin(on_change)
+        watch = EventualWatch(self._loader, self._value, key, prefix, has_callback=on_change is not None)
+        return watch._begin(on_change)
 
 
 class AsyncEventualMap(_EventualMapBase[K, V]):
@@ -655,4 +423,5 @@ class AsyncEventualMap(_EventualMapBase[K, V]):
         on_change: Callable[[Change[K, V]], object] | None = None,
     ) -> AsyncWatch[K, V]:
         """Watch `key` for changes, which you can iterate over with `async for`. See `EventualMap.watch`."""
-        return _AsyncEventualWatch(self, key, prefix, has_callback=on_change is not None)._begin(on_change)
+        watch = AsyncEventualWatch(self._loader, self._value, key, prefix, has_callback=on_change is not None)
+        return watch._begin(on_change)

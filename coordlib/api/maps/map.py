@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any, Unpack, overload
 
 from coordlib.api.base import NOT_GIVEN, Absent, K, Revision, V
 from coordlib.api.context.guards import Guard
-from coordlib.api.maps.base import _NONE, Version, VersionedValue, _MapBase, _PastBase
+from coordlib.api.maps.arguments import TYPED_NONE
+from coordlib.api.maps.base import Version, VersionedValue, _MapBase, _PastBase
 from coordlib.api.maps.ranges import KeyRange
 from coordlib.api.maps.watches import Change, Watch
 
@@ -353,8 +354,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         """
         return self._node.run(self._popitem_gen(), "maps.popitem", self.name)
 
-    # `_NONE` is None, with a type that type checkers accept as the default for any V.
-    def setdefault(self, key: K, default: V = _NONE, *, ttl: float | None = None) -> V:
+    def setdefault(self, key: K, default: V = TYPED_NONE, *, ttl: float | None = None) -> V:
         """Return the value of `key`, atomically setting it to `default` first if it is missing. See `put` for `ttl`."""
         return self._node.run(self._setdefault_gen(key, default, ttl), "maps.setdefault", self.name)
 

@@ -23,31 +23,21 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from datetime import UTC, datetime
-from functools import lru_cache, partial
-from inspect import isawaitable, iscoroutine, iscoroutinefunction
-from typing import Any, Final, Generic, NamedTuple, Self, TypeVar, cast
+from functools import partial
+from inspect import isawaitable, iscoroutinefunction
+from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
 from coordlib.api.activities import HUNG_MS, Activity, ActivityKind
-from coordlib.api.base import (
-    ABSENT,
-    Absent,
-    Node,
-    Revision,
-    ask_gen,
-    deadline_of,
-    encode_name,
-    ensure_running,
-    retry_in_outage_gen,
-)
+from coordlib.api.base import ABSENT, Absent, Node, Revision, ask_gen, encode_name, ensure_running
 from coordlib.api.context.paging import scan_gen
 from coordlib.api.encoding.codec import Span, decode_key, encode_key
-from coordlib.api.feeds.feed import RETRY_SECONDS, Feed
+from coordlib.api.feeds.feed import RETRY_SECONDS
 from coordlib.api.feeds.iterators import AsyncFeedIterator, FeedIterator, FeedIteratorBase
+from coordlib.api.maps.changes import MapFeed, changes_query, check_callable, revision_gen, single_key_span
 from coordlib.api.owners import Owner, has_finished, runs_in_parallel
 from coordlib.errors import (
     ClusterClosed,
@@ -59,27 +49,22 @@ from coordlib.errors import (
     RevisionCompacted,
     UsageError,
     ValueUnreadable,
-    WaitTimeout,
 )
 from coordlib.frameworks import like_a_request
 from coordlib.machine import commands
-from coordlib.machine.history import split_page
-from coordlib.machine.maps import VALUE_AT, ChangeRow, Maps
+from coordlib.machine.maps import VALUE_AT, ChangeRow
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.aio import asyncio
 from coordlib.operations.request import FOREVER_MS, Do, OpGen, OrderedQuery, Pause
 from coordlib.system.threads import DaemonThread
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncWatch", "Change", "MapFeed", "Watch", "revision_gen", "single_key_span", "wait_for_gen"]
+__all__ = ["CLOSE_CHECK_MS", "AsyncWatch", "Change", "Watch", "WatchBase"]
 
 log = logging.getLogger("coordlib")
 
 K = TypeVar("K")
 V = TypeVar("V")
-
-FETCH_BYTES: Final = 256 * 1024
-"""The size of the page of changes that a watch requests at a time."""
 
 START_WAIT_MS_MAX: Final = 10_000
 """
@@ -113,129 +98,6 @@ class Change(NamedTuple, Generic[K, V]):
     previous: V | Absent
 
 
-def single_key_span(key: bytes) -> Span:
-    """Return the range that contains only `key`."""
-    return key, key + b"\0"
-
-
-def revision_gen(node: Node) -> OpGen[Revision]:
-    """Return the cluster's current revision, which is at least that of every write that has already returned."""
-    _failed_condition, revision = yield from ask_gen(node, RequestKind.QUERY, Transactions.read.encode())
-    return Revision(revision)
-
-
-def _value_in(record: bytes | None) -> bytes | None:
-    """Return the encoded value in a map's record, or None if there is no record."""
-    return None if record is None else record[VALUE_AT:]
-
-
-def _check_callable(function: object, name: str) -> None:
-    if not callable(function):
-        raise UsageError(f"{name} must be a function, for example `lambda x: x == 3`; got {function!r:.50}")
-
-
-# --- fetching changes -------------------------------------------------------------------------------------
-
-
-@lru_cache(maxsize=4)
-def _changes_query(name: bytes, start: bytes, stop: bytes | None, since: int, skip: int = 0) -> bytes:
-    """
-    Encode a query for the changes after the revision `since`, except for the first `skip` of them.
-
-    The result is cached so that watches of the same keys can share it.
-    """
-    return Maps.changes.encode(name, since, start, stop, skip, None, FETCH_BYTES)
-
-
-class MapFeed(Feed):
-    """
-    A feed of the changes to a range of keys after a given revision. Each item has the fields of a `ChangeRow`.
-
-    The changes of one log entry may arrive in several pages. They are held back until the last one has arrived, so
-    `found` only ever contains complete entries.
-    """
-
-    def __init__(self, node: Node, name: bytes, span: Span, since: int) -> None:
-        super().__init__(node, partial(_changes_query, name, *span), since)
-        self.name = name
-        self.span = span
-        self._partial: list[Any] = []  # the changes received so far of an entry that spans several pages
-
-    def move_to(self, revision: int, rows: Iterable[Any] = ()) -> None:
-        """Reposition the feed so that it delivers `rows` and then continues after `revision`."""
-        # A single statement, so that Ctrl-C cannot separate the cursor from the items.
-        self.since, self.found, self._partial = revision, deque(rows), []
-
-    def _next_question(self) -> bytes:
-        return _changes_query(self.name, *self.span, self.since, len(self._partial))
-
-    def _accept(self, up_to: int, rows: list[Any]) -> None:
-        """Store a page of changes. Hold back those after the revision `up_to`, whose log entry is incomplete."""
-        complete, incomplete = split_page(self._partial + rows, up_to)
-        # A single statement, so that Ctrl-C cannot separate the cursor from the items.
-        self.since, self.found, self._partial = up_to, deque(complete), incomplete
-
-
-# --- waiting for a value ----------------------------------------------------------------------------------
-
-
-def wait_for_gen(
-    node: Node,
-    name: bytes,
-    key: bytes,
-    decode: Callable[[bytes], V],
-    predicate: Callable[[V], object] | Absent | None,
-    timeout: float | None,
-) -> OpGen[V]:
-    """
-    Wait until `key` exists and satisfies `predicate`, then return its value. This implements `Map.wait_for`.
-
-    It reads the key once, and then follows its changes from the revision of that read. If `predicate` is ABSENT, it
-    waits until the key does not exist.
-    """
-    if predicate is not None and not isinstance(predicate, Absent):
-        _check_callable(predicate, "predicate")
-    until_ms = deadline_of(node, timeout)
-    query = Transactions.read.encode((), Maps.get.part(name, key))
-    read_key_gen = partial(ask_gen, node, RequestKind.QUERY, query)
-    feed: MapFeed | None = None
-    while True:
-        encoded_values: list[bytes | None] = []  # oldest first, with None where the key did not exist
-        try:
-            if feed is None:
-                _failed_condition, revision, current = yield from retry_in_outage_gen(node, until_ms, read_key_gen)
-                feed = MapFeed(node, name, single_key_span(key), revision)
-                encoded_values = [current]
-            else:
-                rows = yield from feed.next_items_gen(until_ms)
-                encoded_values = [_value_in(ChangeRow(*row).new_record) for row in rows]
-        except RevisionCompacted as error:
-            log.warning("wait_for() may have missed a value: %s", error, extra={"event": "watch.reloaded"})
-            feed = None  # read the key again
-        for data in encoded_values:
-            if isinstance(predicate, Absent):
-                if data is None:
-                    return cast(V, ABSENT)
-            elif data is not None:
-                value = decode(data)
-                if predicate is None or _is_true(predicate(value)):
-                    return value
-        if node.clock() >= until_ms:
-            raise WaitTimeout(f"key {decode_key(key)!r} did not reach the expected state within {timeout:g} s")
-
-
-def _is_true(result: object) -> bool:
-    """Convert a predicate's result to bool. Reject awaitables, which are always truthy."""
-    if isawaitable(result):
-        if iscoroutine(result):
-            result.close()
-        raise FlavourError("the predicate of wait_for() is not awaited: pass a plain function, without `async`")
-    return bool(result)
-
-
-# --- watches ----------------------------------------------------------------------------------------------
-
-
 class _OverdueWatches(set[object]):
     """
     The watches that have not begun, although their creators have stopped waiting.
@@ -250,7 +112,7 @@ class _OverdueWatches(set[object]):
         self.clear()
 
 
-class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
+class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     """
     The base class of `Watch` and `AsyncWatch`.
 
@@ -422,7 +284,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         self._reported_keys = set()
 
     def _check_callback(self, function: object, name: str) -> None:
-        _check_callable(function, name)
+        check_callable(function, name)
         if iscoroutinefunction(function) and not self.needs_loop:
             raise FlavourError(f"{name} is a coroutine function: watch an AsyncMap, or pass a plain function")
 
@@ -565,7 +427,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     def _has_unfetched_changes(self) -> bool:
         if not self._has_start or self._is_late:
             return True
-        query = _changes_query(self._feed.name, *self._feed.span, self._feed.since)
+        query = changes_query(self._feed.name, *self._feed.span, self._feed.since)
         try:
             _up_to, rows = self._node.run(ask_gen(self._node, RequestKind.QUERY, query))
         except RevisionCompacted:
@@ -594,7 +456,7 @@ async def _call_in_task(callback: Callable[[], object]) -> None:
         raise RuntimeError("the callback awaited something that was cancelled") from error
 
 
-class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
+class Watch(WatchBase[K, V], FeedIterator[Change[K, V]]):
     """
     An iterator over the changes to some keys of a map. Only one thread may use it at a time.
 
@@ -654,7 +516,7 @@ class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
         self._thread.start()
 
 
-class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
+class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     """
     The asyncio version of `Watch`, returned by `AsyncMap.watch`.
 

@@ -26,7 +26,7 @@ from functools import partial
 from inspect import isawaitable, iscoroutinefunction
 from typing import Final
 
-from coordlib.api.base import AsyncBlock, Node, deadline_of, encode_name, retry_in_outage_gen
+from coordlib.api.base import AsyncBlock, Node, deadline_of, retry_in_outage_gen
 from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, WatchCache, unique_name
 from coordlib.api.routing import shard_for
@@ -48,22 +48,14 @@ from coordlib.operations.aio import asyncio
 from coordlib.operations.request import Do, OpGen, Request
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncBarrier", "AsyncLatch", "Barrier", "Latch"]
+__all__ = ["AsyncBarrier", "Barrier"]
 
 PARTIES_MAX: Final = 1000  # each party receives an event for every other party
-COUNT_MAX: Final = 100_000  # each waiter keeps a copy of all parts
-WRITES_MAX: Final = 4096  # per batch; see `Limits.tx_writes_max`
 
 # The items that mark a barrier's state, and the value of any key whose presence is all that matters.
 _BROKEN: Final = "broken"
 _PASSED: Final = "passed"
 _MARK: Final = encode_value(None)
-
-
-def _checked(number: int, what: str, low: int, high: int) -> int:
-    if type(number) is not int or not low <= number <= high:
-        raise UsageError(f"{what} must be a number from {low} to {high}; got {number!r}")
-    return number
 
 
 def _parties_of(items: Iterable[str]) -> list[str]:
@@ -94,7 +86,9 @@ class _BarrierBase:
             raise FlavourError("action is a coroutine function: use an AsyncCluster, or give a plain function")
         deadline_of(node, timeout)  # validates the timeout
         self.name = plain_name(name)
-        self.parties = _checked(parties, "parties", 1, PARTIES_MAX)
+        if type(parties) is not int or not 1 <= parties <= PARTIES_MAX:
+            raise UsageError(f"parties must be a number from 1 to {PARTIES_MAX}; got {parties!r}")
+        self.parties = parties
         self._node = shard_for(node, name)
         self._prefix = KeyPrefix(self._node, "barrier", name)
         self._action = action
@@ -367,111 +361,3 @@ class AsyncBarrier(_BarrierBase, AsyncBlock):
     def broken(self) -> Awaitable[bool]:
         """True if the barrier is broken. Use it as `await barrier.broken`."""
         return self._node.arun(self._is_broken_gen(), "barriers.is_broken", self.name)
-
-
-class _LatchBase:
-    """The operations shared by `Latch` and `AsyncLatch`. Each finished part is stored as one persistent key."""
-
-    def __init__(self, node: Node, name: str, count: int) -> None:
-        self.name = plain_name(name)
-        self.count = _checked(count, "count", 0, COUNT_MAX)
-        self._node = shard_for(node, name)
-        self._prefix = KeyPrefix(self._node, "latch", name)
-
-    def __repr__(self) -> str:
-        return f"<coordlib.{type(self).__name__} {self.name!r} of {self.count} parts>"
-
-    def _count_down_gen(self, part: str) -> OpGen[None]:
-        encode_name(part, "part")  # validates the name
-        yield from self._prefix.write_gen({part: _MARK})
-
-    def _remaining_gen(self) -> OpGen[int]:
-        _revision, items = yield from self._prefix.read_gen()
-        return max(0, self.count - len(items))
-
-    def _wait_gen(self, timeout: float | None) -> OpGen[bool]:
-        until_ms = deadline_of(self._node, timeout)
-        cache = WatchCache(self._prefix)
-        yield from retry_in_outage_gen(self._node, until_ms, cache.load_gen)
-        while len(cache.items) < self.count:
-            if self._node.clock() >= until_ms and not cache.feed.found:
-                return False
-            yield from cache.follow_gen(until_ms)
-        return True
-
-    def _reset_gen(self) -> OpGen[None]:
-        _revision, items = yield from self._prefix.read_gen()
-        parts = list(items)
-        for start in range(0, len(parts), WRITES_MAX):
-            yield from self._prefix.delete_gen(parts[start : start + WRITES_MAX])
-
-
-class Latch(_LatchBase):
-    """
-    A thread-safe countdown latch, which opens when `count` parts of a job have finished.
-
-    Workers count down, and any process can wait for the job::
-
-        latch = cluster.latch("import-17", 8)
-        latch.count_down("file-3")  # in each worker
-        is_finished = latch.wait(timeout=600)
-
-    A finished part still counts after its process exits. The cluster stores the parts until `reset()` is called.
-
-    .. versionadded:: 0.1
-    """
-
-    def count_down(self, part: str | None = None) -> None:
-        """
-        Mark one part of the job as finished.
-
-        Args:
-            part: The name of the part, or None for a random name. Each name only counts once, so a call with a name can
-                safely be repeated after a CommitTimeout or a restart.
-        """
-        if part is None:
-            part = unique_name()
-        self._node.run(self._count_down_gen(part), "barriers.count_down", self.name)
-
-    def wait(self, timeout: float | None = None) -> bool:
-        """
-        Block until the latch opens and return True, or return False if `timeout` seconds pass first.
-
-        Raises:
-            NoQuorum: The cluster did not respond at all before the timeout.
-        """
-        return self._node.run(self._wait_gen(timeout), "barriers.wait", self.name)
-
-    def remaining(self) -> int:
-        """Return the number of parts that have not finished yet."""
-        return self._node.run(self._remaining_gen(), "barriers.remaining", self.name)
-
-    def reset(self) -> None:
-        """Delete all finished parts, which closes the latch again and frees its memory in the cluster."""
-        self._node.run(self._reset_gen(), "barriers.reset", self.name)
-
-
-class AsyncLatch(_LatchBase):
-    """
-    The asyncio version of `Latch`. A `count_down` that is cancelled may still take effect.
-
-    .. versionadded:: 0.1
-    """
-
-    async def count_down(self, part: str | None = None) -> None:
-        """Mark one part of the job as finished. See `Latch.count_down`."""
-        if part is None:
-            part = unique_name()
-        await self._node.arun(self._count_down_gen(part), "barriers.count_down", self.name)
-
-    async def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the latch opens and return True, or return False on timeout. See `Latch.wait`."""
-        return await self._node.arun(self._wait_gen(timeout), "barriers.wait", self.name)
-
-    async def remaining(self) -> int:
-        """Return the number of parts that have not finished yet."""
-        return await self._node.arun(self._remaining_gen(), "barriers.remaining", self.name)
-
-    async def reset(self) -> None:
-        """Delete all finished parts, which closes the latch again. See `Latch.reset`."""
-        await self._node.arun(self._reset_gen(), "barriers.reset", self.name)

@@ -17,42 +17,30 @@ Invariant: the fencing tokens in the announcements of an election never decrease
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
-from enum import Enum, auto
-from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar, overload
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from coordlib.api.activities import Activity, ActivityKind
-from coordlib.api.base import NAME_SIZE_BYTES_MAX, AsyncBlock, Node, Token, ask_gen, encode_name
-from coordlib.api.decorators import check_function, check_result
-from coordlib.api.encoding.codec import decode_value, encode_key, encode_value
+from coordlib.api.base import NAME_SIZE_BYTES_MAX, AsyncBlock, Node, Token, encode_name
+from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.locks.acquisition import Acquisition, Hold
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import Grant, GrantCallback
 from coordlib.api.locks.inspection import info_gen
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import LockSpec, lock_spec
-from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
 from coordlib.api.owners import Owner
 from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer
 from coordlib.api.routing import shard_for
-from coordlib.config.model import milliseconds, plain_name
-from coordlib.errors import CoordError, KeyExists, LockLost, NotHolder, SessionExpired, UsageError
-from coordlib.machine.locks import LockReport, Locks
-from coordlib.operations.request import OpGen, Pause
-from coordlib.wire.messages import RequestKind
+from coordlib.config.model import plain_name
+from coordlib.errors import CoordError, LockLost, NotHolder, SessionExpired, UsageError
+from coordlib.operations.request import OpGen
 
-__all__ = ["AsyncElection", "Election", "Leader", "LeaderOnly", "once_per_gen"]
+__all__ = ["LOCK_PREFIX", "AsyncElection", "Campaign", "Election", "Leader", "lock_name_of"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 L = TypeVar("L", Lock, AsyncLock)
 _LEADER: Final = "leader"  # the item that stores the announcement
-_LOCK_PREFIX: Final = "coordlib.election."
-# `leader_only` polls for about two seconds while another thread or task of this process is winning or resigning.
-_POLLS_MAX: Final = 200
-_POLL_SECONDS: Final = 0.01
+LOCK_PREFIX: Final = "coordlib.election."
 
 
 class Leader(NamedTuple):
@@ -73,10 +61,10 @@ class _Candidate:
 
     prefix: KeyPrefix
     payload: Any
-    latest: _Campaign | None = None
+    latest: Campaign | None = None
 
 
-class _Campaign(Acquisition):
+class Campaign(Acquisition):
     """
     An acquisition of an election's lock that also announces the new leader.
 
@@ -92,7 +80,7 @@ class _Campaign(Acquisition):
         self._announcement: EphemeralKey | None = None
 
     def repeat(self) -> Acquisition:
-        return _Campaign(self._candidate, self.spec, self.timeout, self.owner)
+        return Campaign(self._candidate, self.spec, self.timeout, self.owner)
 
     def _request_token_gen(self) -> OpGen[int]:
         """Get the lock as any acquisition does, announce the new leader, and return the fencing token."""
@@ -155,8 +143,8 @@ class _ElectionBase(Generic[L]):
         self._node = shard_for(node, self.name)
         self._prefix = KeyPrefix(self._node, "election", self.name)
         self._candidate = _Candidate(self._prefix, payload)
-        self._spec = lock_spec(self._node, _lock_name(self.name), on_lost=on_lost, on_suspended=on_suspended)
-        self._lock: L = self._lock_class(self._spec, functools.partial(_Campaign, self._candidate))
+        self._spec = lock_spec(self._node, lock_name_of(self.name), on_lost=on_lost, on_suspended=on_suspended)
+        self._lock: L = self._lock_class(self._spec, functools.partial(Campaign, self._candidate))
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
@@ -180,7 +168,7 @@ class _ElectionBase(Generic[L]):
         return self._leadership is not None
 
     @property
-    def _leadership(self) -> _Campaign | None:
+    def _leadership(self) -> Campaign | None:
         """The campaign through which this candidate leads, or None if it has not won, has resigned or has lost."""
         latest = self._candidate.latest
         if latest is None or not self._holds() or latest.lost:
@@ -227,12 +215,12 @@ class _ElectionBase(Generic[L]):
         return leader
 
 
-def _lock_name(election: str) -> str:
+def lock_name_of(election: str) -> str:
     size = len(encode_name(election, "election"))
-    size_max = NAME_SIZE_BYTES_MAX - len(_LOCK_PREFIX)
+    size_max = NAME_SIZE_BYTES_MAX - len(LOCK_PREFIX)
     if size > size_max:
         raise UsageError(f"the name of an election may have at most {size_max} bytes; got {size}")
-    return _LOCK_PREFIX + election
+    return LOCK_PREFIX + election
 
 
 class Election(_ElectionBase[Lock]):
@@ -330,145 +318,3 @@ class AsyncElection(_ElectionBase[AsyncLock], AsyncBlock):
     def watch(self) -> AsyncObserver[Leader | None]:
         """Return an asynchronous iterator over the current leader and its successors. See `Election.watch`."""
         return AsyncObserver(self._node, self._prefix, _leader_of)
-
-
-class _NotLeading(Enum):
-    """Why this process cannot run a `@leader_only` function at present."""
-
-    VACANT = auto()  # no process leads, so a campaign may succeed
-    TAKEN = auto()  # another process holds the lock, or this process still does but has lost or resigned the leadership
-
-
-class LeaderOnly:
-    """A decorator that runs a function only in the process that leads an election. See `Cluster.leader_only`."""
-
-    def __init__(self, node: Node, name: str, *, is_async: bool) -> None:
-        if callable(name):
-            raise UsageError('leader_only needs the name of an election: @cluster.leader_only("name")')
-        self._node = shard_for(node, name)
-        self._name = plain_name(name)
-        self._is_async = is_async
-        self._key = lock_spec(self._node, _lock_name(self._name)).keys[0]
-
-    def _leadership_gen(self) -> OpGen[Acquisition | _NotLeading]:
-        """Return the campaign through which this process leads the election, or the reason why there is none."""
-        for _ in range(_POLLS_MAX):
-            fields = yield from ask_gen(self._node, RequestKind.QUERY, Locks.info.encode(self._key))
-            holder = LockReport.from_fields(fields).holder
-            session = self._node.driver.view
-            if holder is None:
-                return _NotLeading.VACANT
-            if holder.session != session.session_id:
-                return _NotLeading.TAKEN
-            # This process holds the lock. Find the campaign that won it among all the grants of its session.
-            for campaign in list(session.grants.values()):
-                if isinstance(campaign, _Campaign) and campaign.spec.keys == (self._key,) and campaign.holds:
-                    # After a resignation, only the holds of running `@leader_only` calls remain, which have no owner.
-                    has_resigned = all(hold.owner is None for hold in campaign.holds)
-                    if has_resigned or campaign.lost:
-                        return _NotLeading.TAKEN
-                    return campaign
-            yield Pause(_POLL_SECONDS)  # another thread or task is in the middle of winning or resigning
-        return _NotLeading.TAKEN
-
-    def _lead(self) -> Acquisition | None:
-        """Campaign if the election is vacant. Return the winning campaign if it is this process's, or else None."""
-        leadership = self._node.run(self._leadership_gen())
-        if leadership is _NotLeading.VACANT:
-            # A campaign that wins is never resigned here, so this process stays the leader for later calls.
-            Election(self._node, self._name).campaign(blocking=False)
-            leadership = self._node.run(self._leadership_gen())  # another thread of this process may have won
-        return None if isinstance(leadership, _NotLeading) else leadership
-
-    async def _alead(self) -> Acquisition | None:
-        leadership = await self._node.arun(self._leadership_gen())
-        if leadership is _NotLeading.VACANT:
-            await AsyncElection(self._node, self._name).campaign(blocking=False)
-            leadership = await self._node.arun(self._leadership_gen())
-        return None if isinstance(leadership, _NotLeading) else leadership
-
-    @overload
-    def __call__(self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T | None]]: ...
-
-    @overload
-    def __call__(self, function: Callable[P, T]) -> Callable[P, T | None]: ...
-
-    def __call__(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        if check_function(function, '@cluster.leader_only("name")', needs_async=self._is_async):
-
-            @functools.wraps(function)
-            async def awrapper(*args: Any, **kwargs: Any) -> Any:
-                campaign = await self._alead()
-                if campaign is None:
-                    return None
-                with _holding(campaign):
-                    return check_result(function, await function(*args, **kwargs))
-
-            return awrapper
-
-        @functools.wraps(function)
-        def wrapper(*args: Any, **kwargs: Any) -> Any:
-            campaign = self._lead()
-            if campaign is None:
-                return None
-            with _holding(campaign):
-                return check_result(function, function(*args, **kwargs))
-
-        return wrapper
-
-
-class _LeaderCall(Activity):
-    """
-    A running call of a `@leader_only` function, registered so that `Cluster.close()` waits for it to return.
-
-    As with a `with lock:` block, `close()` stops waiting if the grant is lost.
-    """
-
-    def __init__(self, campaign: Acquisition) -> None:
-        self._campaign = campaign
-        name = f"a @leader_only call for {campaign.name.removeprefix(_LOCK_PREFIX)!r}"
-        super().__init__(campaign.spec.node.activities, ActivityKind.APPLICATION, name)
-
-    @property
-    def is_running(self) -> bool:
-        return not self._campaign.lost
-
-
-@contextmanager
-def _holding(campaign: Acquisition) -> Iterator[None]:
-    """
-    Keep the leader's grant held while a `@leader_only` function runs.
-
-    The function's transactions then check the grant at commit, and a resignation only takes effect after it returns.
-    """
-    hold = Hold(lock=None, owner=None, acquisition=campaign, is_block=True)
-    try:
-        with _LeaderCall(campaign):
-            hold.begin(campaign)
-            yield
-    finally:
-        hold.is_block = False
-        hold.abandon()  # this releases the lock only if no other hold remains, as after a resignation
-
-
-def once_per_gen(node: Node, name: str, seconds: float) -> OpGen[bool]:
-    """
-    Return True for only one caller per period of `seconds`. This implements `Cluster.once_per`.
-
-    The winner inserts a key, which the cluster removes at the end of the period.
-    """
-    encode_name(name, "period")  # validates the name
-    # Validate the period, up to about 30 years. This also rejects None, which `encode_ttl` would take as no expiry.
-    milliseconds(seconds, "seconds", high=10**12)
-    periods = ReplicatedMap(node, b"coordlib.once_per")
-    key = encode_key(name)
-    is_taken = yield from periods.contains_gen(key)
-    if is_taken:
-        return False  # the insert would fail too, but unlike this read, it would cost a log entry
-    # Raise if the cluster object is closing, so that the period is left to a process that can still do the work.
-    node.activities.check_accepts(f"once_per({name!r})")
-    try:
-        yield from periods.insert_gen(key, encode_value(None), guard=None, ttl_ms=encode_ttl(node, seconds))
-    except KeyExists:
-        return False
-    return True

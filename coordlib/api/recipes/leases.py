@@ -19,7 +19,8 @@ from typing import Final, NamedTuple, NoReturn
 
 from coordlib.api.base import NOT_GIVEN, Node, Token, encode_name
 from coordlib.api.encoding.codec import encode_key, encode_value
-from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
+from coordlib.api.maps.backends import ReplicatedMap
+from coordlib.api.maps.expiry import encode_ttl
 from coordlib.api.recipes.prefixes import undo_write, unique_name
 from coordlib.api.routing import shard_for
 from coordlib.errors import (

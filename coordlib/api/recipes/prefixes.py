@@ -26,7 +26,7 @@ from coordlib.api.base import Node, ask_gen, encode_name
 from coordlib.api.encoding.codec import decode_key, encode_key, key_range
 from coordlib.api.feeds.feed import RETRY_SECONDS
 from coordlib.api.feeds.iterators import AsyncFeedIterator, FeedIterator, FeedIteratorBase
-from coordlib.api.maps.watches import MapFeed
+from coordlib.api.maps.changes import MapFeed
 from coordlib.config.model import plain_name
 from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted
 from coordlib.key_prefixes import prefix_of

@@ -24,7 +24,8 @@ from typing import Final, NamedTuple
 
 from coordlib.api.base import Node, ask_gen, encode_name
 from coordlib.api.encoding.codec import decode_key, decode_value, encode_key, encode_value
-from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
+from coordlib.api.maps.backends import ReplicatedMap
+from coordlib.api.maps.expiry import encode_ttl
 from coordlib.api.recipes.prefixes import unique_name
 from coordlib.api.routing import shard_for
 from coordlib.errors import (

@@ -20,7 +20,7 @@ from coordlib.api.context.retry_queue import RetryTicket
 from coordlib.api.context.scope import Scope, ScopeRole
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.locks.acquisition import context_holds, enter_keeper
-from coordlib.api.maps.backends import reach_writes_gen
+from coordlib.api.maps.own_writes import reach_writes_gen
 from coordlib.api.routing import once_routable, sender
 from coordlib.api.streams.gate import with_transaction
 from coordlib.api.transactions.coordinator import Coordinator

@@ -334,7 +334,7 @@ def _interrupt_block(lock: coordlib.Lock, nth: int) -> bool:
 
 
 def _is_acquiring_or_releasing(frame: FrameType) -> bool:
-    return frame.f_code.co_qualname.startswith(("Acquisition.", "Hold.", "_Campaign.", "_submit", "_wait"))
+    return frame.f_code.co_qualname.startswith(("Acquisition.", "Hold.", "Campaign.", "_submit", "_wait"))
 
 
 @pytest.mark.parametrize("name", WORKLOADS)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.api.recipes.elections import _Campaign
+from coordlib.api.recipes.elections import Campaign
 from coordlib.testing import Simulation
 from coordlib.types import Leader
 from tests.support.clusters import LOCAL_OWNER
@@ -92,7 +92,7 @@ def test_a_leader_resigns_if_its_proclamation_fails_or_is_interrupted(
 
     election = cluster.election("e")
     election.campaign()
-    monkeypatch.setattr("coordlib.api.recipes.elections._Campaign.proclaim_gen", fail)
+    monkeypatch.setattr("coordlib.api.recipes.elections.Campaign.proclaim_gen", fail)
     with pytest.raises(error, match="no answer"):
         election.proclaim("new")
     assert not election.is_leader
@@ -203,15 +203,15 @@ async def test_once_per_has_one_winner_among_concurrent_callers(cluster: coordli
 def test_a_candidate_campaigns_again_if_it_loses_the_lock_before_its_announcement(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    announce_gen, tokens = _Campaign._announce_gen, list[int]()
+    announce_gen, tokens = Campaign._announce_gen, list[int]()
 
-    def announce_late_gen(campaign: _Campaign, token: int, payload: object) -> Any:
+    def announce_late_gen(campaign: Campaign, token: int, payload: object) -> Any:
         tokens.append(token)
         if len(tokens) == 1:
             raise coordlib.LockLost("the lock was broken")
         return announce_gen(campaign, token, payload)
 
-    monkeypatch.setattr(_Campaign, "_announce_gen", announce_late_gen)
+    monkeypatch.setattr(Campaign, "_announce_gen", announce_late_gen)
     with coordlib.local() as cluster, cluster.election("e") as grant:
         assert grant.token > tokens[0]
         assert cluster.election("e").leader() == Leader(LOCAL_OWNER, grant.token, None)

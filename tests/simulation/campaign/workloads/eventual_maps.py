@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple, cast
 from coordlib.api.base import Node
 from coordlib.api.encoding.codec import decode_value, encode_key
 from coordlib.api.maps.eventual import EventualMap
+from coordlib.api.maps.eventual_contents import ContentsLoader
 from coordlib.config.model import Tuning
 from coordlib.eventual.replica import Contents, Replica
 from coordlib.eventual.strategies import FOREVER_MS, STRATEGIES, Causal, CounterStrategy, Strategy
@@ -65,12 +66,18 @@ class _Changes:
         return other
 
 
+class _ImmediateLoader(ContentsLoader):
+    def open(self, *, wait: bool = True) -> tuple[Replica, Contents]:
+        replica = self.node.driver.replica
+        return replica, replica.open(self.name, self.resolve)
+
+
 class _Map(EventualMap[Any, Any]):
     """An `EventualMap` that opens without waiting for a member's reply, because blocking would stall the simulation."""
 
-    def _open(self, *, wait: bool = True) -> tuple[Replica, Contents]:
-        replica = self._node.driver.replica
-        return replica, replica.open(self.name, self._resolve)
+    def __init__(self, node: Node, name: str, resolve: str | None) -> None:
+        super().__init__(node, name, resolve)
+        self._loader = _ImmediateLoader(node, self.name, self._resolve)
 
 
 def _strategy(place: MapKey) -> Strategy:
@@ -118,7 +125,7 @@ class EventualMaps(Service):
         written = self._written.setdefault(worker, {})
 
         def write_gen(_: Task) -> OpGen[dict[MapKey, bytes]]:
-            contents, data = map._open()[1], encode_key(key)
+            contents, data = map._loader.open()[1], encode_key(key)
             before = contents.entries.get(data, (b"", 0))[0]
             self._change(map, key, worker, stream)
             after = contents.entries.get(data, (b"", 0))[0]
@@ -142,7 +149,7 @@ class EventualMaps(Service):
 
     def _change(self, map: _Map, key: str, worker: Worker, stream: RandomStream) -> None:
         value = self.env.new_value(f"{map.name} {key}", f"a write by {worker.name}")
-        chance, strategy = stream.random(), map._open()[1].strategy
+        chance, strategy = stream.random(), map._loader.open()[1].strategy
         changes = self._changes.setdefault(worker, _Changes())
         if isinstance(strategy, CounterStrategy):
             map.add(key)  # raises QuotaExceeded if there is no room

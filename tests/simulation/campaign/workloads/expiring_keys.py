@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from coordlib.api.base import ABSENT
-from coordlib.api.maps.backends import KeyExpiry
+from coordlib.api.maps.expiry import KeyExpiry
 from coordlib.operations.request import OpGen, Pause
 from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv
 from tests.simulation.checks.key_expiry import KeyExpiryChecker

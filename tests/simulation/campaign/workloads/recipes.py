@@ -8,9 +8,11 @@ from threading import BrokenBarrierError
 from typing import Any, Final
 
 from coordlib.api.encoding.codec import decode_value
-from coordlib.api.recipes.barriers import _BarrierBase, _LatchBase, _parties_of
-from coordlib.api.recipes.elections import Election, _Campaign, once_per_gen
+from coordlib.api.recipes.barriers import _BarrierBase, _parties_of
+from coordlib.api.recipes.elections import Campaign, Election
 from coordlib.api.recipes.groups import _GroupBase
+from coordlib.api.recipes.latches import _LatchBase
+from coordlib.api.recipes.once_per import once_per_gen
 from coordlib.api.recipes.prefixes import KeyPrefix
 from coordlib.machine.commands import Part
 from coordlib.operations.request import OpGen, Pause
@@ -116,7 +118,7 @@ class Recipes(Service):
     def _election_gen(self, worker: Worker, stream: RandomStream) -> OpGen[None]:
         node = self._groups[worker]._node
         election = Election(node, NAME, "elected")
-        campaign = _Campaign(election._candidate, election._spec, 2.0, None)
+        campaign = Campaign(election._candidate, election._spec, 2.0, None)
         yield from campaign.acquire_gen()
         try:
             yield Pause(stream.choice((0.01, 0.3)))

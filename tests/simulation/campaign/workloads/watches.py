@@ -7,7 +7,7 @@ from typing import Any, Final
 from coordlib.api.base import encode_name
 from coordlib.api.encoding.codec import Span, encode_key, key_range
 from coordlib.api.feeds.feed import Feed
-from coordlib.api.maps.watches import MapFeed, revision_gen, single_key_span
+from coordlib.api.maps.changes import MapFeed, revision_gen, single_key_span
 from coordlib.errors import RevisionCompacted
 from coordlib.machine.maps import VALUE_AT
 from coordlib.operations.request import OpGen

@@ -1,0 +1,174 @@
+"""
+Watches of eventual maps, which follow this process's replica and not the cluster.
+
+A watch registers a `Watcher` with the replica, which records each changed key and its previous state in
+`watcher.before`. `Replica.take` moves these pairs to `watcher.taken`, from which the inherited iteration reads them.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any
+
+from coordlib.api.base import NOT_GIVEN, K, Revision, V
+from coordlib.api.encoding.codec import EVERYTHING, decode_key, encode_key, key_range
+from coordlib.api.maps.changes import single_key_span
+from coordlib.api.maps.eventual_contents import ContentsLoader, replica_of
+from coordlib.api.maps.watches import CLOSE_CHECK_MS, AsyncWatch, Change, Watch, WatchBase
+from coordlib.errors import ForkedError, NoQuorum, UsageError
+from coordlib.eventual.clock import milliseconds_of
+from coordlib.eventual.replica import Contents, Replica, Watcher
+from coordlib.operations.request import Join, OpGen, Request, wake_all
+
+__all__ = ["AsyncEventualWatch", "EventualWatch"]
+
+
+class _ReplicaWatchBase(WatchBase[K, V]):
+    """
+    The base class of `EventualWatch` and `AsyncEventualWatch`.
+
+    Such a watch has no feed, so this class does not call the constructor of `WatchBase`, and overrides the methods that
+    would use the feed.
+
+    Args:
+        decode: Takes a key and its live state, and returns the value.
+    """
+
+    def __init__(
+        self,
+        loader: ContentsLoader,
+        decode: Callable[[K, bytes], V],
+        key: K,
+        prefix: str | bytes | None,
+        *,
+        has_callback: bool,
+    ) -> None:
+        if key is not NOT_GIVEN and prefix is not None:
+            raise UsageError("watch() accepts a key or a prefix, not both")
+        self._node = loader.node
+        self._name = loader.name
+        self._loader = loader
+        self._decode = decode
+        span = EVERYTHING
+        if key is not NOT_GIVEN:
+            span = single_key_span(encode_key(key))
+        elif prefix is not None:
+            span = key_range(prefix)
+        self._has_start = True
+        self._is_closed = False
+        self._span = span
+        if has_callback:
+            self._follow_in_background()
+        else:
+            self._follow(*loader.open())
+
+    def _follow_in_background(self) -> None:
+        """
+        Start a watch that has a callback.
+
+        Normally, wait for the map's initial contents first, so that they are not reported as changes. If they do not
+        arrive in time, the rest will be reported as they arrive. In that case also report the keys that are already
+        here, so that the callback receives every key and not an arbitrary part of them.
+        """
+        replica, contents = self._loader.open(wait=False)
+        # If one map has waited in vain for the cluster, the others do not wait, so that the waits do not add up. The
+        # cluster's id is empty until this process has reached a member.
+        has_waited = any(other.was_awaited for other in list(replica.maps.values()))
+        is_cut_off = has_waited and not self._node.driver.cluster_uuid
+        is_late = is_cut_off or not self._loader.wait_on_first_use(contents)
+        replica.check_strategy(contents)
+        with replica.lock:
+            self._follow(replica, contents)
+            if is_late:
+                for key in filter(contents.live, contents.entries):
+                    self._watcher.changed(key, b"")  # as if the key had just been created
+
+    def _follow(self, replica: Replica, contents: Contents) -> None:
+        watcher = Watcher(*self._span)
+        self._replica = replica
+        self._contents = contents
+        self._watcher = watcher
+        replica.watch(contents, watcher)
+
+    def _resume(self) -> None:
+        """
+        Resume delivering changes to the callback.
+
+        After a fork or a restart, the local replica is loaded from scratch, so the callback receives every key again.
+        """
+        replica = self._node.driver.replica
+        if replica is not self._replica:
+            self._follow(replica, replica.open(self._name, self._loader.resolve))
+        super()._resume()
+
+    @property
+    def revision(self) -> Revision:
+        """The watch's revision, which is always 0 because eventual maps have no revisions."""
+        return Revision(0)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._node.background.pop(self, None)
+        self._replica.unwatch(self._contents, self._watcher)
+
+    def __del__(self) -> None:
+        if hasattr(self, "_watcher"):  # the constructor may have raised
+            self.close()
+
+    @property
+    def _found(self) -> deque[Any]:
+        return self._watcher.taken
+
+    def _has_unfetched_changes(self) -> bool:
+        return bool(self._watcher.before)
+
+    def _track_reported_key(self, change: Change[K, V]) -> None:
+        """Do nothing, because watches of eventual maps never reload and need not track the keys they reported."""
+
+    def _wait_gen(self) -> OpGen[None]:
+        """Wait until `watcher.taken` has a change, or the watch is closed."""
+        node = self._node
+        replica = self._replica
+        watcher = self._watcher
+
+        def wake_on_change(request: Request) -> None:
+            """Complete `request`, the `Join` step below, as soon as there is a change. Nothing is sent."""
+
+            def wake() -> None:
+                request.reply = b""
+                wake_all([request])
+
+            replica.take(watcher, wake)
+            if watcher.taken:
+                wake()
+
+        while not watcher.taken and not self._is_closed:
+            if replica_of(node) is not replica:
+                raise ForkedError(
+                    "this watch was started before a fork or a restart and no longer receives changes: start a new one"
+                )
+            with suppress(NoQuorum):  # this is how a `Join` times out, so it only means that nothing has changed yet
+                yield Join(wake_on_change, node.clock() + CLOSE_CHECK_MS)
+            replica.take(watcher, wake=lambda: None)  # collect the changes, and unregister the finished step's `wake`
+
+    def _to_item(self, found: Any) -> Change[K, V]:
+        key_data, old_state = found
+        key: K = decode_key(key_data)
+        strategy = self._contents.strategy
+        new_state, _change_number = self._contents.entries.get(key_data, (b"", 0))
+        new = new_state if new_state and strategy.is_live(new_state) else None
+        old = old_state if old_state and strategy.is_live(old_state) else None
+        time = datetime.fromtimestamp(milliseconds_of(strategy.time(new_state)) / 1000, UTC)
+        value, previous = self._decode_values(key, new, old)
+        return Change(Revision(0), time, key, value, previous)
+
+
+class EventualWatch(_ReplicaWatchBase[K, V], Watch[K, V]):
+    """The `Watch` that `EventualMap.watch` returns."""
+
+
+class AsyncEventualWatch(_ReplicaWatchBase[K, V], AsyncWatch[K, V]):
+    """The `AsyncWatch` that `AsyncEventualMap.watch` returns."""

@@ -1,0 +1,155 @@
+"""
+The decorator `@cluster.leader_only`, which runs a function only in the process that leads an election.
+
+Each call asks the cluster who holds the election's lock, and campaigns if no process does. If this process leads, the
+call keeps the lock held until the function returns. Otherwise, it returns None without running the function.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from enum import Enum, auto
+from typing import Any, Final, ParamSpec, TypeVar, overload
+
+from coordlib.api.activities import Activity, ActivityKind
+from coordlib.api.base import Node, ask_gen
+from coordlib.api.decorators import check_function, check_result
+from coordlib.api.locks.acquisition import Acquisition, Hold
+from coordlib.api.locks.spec import lock_spec
+from coordlib.api.recipes.elections import LOCK_PREFIX, AsyncElection, Campaign, Election, lock_name_of
+from coordlib.api.routing import shard_for
+from coordlib.config.model import plain_name
+from coordlib.errors import UsageError
+from coordlib.machine.locks import LockReport, Locks
+from coordlib.operations.request import OpGen, Pause
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["LeaderOnly"]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+# `leader_only` polls for about two seconds while another thread or task of this process is winning or resigning.
+_POLLS_MAX: Final = 200
+_POLL_SECONDS: Final = 0.01
+
+
+class _NotLeading(Enum):
+    """Why this process cannot run a `@leader_only` function at present."""
+
+    VACANT = auto()  # no process leads, so a campaign may succeed
+    TAKEN = auto()  # another process holds the lock, or this process still does but has lost or resigned the leadership
+
+
+class LeaderOnly:
+    """A decorator that runs a function only in the process that leads an election. See `Cluster.leader_only`."""
+
+    def __init__(self, node: Node, name: str, *, is_async: bool) -> None:
+        if callable(name):
+            raise UsageError('leader_only needs the name of an election: @cluster.leader_only("name")')
+        self._node = shard_for(node, name)
+        self._name = plain_name(name)
+        self._is_async = is_async
+        self._key = lock_spec(self._node, lock_name_of(self._name)).keys[0]
+
+    def _leadership_gen(self) -> OpGen[Acquisition | _NotLeading]:
+        """Return the campaign through which this process leads the election, or the reason why there is none."""
+        for _ in range(_POLLS_MAX):
+            fields = yield from ask_gen(self._node, RequestKind.QUERY, Locks.info.encode(self._key))
+            holder = LockReport.from_fields(fields).holder
+            session = self._node.driver.view
+            if holder is None:
+                return _NotLeading.VACANT
+            if holder.session != session.session_id:
+                return _NotLeading.TAKEN
+            # This process holds the lock. Find the campaign that won it among all the grants of its session.
+            for campaign in list(session.grants.values()):
+                if isinstance(campaign, Campaign) and campaign.spec.keys == (self._key,) and campaign.holds:
+                    # After a resignation, only the holds of running `@leader_only` calls remain, which have no owner.
+                    has_resigned = all(hold.owner is None for hold in campaign.holds)
+                    if has_resigned or campaign.lost:
+                        return _NotLeading.TAKEN
+                    return campaign
+            yield Pause(_POLL_SECONDS)  # another thread or task is in the middle of winning or resigning
+        return _NotLeading.TAKEN
+
+    def _lead(self) -> Acquisition | None:
+        """Campaign if the election is vacant. Return the winning campaign if it is this process's, or else None."""
+        leadership = self._node.run(self._leadership_gen())
+        if leadership is _NotLeading.VACANT:
+            # A campaign that wins is never resigned here, so this process stays the leader for later calls.
+            Election(self._node, self._name).campaign(blocking=False)
+            leadership = self._node.run(self._leadership_gen())  # another thread of this process may have won
+        return None if isinstance(leadership, _NotLeading) else leadership
+
+    async def _alead(self) -> Acquisition | None:
+        leadership = await self._node.arun(self._leadership_gen())
+        if leadership is _NotLeading.VACANT:
+            await AsyncElection(self._node, self._name).campaign(blocking=False)
+            leadership = await self._node.arun(self._leadership_gen())
+        return None if isinstance(leadership, _NotLeading) else leadership
+
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T | None]]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, T]) -> Callable[P, T | None]: ...
+
+    def __call__(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        if check_function(function, '@cluster.leader_only("name")', needs_async=self._is_async):
+
+            @functools.wraps(function)
+            async def awrapper(*args: Any, **kwargs: Any) -> Any:
+                campaign = await self._alead()
+                if campaign is None:
+                    return None
+                with _holding(campaign):
+                    return check_result(function, await function(*args, **kwargs))
+
+            return awrapper
+
+        @functools.wraps(function)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            campaign = self._lead()
+            if campaign is None:
+                return None
+            with _holding(campaign):
+                return check_result(function, function(*args, **kwargs))
+
+        return wrapper
+
+
+class _LeaderCall(Activity):
+    """
+    A running call of a `@leader_only` function, registered so that `Cluster.close()` waits for it to return.
+
+    As with a `with lock:` block, `close()` stops waiting if the grant is lost.
+    """
+
+    def __init__(self, campaign: Acquisition) -> None:
+        self._campaign = campaign
+        name = f"a @leader_only call for {campaign.name.removeprefix(LOCK_PREFIX)!r}"
+        super().__init__(campaign.spec.node.activities, ActivityKind.APPLICATION, name)
+
+    @property
+    def is_running(self) -> bool:
+        return not self._campaign.lost
+
+
+@contextmanager
+def _holding(campaign: Acquisition) -> Iterator[None]:
+    """
+    Keep the leader's grant held while a `@leader_only` function runs.
+
+    The function's transactions then check the grant at commit, and a resignation only takes effect after it returns.
+    """
+    hold = Hold(lock=None, owner=None, acquisition=campaign, is_block=True)
+    try:
+        with _LeaderCall(campaign):
+            hold.begin(campaign)
+            yield
+    finally:
+        hold.is_block = False
+        hold.abandon()  # this releases the lock only if no other hold remains, as after a resignation
