@@ -25,7 +25,7 @@ from coordlib.api.cluster.node import ClusterNode, existing_nodes
 from coordlib.api.consumers.runner import WorkerActivity
 from coordlib.api.encoding.codec import decode_key
 from coordlib.api.maps.changes import revision_gen
-from coordlib.api.maps.own_writes import reach_writes_gen
+from coordlib.api.maps.own_writes import wait_for_own_write_gen
 from coordlib.api.stored_names import NameUse
 from coordlib.cbor import decode, encode
 from coordlib.eventual.log import KeyChange, Place
@@ -245,7 +245,7 @@ def _update_sequential_maps(node: ClusterNode) -> None:
     for shard in node.shards:
         if copied := list(shard.maps.wanted):
             revision = shard.run(revision_gen(shard))
-            shard.run(reach_writes_gen(shard, copied, revision))
+            shard.run(wait_for_own_write_gen(shard, copied, revision))
 
 
 def _unfinished_work(node: ClusterNode) -> Iterator[str]:

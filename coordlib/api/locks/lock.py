@@ -5,12 +5,8 @@ Three kinds of objects take part. The last two are defined in `coordlib.api.lock
 
 * A `Lock` is what the application creates and may share between threads. It can be acquired any number of times.
 * An `Acquisition` is one attempt to get the lock from the cluster. If it succeeds, the application gets its `Grant`.
-* A `Hold` is one use of an acquisition: a `with` block or a successful `acquire()`. An acquisition usually has exactly
-  one. It is released when its last hold has ended and no transaction retains it (such a transaction is its *keeper*).
-
-The *owner* of a hold is the thread or asyncio task that started it. A hold is *open* until it is released, even if the
-lock has been *lost* in the meantime because its session or ttl expired or it was broken. A block's hold can be closed
-while the block still runs, because the block may call `release()` and later `acquire()`, as `threading.Condition` does.
+* A `Hold` is one use of an acquisition by its *owner*, a thread or task: a `with` block or a successful `acquire()`. An
+  acquisition usually has exactly one. It is released when its last hold has ended and no transaction retains it.
 
 Entering a block runs `Lock.__enter__`, `LockBase._acquire_gen` and `Acquisition.acquire_gen`. Leaving it runs
 `Lock.__exit__`, `Hold.release_gen` and `Acquisition.release_gen`. The methods named `..._gen` are generators that yield
@@ -50,7 +46,12 @@ LOST_HOLDS_MAX: Final = 100
 
 
 class LockBase:
-    """The base class of `Lock` and `AsyncLock`, which implements acquiring and releasing, and tracks the holders."""
+    """
+    The base class of `Lock` and `AsyncLock`, which implements acquiring and releasing, and tracks the holds.
+
+    A hold is *open* until it is released, even if the lock has been *lost* in the meantime because its session or ttl
+    expired or it was broken.
+    """
 
     _is_reentrant = False  # only the thread or task that has acquired a reentrant lock can release it
     _allows_nesting = False  # whether one owner can have several holds at once, as with an rlock or a semaphore
@@ -61,11 +62,11 @@ class LockBase:
         self._node = spec.node
         self._new_acquisition = new_acquisition  # projections pass a factory of their own
         # Several threads share these. The dicts are ordered sets, oldest first, and are copied before iteration.
-        self._pending: dict[Acquisition, None] = {}  # being acquired, so `cancel` can stop them
+        self._acquiring: dict[Acquisition, None] = {}  # so that `cancel` can stop them
         self._holds: dict[Hold, None] = {}  # may include released ones, until `_forget_old_holds` removes them
         # The holds of `with` blocks that have not begun to exit. The values are True, so that if two threads call
         # `pop(hold, False)` at once, the result tells each whether it was the one that removed the hold.
-        self._blocks: dict[Hold, bool] = {}
+        self._running_blocks: dict[Hold, bool] = {}
         # Every thread or task that has asked this object for the lock. See `_may_release_for`.
         self._callers: WeakSet[Owner] = WeakSet()
 
@@ -89,35 +90,8 @@ class LockBase:
         Their `acquire()` returns None, and their `with` statement raises `LockCancelled`. A caller that is granted the
         lock at the same moment keeps it. Later acquisitions are not affected.
         """
-        for acquisition in self._pending.copy():
+        for acquisition in self._acquiring.copy():
             acquisition.cancel()
-
-    async def __aenter__(self) -> Grant:
-        try:
-            return await self._node.arun(
-                self._acquire_gen(self._spec.timeout, is_block=True, is_awaited=True), "locks.acquire", self.name
-            )
-        except LockTimeout as error:
-            await self._node.arun(inspection.explain_gen(self._spec, error))
-            raise
-
-    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        hold = self._claim_block()
-        task = current_owner()
-        wait = True
-        if task in hold.acquisition.cancelled_tasks and isinstance(task, asyncio.Task):
-            # `cancel_task` has cancelled this task. Like asyncio.timeout, take that cancellation back. If no other one
-            # is pending, forget the CancelledError, so that `_exit_failed` raises the release's LockLost in its place.
-            hold.acquisition.cancelled_tasks.remove(task)
-            wait = False  # the lock has been lost, and the cluster may well be unreachable
-            if not task.uncancel() and isinstance(error, asyncio.CancelledError):
-                error = None
-        try:
-            await self._node.arun(hold.release_gen(wait=wait), "locks.release", self.name)
-        except BaseException as failure:
-            self._exit_failed(hold, failure, error)
-        finally:
-            self._end_block(hold)
 
     def _own_holds(self, owner: Owner) -> list[Hold]:
         """Return the holds of `owner` that are unreleased or whose `with` block is still running, newest first."""
@@ -154,14 +128,13 @@ class LockBase:
         new = self._new_acquisition(self._spec, timeout, owner)
         new.blocks_thread = not is_awaited
         new.is_reentrant = self._is_reentrant
-        # If the caller has released the lock inside a `with` block, `acquire()` gives the lock back to that block.
-        vacant = None if is_block else self._vacant_block(owner)
-        hold = vacant or Hold(self, owner, new, is_block=is_block, is_transferable=not self._is_reentrant)
+        restored = None if is_block else self._block_to_restore(owner)
+        hold = restored or Hold(self, owner, new, is_block=is_block, is_transferable=not self._is_reentrant)
         self._callers.add(owner)
         if self._holds:
             self._forget_old_holds()
         try:
-            self._pending[new] = None
+            self._acquiring[new] = None
             # The lock comes from the caller's outer hold of an rlock, from its transaction, or from the cluster.
             outer = self._reenter(owner, is_block=is_block) if self._allows_nesting else None
             if outer is not None:
@@ -172,7 +145,8 @@ class LockBase:
                 yield from new.acquire_gen()
                 hold.begin(new)
             # A closing cluster object refuses new work. Reusing a grant or restoring a block continues earlier work.
-            if hold.acquisition is new and hold is not vacant:
+            is_new_work = hold.acquisition is new and hold is not restored
+            if is_new_work:
                 new.refuse_if_closing()
             # Get the grant before recording the hold, because an interrupt here must not leave the block registered.
             is_blocking_acquire = not is_block and not is_awaited
@@ -182,23 +156,28 @@ class LockBase:
                 grant = hold.acquisition.grant
             self._holds[hold] = None
             if is_block:
-                self._blocks[hold] = True
+                self._running_blocks[hold] = True
             return grant
         except BaseException:
-            if hold is not vacant:  # a vacant block is still running, and ends its own hold when it exits
+            if hold is not restored:  # a block to restore is still running, and ends its own hold when it exits
                 hold.is_block = False
                 hold.acquisition.drop(hold)
             new.abandon()
             raise
         finally:
-            self._pending.pop(new, None)
+            self._acquiring.pop(new, None)
 
     def _reenter(self, owner: Owner, *, is_block: bool) -> Acquisition | None:
         """Return the acquisition of `owner` to re-enter, or None to make a new one. Reentrant locks override this."""
         return None
 
-    def _vacant_block(self, owner: Owner) -> Hold | None:
-        """Find a running `with` block of `owner` whose lock was released or lost, for `acquire()` to restore."""
+    def _block_to_restore(self, owner: Owner) -> Hold | None:
+        """
+        Return the hold of a running `with` block of `owner` whose lock was released or lost, or None.
+
+        A block may call `release()` and later `acquire()`, as `threading.Condition` does. That `acquire()` gives the
+        lock back to the block, so that leaving the block releases it.
+        """
         for hold in self._own_holds(owner):
             if not hold.is_block:
                 continue
@@ -271,7 +250,36 @@ class LockBase:
                 # Point at the application: skip this method, the generator, two `run` calls and the public method.
                 warnings.warn(why, RuntimeWarning, stacklevel=6)
 
-    def _claim_block(self) -> Hold:
+    # -- entering and leaving blocks
+
+    async def __aenter__(self) -> Grant:
+        try:
+            return await self._node.arun(
+                self._acquire_gen(self._spec.timeout, is_block=True, is_awaited=True), "locks.acquire", self.name
+            )
+        except LockTimeout as error:
+            await self._node.arun(inspection.explain_gen(self._spec, error))
+            raise
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        hold = self._pop_exiting_block()
+        task = current_owner()
+        wait = True
+        if task in hold.acquisition.cancelled_tasks and isinstance(task, asyncio.Task):
+            # `cancel_task` has cancelled this task. Like asyncio.timeout, take that cancellation back. If no other one
+            # is pending, forget the CancelledError, so that the release's LockLost is raised in its place.
+            hold.acquisition.cancelled_tasks.remove(task)
+            wait = False  # the lock has been lost, and the cluster may well be unreachable
+            if not task.uncancel() and isinstance(error, asyncio.CancelledError):
+                error = None
+        try:
+            await self._node.arun(hold.release_gen(wait=wait), "locks.release", self.name)
+        except BaseException as release_error:
+            self._handle_release_error(hold, release_error, error)
+        finally:
+            self._forget_block(hold)
+
+    def _pop_exiting_block(self) -> Hold:
         """
         Remove and return the hold of the `with` block being exited, which is normally the caller's innermost one.
 
@@ -280,31 +288,33 @@ class LockBase:
         own blocks or, if it has none, all of them. Among these, a block that has lost the lock comes first, because
         guessing wrongly and releasing a grant that another block still uses would admit a second holder.
         """
-        blocks = list(self._blocks)
+        blocks = list(self._running_blocks)
         if len(blocks) > 1:
             caller = current_owner()
             innermost_first = [reference() for reference in reversed(hold_references.get())]
-            own = [hold for hold in innermost_first if hold and hold in self._blocks and hold.owner is caller]
+            own = [hold for hold in innermost_first if hold and hold in self._running_blocks and hold.owner is caller]
             candidates = own or blocks
             # Ctrl-C in this method would leave the lock held, so keep it short: sort only if the order can change.
             if len({hold.acquisition for hold in candidates}) > 1:
                 candidates.sort(key=lambda hold: not hold.acquisition.lost)
             blocks = candidates + blocks  # the others are a fallback, in case another thread claims the candidates
         for hold in blocks:
-            if self._blocks.pop(hold, False):
+            if self._running_blocks.pop(hold, False):
                 return hold
         raise UsageError(f"lock {self.name!r} cannot be left, because no `with` block has entered it")
 
-    def _end_block(self, hold: Hold) -> None:
+    def _forget_block(self, hold: Hold) -> None:
         hold.is_block = False
         self._holds.pop(hold, None)
 
-    def _exit_failed(self, hold: Hold, failure: BaseException, error: BaseException | None) -> None:
-        """Clean up after a failed release, and raise `failure` unless it would hide the block's own `error`."""
+    def _handle_release_error(
+        self, hold: Hold, release_error: BaseException, block_error: BaseException | None
+    ) -> None:
+        """Clean up after a failed release. Raise `release_error`, but only log a CoordError if the block has raised."""
         hold.abandon()
-        if error is None or not isinstance(failure, CoordError):
-            raise failure
-        log.warning("lock %r: %s", self.name, failure, extra={"event": "lock.release-failed", "lock": self.name})
+        if block_error is None or not isinstance(release_error, CoordError):
+            raise release_error
+        log.warning("lock %r: %s", self.name, release_error, extra={"event": "lock.release-failed", "lock": self.name})
 
 
 class Lock(LockBase):
@@ -338,13 +348,13 @@ class Lock(LockBase):
             raise
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        hold = self._claim_block()
+        hold = self._pop_exiting_block()
         try:
             self._node.run(hold.release_gen(), "locks.release", self.name)
-        except BaseException as failure:
-            self._exit_failed(hold, failure, error)
+        except BaseException as release_error:
+            self._handle_release_error(hold, release_error, error)
         finally:
-            self._end_block(hold)
+            self._forget_block(hold)
 
     def acquire(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
         """

@@ -3,5 +3,5 @@ The client side of maps and counters. The members' side is in `coordlib.machine.
 
 Start with `map`, or with `async_map` for asyncio. Both run the operations in `base`, whose `backends` either send
 requests or buffer them in a transaction. `sequential` and `eventual` implement the weaker consistency levels. `watches`
-follows changes, and `batches` writes several keys conditionally.
+delivers what `changes` fetches, and `batches` writes several keys conditionally.
 """

@@ -131,7 +131,7 @@ class AsyncMap(_AsyncMapReader[K, V]):
         `AsyncWatch` explains when the watch starts. `on_change` and `on_reload` run in a task, and may be coroutine
         functions.
         """
-        return AsyncWatch(*self._watch_arguments(key, prefix, since))._begin(on_change, on_reload)
+        return AsyncWatch(*self._watch_arguments(key, prefix, since))._set_up(on_change, on_reload)
 
     async def wait_for(
         self, key: K, predicate: Callable[[V], object] | Absent | None = None, *, timeout: float | None = None

@@ -3,14 +3,7 @@ The operations that `Map` and `AsyncMap` share, and the types of their results.
 
 Each public method of those classes runs one of the `..._gen` operations here, on a thread or in a task. An operation
 encodes the keys and values, passes them to a *backend*, and decodes the result. Normally the backend sends a request to
-the cluster. Inside a transaction, it uses the transaction's *buffer*, which collects the writes until the commit.
-
-A map with a `value_type` is *typed*. Processes may run different versions of that type, so some operations on a typed
-map read the stored value first. A write then keeps the fields that this version does not know (`_merge`), and a
-comparison recognises an equal value that another version has encoded differently (`_is_equal`).
-
-A *revision* is the index of the log entry that made a change. A *guard* is the grant of a lock, which must still be
-held for a write to succeed.
+the cluster. Inside a transaction, it uses the transaction's `WriteBuffer`, which collects the writes until the commit.
 """
 
 from __future__ import annotations
@@ -97,6 +90,8 @@ class _MapBase(HasValues[K, V]):
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
 
+    # -- choosing a backend
+
     @property
     def _backend(self) -> MapBackend:
         """
@@ -109,7 +104,7 @@ class _MapBase(HasValues[K, V]):
         return self._replicated if buffer is None else TransactionMap(buffer, self._replicated.name)
 
     @property
-    def _writes(self) -> MapBackend:
+    def _write_backend(self) -> MapBackend:
         """
         The backend for a write.
 
@@ -121,11 +116,21 @@ class _MapBase(HasValues[K, V]):
         return self._backend
 
     @property
-    def _reads(self) -> MapReads:
+    def _read_backend(self) -> MapReads:
         """The backend for the reads that a `PastMap` also offers. `_PastBase` overrides this."""
         return self._backend
 
-    # -- reading and watching
+    def _backend_at(self, revision: int) -> MapReads:
+        if type(revision) is not int or revision < 0:
+            raise UsageError(f"a revision must be a non-negative integer; got {revision!r}")
+        return PastMapReads(self._node, self._replicated.name, revision)
+
+    def _check_outside_transaction(self, method: str) -> None:
+        is_in_transaction = self._backend is not self._replicated
+        if is_in_transaction:
+            raise UsageError(f"{method} does not work in a transaction: call it before the transaction begins")
+
+    # -- reading
 
     def _decode_item(self, key_data: bytes, data: bytes) -> tuple[K, V]:
         key: K = decode_key(key_data)
@@ -139,7 +144,7 @@ class _MapBase(HasValues[K, V]):
         return default
 
     def _get_gen(self, key: K, default: DefaultOrNone, revision: int | None = None) -> OpGen[V | DefaultOrNone]:
-        reads = self._reads if revision is None else self._reads_at(revision)
+        reads = self._read_backend if revision is None else self._backend_at(revision)
         data = yield from reads.get_gen(encode_key(key))
         return self._decode_or_default(data, key, default)
 
@@ -149,10 +154,40 @@ class _MapBase(HasValues[K, V]):
         items = zip(wanted.values(), values, strict=True)
         return {key: self._decode(key, data) for key, data in items if data is not None}
 
-    def _reads_at(self, revision: int) -> MapReads:
-        if type(revision) is not int or revision < 0:
-            raise UsageError(f"a revision must be a non-negative integer; got {revision!r}")
-        return PastMapReads(self._node, self._replicated.name, revision)
+    def _get_versioned_gen(self, key: K) -> OpGen[VersionedValue[V] | None]:
+        is_in_transaction = self._backend is not self._replicated
+        if is_in_transaction:
+            raise UsageError(
+                "get_versioned() does not work in a transaction: use get(), or read the version before it begins"
+            )
+        report = yield from self._replicated.get_versioned_gen(encode_key(key))
+        if report.value is None:
+            return None
+        value = self._decode(key, report.value)
+        return VersionedValue(value, Revision(report.create_revision), Revision(report.mod_revision), report.version)
+
+    def _ttl_gen(self, key: K) -> OpGen[float | None]:
+        self._check_outside_transaction("ttl()")
+        exists, seconds = yield from self._replicated.ttl_gen(encode_key(key))
+        if not exists:
+            raise self._missing(key)
+        return seconds
+
+    def _contains_gen(self, key: Any) -> OpGen[bool]:
+        return self._read_backend.contains_gen(encode_key(key))
+
+    def _len_gen(self) -> OpGen[int]:
+        return self._read_backend.len_gen()
+
+    def _keys_gen(self, **wanted: Unpack[KeyRange[K]]) -> OpGen[list[K]]:
+        keys = yield from self._read_backend.keys_gen(*encode_range(**wanted))
+        return list(map(decode_key, keys))
+
+    def _items_gen(self, **wanted: Unpack[KeyRange[K]]) -> OpGen[list[tuple[K, V]]]:
+        items = yield from self._read_backend.items_gen(*encode_range(**wanted))
+        return list(starmap(self._decode_item, items))
+
+    # -- history
 
     def _history_gen(self, key: K, limit: int | None) -> OpGen[list[Version[V]]]:
         versions: list[Version[V]] = []
@@ -182,27 +217,7 @@ class _MapBase(HasValues[K, V]):
         body = Maps.keep_history.encode(self._replicated.name, changes, age_ms)
         yield from ask_gen(self._node, RequestKind.COMMAND, body)
 
-    def _get_versioned_gen(self, key: K) -> OpGen[VersionedValue[V] | None]:
-        if self._backend is not self._replicated:
-            raise UsageError(
-                "get_versioned() does not work in a transaction: use get(), or read the version before it begins"
-            )
-        report = yield from self._replicated.get_versioned_gen(encode_key(key))
-        if report.value is None:
-            return None
-        value = self._decode(key, report.value)
-        return VersionedValue(value, Revision(report.create_revision), Revision(report.mod_revision), report.version)
-
-    def _ttl_gen(self, key: K) -> OpGen[float | None]:
-        self._check_outside_transaction("ttl()")
-        exists, seconds = yield from self._replicated.ttl_gen(encode_key(key))
-        if not exists:
-            raise self._missing(key)
-        return seconds
-
-    def _check_outside_transaction(self, method: str) -> None:
-        if self._backend is not self._replicated:
-            raise UsageError(f"{method} does not work in a transaction: call it before the transaction begins")
+    # -- watching
 
     def _watch_arguments(
         self, key: K, prefix: str | bytes | None, since: int | None
@@ -225,28 +240,7 @@ class _MapBase(HasValues[K, V]):
         decode = partial(self._decode, key)
         return wait_for_gen(self._node, self._replicated.name, encode_key(key), decode, predicate, timeout)
 
-    def _contains_gen(self, key: Any) -> OpGen[bool]:
-        return self._reads.contains_gen(encode_key(key))
-
-    def _len_gen(self) -> OpGen[int]:
-        return self._reads.len_gen()
-
-    def _keys_gen(self, **wanted: Unpack[KeyRange[K]]) -> OpGen[list[K]]:
-        keys = yield from self._reads.keys_gen(*encode_range(**wanted))
-        return list(map(decode_key, keys))
-
-    def _items_gen(self, **wanted: Unpack[KeyRange[K]]) -> OpGen[list[tuple[K, V]]]:
-        items = yield from self._reads.items_gen(*encode_range(**wanted))
-        return list(starmap(self._decode_item, items))
-
     # -- writing
-
-    def _merge_gen(self, items: dict[bytes, bytes]) -> OpGen[None]:
-        """Update `items` in place to preserve fields that exist only in the stored values. See `HasValues._merge`."""
-        if self._has_classes:  # only a `value_type` that contains classes has fields
-            stored = yield from self._backend.stored_gen(list(items))
-            for (key, data), old in zip(items.items(), stored, strict=True):
-                items[key] = self._merge(decode_key(key), old, data)
 
     def _put_gen(
         self,
@@ -265,10 +259,11 @@ class _MapBase(HasValues[K, V]):
             ephemeral: Whether the key is removed when this process's session ends.
             is_new: Whether to raise `KeyExists` if the key exists, as `insert` does.
         """
-        items = {encode_key(key): self._encode(value)}  # a dict, because `_merge_gen` needs one
-        if not is_new:
-            yield from self._merge_gen(items)
-        key_data, data = items.popitem()
+        key_data = encode_key(key)
+        data = self._encode(value)
+        if self._has_classes and not is_new:  # keep the fields that only another version of the class knows
+            (stored,) = yield from self._backend.stored_gen([key_data])
+            data = self._merge(decode_key(key_data), stored, data)
         encoded_guard = guard_of(guard, self._node)
         ttl_ms = encode_ttl(self._node, ttl)
         if ephemeral:
@@ -276,9 +271,9 @@ class _MapBase(HasValues[K, V]):
             expiry = KeyExpiry(ttl_ms, with_session=True)
             put = self._replicated.put_expiring_gen(key_data, data, expiry, encoded_guard, is_new=is_new)
         elif is_new:
-            put = self._writes.insert_gen(key_data, data, encoded_guard, ttl_ms)
+            put = self._write_backend.insert_gen(key_data, data, encoded_guard, ttl_ms)
         else:
-            put = self._writes.put_gen(key_data, data, encoded_guard, ttl_ms)
+            put = self._write_backend.put_gen(key_data, data, encoded_guard, ttl_ms)
         revision = yield from put
         return Revision(revision)
 
@@ -296,23 +291,24 @@ class _MapBase(HasValues[K, V]):
                 "add() cannot be used because the map's codec does not store plain integers: use "
                 "compare_and_set() or a transaction"
             )
-        return self._writes.add_gen(encode_key(key), amount, guard_of(guard, self._node), encode_ttl(self._node, ttl))
+        backend = self._write_backend
+        return backend.add_gen(encode_key(key), amount, guard_of(guard, self._node), encode_ttl(self._node, ttl))
 
     def _delete_gen(self, key: K, guard: Guard = NOT_GIVEN) -> OpGen[bool]:
-        return self._writes.delete_gen(encode_key(key), guard_of(guard, self._node))
+        return self._write_backend.delete_gen(encode_key(key), guard_of(guard, self._node))
 
     def _pop_gen(self, key: K, default: DefaultOrNone, guard: Guard = NOT_GIVEN) -> OpGen[V | DefaultOrNone]:
-        data = yield from self._writes.pop_gen(encode_key(key), guard_of(guard, self._node))
+        data = yield from self._write_backend.pop_gen(encode_key(key), guard_of(guard, self._node))
         return self._decode_or_default(data, key, default)
 
     def _popitem_gen(self) -> OpGen[tuple[K, V]]:
-        item = yield from self._writes.popitem_gen()
+        item = yield from self._write_backend.popitem_gen()
         if item is None:
             raise KeyMissing(f"map {self.name!r} is empty")
         return self._decode_item(*item)
 
     def _setdefault_gen(self, key: K, default: V, ttl: float | None = None) -> OpGen[V]:
-        data = yield from self._writes.setdefault_gen(
+        data = yield from self._write_backend.setdefault_gen(
             encode_key(key), self._encode(default), encode_ttl(self._node, ttl)
         )
         return self._decode(key, data)
@@ -332,12 +328,24 @@ class _MapBase(HasValues[K, V]):
                 items[encode_key(key)] = self._encode(value)
             except UsageError as error:
                 raise UsageError(f"key {key!r:.50}: {error}") from None
-        if items:
-            yield from self._merge_gen(items)
-            yield from self._writes.update_gen(items, guard_of(guard, self._node), ttl_ms)
+        if not items:
+            return
+        if self._has_classes:
+            yield from self._keep_unknown_fields_gen(items)
+        yield from self._write_backend.update_gen(items, guard_of(guard, self._node), ttl_ms)
+
+    def _keep_unknown_fields_gen(self, items: dict[bytes, bytes]) -> OpGen[None]:
+        """
+        Add to the values in `items` the fields that exist only in the stored values. See `HasValues._merge`.
+
+        Another process may have written those fields with another version of a class in the map's `value_type`.
+        """
+        stored = yield from self._backend.stored_gen(list(items))
+        for (key, data), old in zip(items.items(), stored, strict=True):
+            items[key] = self._merge(decode_key(key), old, data)
 
     def _clear_gen(self) -> OpGen[int]:
-        return self._writes.clear_gen()
+        return self._write_backend.clear_gen()
 
     def _compare_and_set_gen(
         self, key: K, expected: V | Absent, new: V | Absent, guard: Guard = NOT_GIVEN, ttl: float | None = None
@@ -354,7 +362,7 @@ class _MapBase(HasValues[K, V]):
                 expected_data = stored
                 if new_data:  # None deletes the key, which leaves no fields to preserve
                     new_data = self._merge(key, stored, new_data)
-        backend = self._writes
+        backend = self._write_backend
         encoded_guard = guard_of(guard, self._node)
         return (yield from backend.compare_and_set_gen(key_data, expected_data, new_data, encoded_guard, ttl_ms))
 
@@ -365,11 +373,11 @@ class _PastBase(_MapBase[K, V]):
     def __init__(self, present: _MapBase[K, V], revision: int) -> None:
         super().__init__(present._node, present.name, present._codec)
         self.revision = revision
-        self._past = self._reads_at(revision)
+        self._past_backend = self._backend_at(revision)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r} at {self.revision}>"
 
     @property
-    def _reads(self) -> MapReads:
-        return self._past
+    def _read_backend(self) -> MapReads:
+        return self._past_backend

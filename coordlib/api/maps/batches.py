@@ -33,7 +33,7 @@ from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.backends import ReplicatedMap
 from coordlib.api.maps.expiry import encode_ttl
 from coordlib.api.maps.map import Map
-from coordlib.api.maps.own_writes import reach_writes_gen
+from coordlib.api.maps.own_writes import wait_for_own_write_gen
 from coordlib.api.routing import root_of, together
 from coordlib.errors import QuotaExceeded, StaleGrant, UsageError, invariant
 from coordlib.machine import commands
@@ -255,7 +255,7 @@ class _BatchBase:
         if decision.status == TxStatus.COMMITTED:
             # Wait until this process's local copies of these maps, if it has any, show the writes.
             map_names = [name for _method, name, *_ in then + otherwise]
-            yield from reach_writes_gen(self._node, map_names, decision.revision)
+            yield from wait_for_own_write_gen(self._node, map_names, decision.revision)
             return _result(decision.failed_condition, decision.revision)
         if decision.reason == "lock-lost":
             raise StaleGrant("a lock that guards the batch is no longer held; nothing was written")

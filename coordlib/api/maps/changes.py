@@ -45,7 +45,7 @@ def revision_gen(node: Node) -> OpGen[Revision]:
 
 
 def _value_in(record: bytes | None) -> bytes | None:
-    """Return the encoded value in a map's record, or None if there is no record."""
+    """Return the encoded value that follows the header of a map's record, or None if there is no record."""
     return None if record is None else record[VALUE_AT:]
 
 
@@ -122,7 +122,7 @@ def wait_for_gen(
     while True:
         encoded_values: list[bytes | None] = []  # oldest first, with None where the key did not exist
         try:
-            if feed is None:
+            if feed is None:  # the key has yet to be read
                 _failed_condition, revision, current = yield from retry_in_outage_gen(node, until_ms, read_key_gen)
                 feed = MapFeed(node, name, single_key_span(key), revision)
                 encoded_values = [current]

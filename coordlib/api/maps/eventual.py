@@ -1,21 +1,12 @@
 """
 Eventually consistent maps, which are read and written locally and converge across processes shortly afterwards.
 
-Each process has a `Replica`, which holds the `Contents` of each map and which a background thread exchanges with the
-cluster's members. The classes here convert between the application's values and what the replica stores:
+A background thread exchanges this process's `Replica` of the maps with the cluster's members. The classes here convert
+between the application's values and the *states* that the replica stores. A key's state is a byte string with its value
+and whatever is needed to merge concurrent writes. A deleted key still has a state, but one that is not *live*.
 
-* The *state* of a key is a byte string with its value and whatever is needed to merge concurrent writes. A key that was
-  never written has the state b"". A deleted key still has a state, but one that is not *live*.
-* The map's *strategy*, which `resolve=` selects, builds and merges the states. It is `LastWriterWins`,
-  `CounterStrategy`, or `Causal`, which tracks concurrent writes and implements "keep-all", "set", "max" and "min".
-* A *stamp* identifies one write, by its time and its process.
-
-If a map's `value_type` contains classes (`_has_classes`), other processes may run other versions of those classes. A
-write then reads the stored value first, in order to keep the fields that this version does not know.
-
-Apart from `flush` and the first use of a map, nothing here waits for another node, so threads and tasks use the same
-methods. They are in `_EventualMapBase`, which is followed by the watches and then by the two public classes. See also
-docs/guide/consistency.md.
+The map's *strategy*, which `resolve=` selects, builds and merges the states. It is `LastWriterWins`, `CounterStrategy`,
+or `Causal`, which implements "keep-all", "set", "max" and "min". See also docs/guide/consistency.md.
 """
 
 from __future__ import annotations
@@ -54,7 +45,11 @@ ResolveStrategy = Literal["last-writer-wins", "keep-all", "counter", "set", "max
 
 
 class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
-    """The base class of `EventualMap` and `AsyncEventualMap`, which contains all the non-blocking methods."""
+    """
+    The base class of `EventualMap` and `AsyncEventualMap`.
+
+    Only the first use of a map waits for another node, so threads and tasks use the same methods to read and write.
+    """
 
     def __init__(
         self, node: Node, name: str, resolve: str | None, codec: Codec | None = None, value_type: type[V] | None = None
@@ -71,7 +66,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     # -- reading
 
-    def _value(self, key: K, state: bytes) -> V:
+    def _decode_state(self, key: K, state: bytes) -> V:
         """Return the value that the application sees for a live state."""
         strategy = self._strategy
         if isinstance(strategy, LastWriterWins):
@@ -87,13 +82,13 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         state = contents.live(encode_key(key))
         if state is None:
             raise self._missing(key)
-        return self._value(key, state)
+        return self._decode_state(key, state)
 
     def get(self, key: K, default: DefaultOrNone = None) -> V | DefaultOrNone:  # type: ignore[assignment]
         """Return the value of `key`, or `default` if the key does not exist."""
         _, contents = self._loader.open()
         state = contents.live(encode_key(key))
-        return default if state is None else self._value(key, state)
+        return default if state is None else self._decode_state(key, state)
 
     def get_many(self, keys: Iterable[K]) -> dict[K, V]:
         """
@@ -109,7 +104,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         wanted = encode_keys(keys)
         _, contents = self._loader.open()
         states = {key: contents.live(data) for data, key in wanted.items()}
-        return {key: self._value(key, state) for key, state in states.items() if state is not None}
+        return {key: self._decode_state(key, state) for key, state in states.items() if state is not None}
 
     def ttl(self, key: K) -> float | None:
         """
@@ -136,7 +131,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         """Iterate over a snapshot of the keys in sorted order."""
         return iter(self.keys())
 
-    def _states(self, **wanted: Unpack[KeyRange[K]]) -> Iterator[tuple[K, bytes]]:
+    def _live_states(self, **wanted: Unpack[KeyRange[K]]) -> Iterator[tuple[K, bytes]]:
         """Return the live keys in a range with their states, in key order."""
         (start, stop), limit = encode_range(**wanted)
         _, contents = self._loader.open()
@@ -151,7 +146,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
         Pass `prefix=`, `start=`, `stop=` or `limit=` to select a range of keys. See `coordlib.types.KeyRange`.
         """
-        return {key: self._value(key, state) for key, state in self._states(**wanted)}
+        return {key: self._decode_state(key, state) for key, state in self._live_states(**wanted)}
 
     def items(self, **wanted: Unpack[KeyRange[K]]) -> ItemsView[K, V]:
         """Return the items of a `snapshot`. The view does not reflect later changes to the map."""
@@ -163,12 +158,16 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def keys(self, **wanted: Unpack[KeyRange[K]]) -> KeysView[K]:
         """Return the keys of a `snapshot`. The view does not reflect later changes to the map."""
-        return {key: None for key, _ in self._states(**wanted)}.keys()
+        return {key: None for key, _ in self._live_states(**wanted)}.keys()
 
     # -- writing
 
-    def _write(self, key: K, change: Callable[[bytes, Stamp], bytes]) -> bytes:
-        """Replace the state of `key` with `change(state, stamp)`, and return the old state (b"" for a new key)."""
+    def _change_state(self, key: K, change: Callable[[bytes, Stamp], bytes]) -> bytes:
+        """
+        Replace the state of `key` with `change(state, stamp)`, and return the old state.
+
+        The stamp identifies this write by its time and its process. A key that was never written has the state b"".
+        """
         check_for_escape(self._node)
         # Refuse a write from a finalizer that the garbage collector runs on coordlib's own thread, because that thread
         # may be in the middle of changing the replica.
@@ -199,12 +198,12 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         ttl_ms = 0 if ttl is None else milliseconds(ttl, "ttl")  # to the strategy, 0 means that it never expires
         if isinstance(strategy, LastWriterWins):
             data = self._encode(value)
-            if self._has_classes:
+            if self._has_classes:  # keep the fields that only another process's version of the class knows
                 _, contents = self._loader.open()
                 if stored := contents.live(encode_key(key)):
                     data = self._merge(key, strategy.value(stored), data)
             # `strategy.put` builds a state from the new value alone, which is then merged like another process's write.
-            self._write(key, lambda state, stamp: strategy.merge(state, strategy.put(data, stamp, ttl_ms)))
+            self._change_state(key, lambda state, stamp: strategy.merge(state, strategy.put(data, stamp, ttl_ms)))
             return
         if ttl is not None:
             raise UsageError(f"ttl= needs resolve='last-writer-wins'; map {self.name!r} has {self._resolve!r}")
@@ -212,10 +211,10 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             raise UsageError(
                 "a counter cannot be set, because additions by other processes would be lost: use add(key, amount)"
             )
-        values = self._encode_causal(key, value, strategy)
-        self._write(key, lambda state, stamp: strategy.put(state, values, stamp))
+        values = self._encode_causal_values(key, value, strategy)
+        self._change_state(key, lambda state, stamp: strategy.put(state, values, stamp))
 
-    def _encode_causal(self, key: K, value: V, strategy: Causal) -> list[bytes]:
+    def _encode_causal_values(self, key: K, value: V, strategy: Causal) -> list[bytes]:
         """Encode the argument of `put`, which is a collection for "keep-all" and "set", or else a single value."""
         if not strategy.keeps_all:  # "max" or "min"
             if type(value) not in (int, float, str):
@@ -261,17 +260,17 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         if isinstance(strategy, CounterStrategy):
             if type(value) is not int:
                 raise UsageError(f"a counter only accepts integers; got {value!r:.50}")
-            self._write(key, lambda state, stamp: strategy.add(state, value, stamp))
+            self._change_state(key, lambda state, stamp: strategy.add(state, value, stamp))
         else:
             set_strategy = self._require_set_strategy("add")
             data = self._encodings_of(key, value, set_strategy)[0]  # an equal element keeps its stored encoding
-            self._write(key, lambda state, stamp: set_strategy.add(state, data, stamp))
+            self._change_state(key, lambda state, stamp: set_strategy.add(state, data, stamp))
 
     def discard(self, key: K, value: Any) -> None:
         """Remove `value` from the set stored at `key`, if it is present."""
         strategy = self._require_set_strategy("discard")
         encodings = self._encodings_of(key, value, strategy)
-        self._write(key, lambda state, _: reduce(strategy.discard, encodings, state))
+        self._change_state(key, lambda state, _: reduce(strategy.discard, encodings, state))
 
     def _stored_values(self, key: K, strategy: Causal) -> list[bytes]:
         _, contents = self._loader.open()
@@ -298,16 +297,16 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def delete(self, key: K) -> bool:
         """Remove `key` and return True if it existed."""
-        return self._remove(key) is not None
+        return self._pop_state(key) is not None
 
-    def _remove(self, key: K) -> bytes | None:
+    def _pop_state(self, key: K) -> bytes | None:
         """Remove `key` and return its previous encoded state, or None if it did not exist."""
         strategy = self._strategy
 
         def remove(state: bytes, stamp: Stamp) -> bytes:
             return strategy.remove(state, stamp) if state and strategy.is_live(state) else state
 
-        state = self._write(key, remove)
+        state = self._change_state(key, remove)
         return state if state and strategy.is_live(state) else None
 
     def __delitem__(self, key: K) -> None:
@@ -316,9 +315,9 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def pop(self, key: K, default: DefaultOrNothing = NOT_GIVEN) -> V | DefaultOrNothing:
         """Remove `key` and return its value. If the key is missing, return `default` or raise KeyMissing."""
-        state = self._remove(key)
+        state = self._pop_state(key)
         if state is not None:
-            return self._value(key, state)
+            return self._decode_state(key, state)
         if default is NOT_GIVEN:
             raise self._missing(key)
         return default
@@ -327,6 +326,8 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         """Remove all the keys that are currently in this process's copy of the map."""
         for key in self:
             self.delete(key)
+
+    # -- flushing
 
     def _flush_gen(self, timeout: float | None) -> OpGen[None]:
         node = self._node
@@ -397,8 +398,8 @@ class EventualMap(_EventualMapBase[K, V]):
         notified about keys that were dropped by `close()`. It also receives every key if the map's contents had not
         arrived when this method returned.
         """
-        watch = EventualWatch(self._loader, self._value, key, prefix, has_callback=on_change is not None)
-        return watch._begin(on_change)
+        watch = EventualWatch(self._loader, self._decode_state, key, prefix, has_callback=on_change is not None)
+        return watch._set_up(on_change)
 
 
 class AsyncEventualMap(_EventualMapBase[K, V]):
@@ -423,5 +424,5 @@ class AsyncEventualMap(_EventualMapBase[K, V]):
         on_change: Callable[[Change[K, V]], object] | None = None,
     ) -> AsyncWatch[K, V]:
         """Watch `key` for changes, which you can iterate over with `async for`. See `EventualMap.watch`."""
-        watch = AsyncEventualWatch(self._loader, self._value, key, prefix, has_callback=on_change is not None)
-        return watch._begin(on_change)
+        watch = AsyncEventualWatch(self._loader, self._decode_state, key, prefix, has_callback=on_change is not None)
+        return watch._set_up(on_change)

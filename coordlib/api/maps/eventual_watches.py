@@ -61,13 +61,13 @@ class _ReplicaWatchBase(WatchBase[K, V]):
         self._is_closed = False
         self._span = span
         if has_callback:
-            self._follow_in_background()
+            self._attach_for_callback()
         else:
-            self._follow(*loader.open())
+            self._attach(*loader.open())
 
-    def _follow_in_background(self) -> None:
+    def _attach_for_callback(self) -> None:
         """
-        Start a watch that has a callback.
+        Attach a watch that has a callback to the replica.
 
         Normally, wait for the map's initial contents first, so that they are not reported as changes. If they do not
         arrive in time, the rest will be reported as they arrive. In that case also report the keys that are already
@@ -78,15 +78,15 @@ class _ReplicaWatchBase(WatchBase[K, V]):
         # cluster's id is empty until this process has reached a member.
         has_waited = any(other.was_awaited for other in list(replica.maps.values()))
         is_cut_off = has_waited and not self._node.driver.cluster_uuid
-        is_late = is_cut_off or not self._loader.wait_on_first_use(contents)
+        reports_all_keys = is_cut_off or not self._loader.wait_on_first_use(contents)
         replica.check_strategy(contents)
         with replica.lock:
-            self._follow(replica, contents)
-            if is_late:
+            self._attach(replica, contents)
+            if reports_all_keys:
                 for key in filter(contents.live, contents.entries):
                     self._watcher.changed(key, b"")  # as if the key had just been created
 
-    def _follow(self, replica: Replica, contents: Contents) -> None:
+    def _attach(self, replica: Replica, contents: Contents) -> None:
         watcher = Watcher(*self._span)
         self._replica = replica
         self._contents = contents
@@ -101,7 +101,7 @@ class _ReplicaWatchBase(WatchBase[K, V]):
         """
         replica = self._node.driver.replica
         if replica is not self._replica:
-            self._follow(replica, replica.open(self._name, self._loader.resolve))
+            self._attach(replica, replica.open(self._name, self._loader.resolve))
         super()._resume()
 
     @property

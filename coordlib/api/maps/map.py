@@ -98,6 +98,8 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
     .. versionadded:: 0.1
     """
 
+    # -- reading
+
     def get(
         self,
         key: K,
@@ -135,6 +137,32 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         .. versionadded:: 0.5
         """
         return self._node.run(self._get_many_gen(keys), "maps.get_many", self.name)
+
+    def get_versioned(self, key: K) -> VersionedValue[V] | None:
+        """Return the value of `key` together with its revisions, or None if the key does not exist."""
+        return self._node.run(self._get_versioned_gen(key), "maps.get_versioned", self.name)
+
+    def ttl(self, key: K) -> float | None:
+        """
+        Return the number of seconds until a key expires, or None if it was written without a `ttl`.
+
+        The time is measured when the leader answers. It is 0 for a key that is overdue but has not been removed yet.
+
+        Raises:
+            KeyMissing: The key does not exist.
+            UsageError: The method was called inside a transaction.
+        """
+        return self._node.run(self._ttl_gen(key), "maps.ttl", self.name)
+
+    def __eq__(self, other: object) -> bool:
+        """Return True if `other` is a mapping with the same items. Each map is read at a single revision."""
+        if isinstance(other, Map) and (other._node, other.name) == (self._node, self.name):
+            return True  # both objects are the same map, but two reads of it could differ if a write came in between
+        return super().__eq__(other)
+
+    __hash__ = None  # type: ignore[assignment]  # mutable mappings are not hashable
+
+    # -- history
 
     def history(self, key: K, *, limit: int | None = None) -> list[Version[V]]:
         """
@@ -185,21 +213,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         """
         self._node.run(self._keep_history_gen(changes, seconds), "maps.keep_history", self.name)
 
-    def get_versioned(self, key: K) -> VersionedValue[V] | None:
-        """Return the value of `key` together with its revisions, or None if the key does not exist."""
-        return self._node.run(self._get_versioned_gen(key), "maps.get_versioned", self.name)
-
-    def ttl(self, key: K) -> float | None:
-        """
-        Return the number of seconds until a key expires, or None if it was written without a `ttl`.
-
-        The time is measured when the leader answers. It is 0 for a key that is overdue but has not been removed yet.
-
-        Raises:
-            KeyMissing: The key does not exist.
-            UsageError: The method was called inside a transaction.
-        """
-        return self._node.run(self._ttl_gen(key), "maps.ttl", self.name)
+    # -- watching
 
     def watch(
         self,
@@ -247,7 +261,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
             UsageError: `since` is in the future. A watch that had to wait for the cluster logs this, and stops.
             NoQuorum: The cluster did not answer. With `on_change`, this is only raised if a setting seems to be wrong.
         """
-        return Watch(*self._watch_arguments(key, prefix, since))._begin(on_change, on_reload)
+        return Watch(*self._watch_arguments(key, prefix, since))._set_up(on_change, on_reload)
 
     def wait_for(
         self, key: K, predicate: Callable[[V], object] | Absent | None = None, *, timeout: float | None = None
@@ -269,13 +283,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         """Return the cluster's current revision, which is at least that of every write that has already returned."""
         return self._node.run(self._revision_gen(), self._revision_name, self.name)
 
-    def __eq__(self, other: object) -> bool:
-        """Return True if `other` is a mapping with the same items. Each map is read at a single revision."""
-        if isinstance(other, Map) and (other._node, other.name) == (self._node, self.name):
-            return True  # both objects are the same map, but two reads of it could differ if a write came in between
-        return super().__eq__(other)
-
-    __hash__ = None  # type: ignore[assignment]  # mutable mappings are not hashable
+    # -- writing
 
     def __setitem__(self, key: K, value: V) -> None:
         self._node.run(self._put_gen(key, value), "maps.put", self.name)

@@ -15,10 +15,10 @@ from coordlib.machine.maps import Maps
 from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["reach_gen", "reach_writes_gen"]
+__all__ = ["wait_for_copy_gen", "wait_for_own_write_gen"]
 
 
-def reach_gen(node: Node, name: bytes, revision: int) -> OpGen[None]:
+def wait_for_copy_gen(node: Node, name: bytes, revision: int) -> OpGen[None]:
     """
     Wait until this process's copy of the map has reached `revision`. Return immediately if it already has.
 
@@ -39,7 +39,7 @@ def reach_gen(node: Node, name: bytes, revision: int) -> OpGen[None]:
         ) from error
 
 
-def reach_writes_gen(node: Node, names: Iterable[bytes], revision: int) -> OpGen[None]:
+def wait_for_own_write_gen(node: Node, names: Iterable[bytes], revision: int) -> OpGen[None]:
     """
     Ensure that this process's sequential maps reflect its own write at `revision`.
 
@@ -57,4 +57,4 @@ def reach_writes_gen(node: Node, names: Iterable[bytes], revision: int) -> OpGen
     maps.note_write(revision)
     if copied := maps.wanted.intersection(names):
         # The copy shows all of its maps at the same revision, so it is enough to wait for one of them.
-        yield from reach_gen(node, min(copied), revision)
+        yield from wait_for_copy_gen(node, min(copied), revision)

@@ -1,22 +1,13 @@
 """
-Watches, which deliver every change to a range of keys once and in order, and the implementation of `Map.wait_for`.
+Watches, which deliver every change to a range of keys once and in order.
 
-Changes are ordered by *revision*, which is the index of the log entry that made them. Both watches and `wait_for` get
-them from a `MapFeed`. A *feed* repeatedly asks a member for the changes after its cursor (`since`), and queues them in
-`found`. A fetched change has the key's old and new *record*, which is a header of revisions followed by the encoded
-value. A *span* is a range of encoded keys, as (start, stop).
-
-A watch *begins* when the cluster has confirmed its starting revision. The application then receives the changes in one
-of two ways:
+A watch *begins* once it has its start, a revision that the cluster has confirmed. It then fetches the changes through a
+`MapFeed`, and the application receives them in one of two ways:
 
 * It iterates over the watch, and handles any errors itself.
 * It passes a callback, which the watch calls from its own thread or task. There is no caller to receive an error, so
-  such a watch waits for the end of an outage, and *reloads* if it has missed changes. A reload reads the watched keys,
-  and reports each of them to the callback as if it had just been written.
-
-An outage does not make the creation of a watch with a callback fail either, because the call that creates the watch
-(its *creator*) waits only for a limited time. After that time, the watch is *overdue* until the cluster answers. It
-then begins *late*: other processes may have written keys since the creator returned, so it starts with a reload.
+  such a watch waits for the end of an outage, and *reloads* if it may have missed changes. A reload reads the watched
+  keys, and reports each of them to the callback as if it had just been written.
 """
 
 from __future__ import annotations
@@ -68,13 +59,13 @@ V = TypeVar("V")
 
 START_WAIT_MS_MAX: Final = 10_000
 """
-The longest that the creator of a watch with a callback waits for it to begin.
+The longest that `watch()` waits for a watch with a callback to begin.
 
 Such watches are often created while a worker starts, and gunicorn kills a worker that is silent for 30 seconds.
 """
 
-ASYNC_LATE_AFTER_MS: Final = 1000
-"""The time that an asyncio watch has to begin before it is late. Its creator cannot wait for it in `watch()`."""
+ASYNC_BEGIN_WITHIN_MS: Final = 1000
+"""The time in which an asyncio watch must begin to avoid an initial reload. `AsyncMap.watch` cannot wait for it."""
 
 CLOSE_CHECK_MS: Final = 1000
 """The interval at which a waiting watch checks whether it or its cluster has been closed."""
@@ -98,9 +89,14 @@ class Change(NamedTuple, Generic[K, V]):
     previous: V | Absent
 
 
+def _is_from_reload(row: ChangeRow) -> bool:
+    """Return True if a reload made up `row`. Every change that comes from the cluster has a date."""
+    return row.date_ms is None
+
+
 class _OverdueWatches(set[object]):
     """
-    The watches that have not begun, although their creators have stopped waiting.
+    The watches that have not begun, although the application has stopped waiting for them.
 
     `Node.component` creates one instance for each cluster object and process, and dictates the methods' signatures.
     """
@@ -120,7 +116,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     loop that runs a callback (`_run_callbacks_gen`). The subclasses provide the thread or task for that loop.
 
     Args:
-        span: The range of keys to watch.
+        span: The range of encoded keys to watch, as (start, stop).
         since: The revision after which to start, or None to start at the present.
         decode: Takes a key and its encoded value, and returns the value.
     """
@@ -132,8 +128,10 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     _on_change: Callable[[Change[K, V]], object]
     _on_reload: Callable[[], object] | None = None
     _reported_keys: set[K]  # the keys that exist as far as the callback knows, so that a reload can report removals
-    _late_at_ms = FOREVER_MS  # the watch is late unless it begins before this time
-    _is_late = False  # the watch began late, and has yet to load the keys
+    # The application assumes that the watch has begun by this time. If it begins later, it may miss writes that the
+    # application expects to see, so it needs an initial reload.
+    _begin_by_ms = FOREVER_MS
+    _needs_initial_reload = False
     _revision_before_reload = 0  # what `revision` returns until the callback has received all the keys of a reload
     # The change that the callback is handling. If the process forks during the call, the child delivers it again.
     _change_in_callback: Change[K, V] | None = None
@@ -170,9 +168,9 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         try:
             next_change = ChangeRow(*self._found[0])
         except IndexError:  # everything that was fetched has been delivered
-            # A late watch has delivered nothing yet, although its feed is already at the starting revision.
-            return Revision(0 if self._is_late else self._feed.since)
-        if next_change.date_ms is None:  # only the changes of a reload have no date, so a reload is being delivered
+            # Before an initial reload, nothing has been delivered, although the feed is at the starting revision.
+            return Revision(0 if self._needs_initial_reload else self._feed.since)
+        if _is_from_reload(next_change):
             return Revision(self._revision_before_reload)
         return Revision(next_change.revision - 1)
 
@@ -196,14 +194,15 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
 
     def _set_start(self, since: int) -> None:
         # A watch with a requested starting revision misses nothing, however long it takes to begin.
-        self._is_late = self._requested_since is None and self._node.clock() >= self._late_at_ms
+        self._needs_initial_reload = self._requested_since is None and self._node.clock() >= self._begin_by_ms
         super()._set_start(since)
 
-    def _try_to_begin_gen(self) -> OpGen[None]:
+    def _wait_in_application_gen(self) -> OpGen[None]:
         """
-        Make the creator of a watch with a callback wait a limited time for it to begin. After that, it will be late.
+        Make the application wait a limited time for a watch with a callback to begin.
 
-        Do not wait while another watch is overdue, so that the waits of an application's watches do not add up.
+        If the cluster does not answer in that time, return anyway, so that an outage does not make `watch()` fail. Do
+        not wait at all while another watch is overdue, so that the waits of an application's watches do not add up.
 
         Raises:
             NoQuorum: A setting seems to be wrong, so waiting would not help.
@@ -212,11 +211,11 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             return
         node = self._node
         if not self._overdue_watches:
-            self._late_at_ms = node.clock() + min(node.request_timeout_ms, START_WAIT_MS_MAX)
+            self._begin_by_ms = node.clock() + min(node.request_timeout_ms, START_WAIT_MS_MAX)
             with suppress(NoQuorum, Overloaded):
-                yield from self._fetch_start_gen(self._late_at_ms)
-        # The creator stops waiting now, so the watch is late if it has not begun yet.
-        self._late_at_ms = node.clock()
+                yield from self._fetch_start_gen(self._begin_by_ms)
+        # The application continues now, which is earlier than planned if the wait was skipped or cut short.
+        self._begin_by_ms = node.clock()
         # Add the watch before checking `_has_start`, because the node thread may receive the answer at any time.
         self._overdue_watches.add(self)
         if self._has_start:
@@ -225,7 +224,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             self.close()
             raise NoQuorum(f"the watch of map {self._name!r} cannot begin: {'; '.join(problems)}")
 
-    def _wait_to_begin_gen(self) -> OpGen[None]:
+    def _wait_in_callback_loop_gen(self) -> OpGen[None]:
         """
         Make the callbacks' thread or task wait for the watch to begin, or raise NoQuorum after `CLOSE_CHECK_MS`.
 
@@ -246,7 +245,10 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         key: K = decode_key(row.key)
         new = None if row.new_record is None else row.new_record[VALUE_AT:]
         old = None if row.old_record is None else row.old_record[VALUE_AT:]
-        time = datetime.now(UTC) if row.date_ms is None else datetime.fromtimestamp(row.date_ms / 1000, UTC)
+        if row.date_ms is None:
+            time = datetime.now(UTC)  # the change comes from a reload
+        else:
+            time = datetime.fromtimestamp(row.date_ms / 1000, UTC)
         value, previous = self._decode_values(key, new, old)
         return Change(Revision(row.revision), time, key, value, previous)
 
@@ -291,15 +293,15 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     def _run_callbacks_gen(self) -> OpGen[None]:
         """Call `on_change` for each change until the watch or the node is closed."""
         has_missed_changes = False
-        stalled_at = None  # the revision at which the last outage was logged, so that each is logged once
+        last_stalled_revision = None  # so that each outage is logged once
         while not self._is_closed:
             try:
                 if not self._has_start:
-                    yield from self._wait_to_begin_gen()
+                    yield from self._wait_in_callback_loop_gen()
                 if has_missed_changes:
                     yield from self._reload_gen(at=None)
                     has_missed_changes = False
-                elif self._is_late:
+                elif self._needs_initial_reload:
                     yield from self._reload_gen(at=self._feed.since)
                 yield from self._deliver_next_gen()
             except (ClusterClosed, ForkedError):
@@ -310,9 +312,9 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
                 has_missed_changes = True
                 self._warn("watch.reloaded", "changes were missed, so the current values are reported instead", error)
             except (NoQuorum, Overloaded) as error:
-                if stalled_at != self.revision and not self._is_closed:
+                if last_stalled_revision != self.revision and not self._is_closed:
                     self._warn("watch.stalled", "waiting until a member is reachable again", error)
-                stalled_at = self.revision
+                last_stalled_revision = self.revision
                 yield Pause(RETRY_SECONDS)
             except CoordError:
                 self._log_exception("the watch has stopped because of an error")
@@ -331,7 +333,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
                 self._change_in_callback = self._take()
             change = self._change_in_callback
             self._track_reported_key(change)
-            yield from self._call_gen(partial(self._on_change, change))
+            yield from self._call_and_log_errors_gen(partial(self._on_change, change))
             self._change_in_callback = None
 
     def _callback_activity(self) -> Activity:
@@ -346,7 +348,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         else:
             self._reported_keys.add(change.key)
 
-    def _call_gen(self, callback: Callable[[], object]) -> OpGen[None]:
+    def _call_and_log_errors_gen(self, callback: Callable[[], object]) -> OpGen[None]:
         """Run an application callback, logging any error so that it does not stop the watch."""
         try:
             with like_a_request():
@@ -362,40 +364,37 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     # -- reloading
 
     def _reload_gen(self, at: int | None) -> OpGen[None]:
-        """
-        Read the watched keys as of the revision `at`, or of the present, and queue a change for each of them.
-
-        These changes have no date, which distinguishes them from those that the feed has fetched.
-        """
+        """Read the watched keys as of the revision `at`, or of the present, and queue a change for each of them."""
         feed = self._feed
         revision = at
         if revision is None:
             revision = yield from revision_gen(self._node)
         ask = partial(ask_gen, self._node, RequestKind.QUERY)
-        scanned_at, flat = yield from scan_gen(ask, feed.name, feed.span, limit=None, keys_only=False, revision=at)
+        scan = scan_gen(ask, feed.name, feed.span, limit=None, keys_only=False, revision=at)
+        scanned_at, keys_and_values = yield from scan
         # For a scan of the present, `scanned_at` is the revision of the map's last change. If that change came after
         # the revision read above, the scan already includes it, and the feed must not deliver it again.
         revision = max(revision, scanned_at)
-        rows = self._rows_of_reload(revision, flat)
+        rows = self._rows_of_reload(revision, keys_and_values)
         if self._on_reload is not None and not self._is_closed:
             with self._callback_activity():
-                yield from self._call_gen(self._on_reload)
+                yield from self._call_and_log_errors_gen(self._on_reload)
         self._revision_before_reload = self.revision
         feed.move_to(revision, rows)
-        self._is_late = False
+        self._needs_initial_reload = False
 
-    def _rows_of_reload(self, revision: int, flat: list[bytes]) -> list[ChangeRow]:
+    def _rows_of_reload(self, revision: int, keys_and_values: list[bytes]) -> list[ChangeRow]:
         """
         Return a write for each item of a scan, and a removal for each known key that the scan lacks.
 
-        `flat` is the scan's result, as [key, value, key, value, ...]. The known keys are those that were reported to
-        the callback. A watch of a single key always knows that key, so it reports either its value or its removal.
+        The known keys are those that were reported to the callback. A watch of a single key always knows that key, so
+        it reports either its value or its removal.
         """
         start, _ = self._feed.span
         is_single_key = self._feed.span == single_key_span(start)
         known_keys = [start] if is_single_key else sorted(map(encode_key, self._reported_keys))
         records: dict[bytes, bytes | None] = dict.fromkeys(known_keys)  # None means that the key was removed
-        for key, value in zip(flat[::2], flat[1::2], strict=True):
+        for key, value in zip(keys_and_values[::2], keys_and_values[1::2], strict=True):
             records[key] = bytes(VALUE_AT) + value  # a record with a header of zeros, which a watch never reads
         return [
             ChangeRow(self._feed.name, revision, date_ms=None, key=key, new_record=record, old_record=None)
@@ -403,6 +402,10 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         ]
 
     # -- the `Background` protocol, through which the cluster object manages watches with a callback
+
+    def _register_as_background_work(self) -> None:
+        """Have the cluster object call `_resume` after a fork or a restart."""
+        self._node.background[self] = None  # the dict is an ordered set
 
     def _resume(self) -> None:
         """Start or restart the thread or task that runs the callbacks."""
@@ -425,7 +428,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         return self._has_unfetched_changes() or bool(self._found)
 
     def _has_unfetched_changes(self) -> bool:
-        if not self._has_start or self._is_late:
+        if not self._has_start or self._needs_initial_reload:
             return True
         query = changes_query(self._feed.name, *self._feed.span, self._feed.since)
         try:
@@ -489,7 +492,7 @@ class Watch(WatchBase[K, V], FeedIterator[Change[K, V]]):
     def _owner(self) -> Owner | None:
         return self._thread
 
-    def _begin(
+    def _set_up(
         self, on_change: Callable[[Change[K, V]], object] | None, on_reload: Callable[[], object] | None = None
     ) -> Self:
         """Wait for the watch to begin, start its thread if it has a callback, and return it."""
@@ -497,18 +500,18 @@ class Watch(WatchBase[K, V], FeedIterator[Change[K, V]]):
         if on_change is None:
             self._node.run(self._fetch_start_gen())
         else:
-            self._node.run(self._try_to_begin_gen())
-            self._node.background[self] = None
+            self._node.run(self._wait_in_application_gen())
+            self._register_as_background_work()
             self._resume()
         return self
 
     def _resume(self) -> None:
         self._fetch_start_in_background()
-        earlier = self._thread
+        previous_runner = self._thread
 
         def work() -> None:
-            if earlier is not None:
-                earlier.join()  # one callback at a time
+            if previous_runner is not None:
+                previous_runner.join()  # one callback at a time
             with suppress(ClusterClosed):
                 self._node.run(self._run_callbacks_gen())
 
@@ -539,7 +542,7 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     def _owner(self) -> Owner | None:
         return self._task
 
-    def _begin(
+    def _set_up(
         self, on_change: Callable[[Change[K, V]], object] | None, on_reload: Callable[[], object] | None = None
     ) -> Self:
         """Request the starting revision without waiting, start a task if there is a callback, and return the watch."""
@@ -547,19 +550,20 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
         if on_change is None:
             self._fetch_start_in_background()
         else:
-            # Starting the node resumes everything in `background`. Start it before this watch is added there, or the
-            # watch would get a second task.
+            # Starting the node resumes all background work. Start it before this watch is registered, or the watch
+            # would get a second task.
             ensure_running(self._node)
-            self._late_at_ms = self._node.clock() + ASYNC_LATE_AFTER_MS
+            self._begin_by_ms = self._node.clock() + ASYNC_BEGIN_WITHIN_MS
             self._resume()
-            self._node.background[self] = None
+            self._register_as_background_work()
         return self
 
     async def __aenter__(self) -> Self:
-        if self._task is None:  # the watch has no callback
-            await self._node.arun(self._fetch_start_gen())
+        has_callback = self._task is not None
+        if has_callback:
+            await self._node.arun(self._wait_in_application_gen())
         else:
-            await self._node.arun(self._try_to_begin_gen())
+            await self._node.arun(self._fetch_start_gen())
         return self
 
     @property
@@ -567,17 +571,17 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
         return self._task is not None and (self._task.cancelled() or self._task.get_loop().is_closed())
 
     def _resume(self) -> None:
-        earlier = self._task
+        previous_runner = self._task
         loop = asyncio.get_running_loop()
         self._fetch_start_in_background()
 
         async def work() -> None:
-            if earlier is not None and earlier.get_loop() is loop:
-                await asyncio.wait([earlier])  # one callback at a time
+            if previous_runner is not None and previous_runner.get_loop() is loop:
+                await asyncio.wait([previous_runner])  # one callback at a time
             with suppress(ClusterClosed):
                 await self._node.arun(self._run_callbacks_gen())
 
         # The first task inherits the context variables of the watch's creator. A later one must not inherit those of
         # whichever code happens to trigger the resumption.
-        context = None if earlier is None else Context()
+        context = None if previous_runner is None else Context()
         self._task = loop.create_task(work(), context=context)

@@ -1,11 +1,9 @@
 """
-Barriers and latches, which let processes wait for each other. `Cluster.barrier` and `Cluster.latch` return them.
+Barriers, which let processes wait for each other. `Cluster.barrier` returns them.
 
-Each of them is a range of keys in an internal map. An *item* is the name of a key within that range.
-
-A *party* is one call of `Barrier.wait`, and a *round* is a set of parties that pass the barrier together. Each party
-writes an `EphemeralKey` under a random name, which the cluster deletes if the session of the party's process expires.
-The party then watches the barrier's items through a `WatchCache`, until one of these things happens:
+A barrier is a range of keys in an internal map. A *party* is one call of `Barrier.wait`, and a *round* is a set of
+parties that pass the barrier together. Each party writes an `EphemeralKey` under a random name, which the cluster
+deletes if the session of the party's process expires. The party then watches the keys until one of these happens:
 
 * The round is full. Its last party runs the action, and then *opens* the barrier with one atomic write, which deletes
   the keys of the whole round and sets the marker "passed". Every party sees both changes together, and returns.
@@ -13,8 +11,6 @@ The party then watches the barrier's items through a `WatchCache`, until one of 
 * The party's key is deleted without the marker "passed", because the barrier was reset or the session has expired.
 
 Invariant: a round has exactly `parties` parties. If one of them passes, none of them gets a BrokenBarrierError.
-
-A latch is simpler. Each finished *part* of the job is a permanent key, and a waiter counts the keys.
 """
 
 from __future__ import annotations
@@ -52,10 +48,10 @@ __all__ = ["AsyncBarrier", "Barrier"]
 
 PARTIES_MAX: Final = 1000  # each party receives an event for every other party
 
-# The items that mark a barrier's state, and the value of any key whose presence is all that matters.
+# The names of the keys that mark a barrier's state.
 _BROKEN: Final = "broken"
 _PASSED: Final = "passed"
-_MARK: Final = encode_value(None)
+_NO_VALUE: Final = encode_value(None)  # only the presence of a marker matters
 
 
 def _parties_of(items: Iterable[str]) -> list[str]:
@@ -94,13 +90,15 @@ class _BarrierBase:
         self._action = action
         self._timeout = timeout
         # Each party stores the expected number of parties in its key, so that a disagreement can be detected.
-        self._value = encode_value(parties)
+        self._encoded_parties = encode_value(parties)
 
-    def _error(self, message: str) -> RuntimeError:
+    def _broken_error(self, message: str) -> RuntimeError:
         return threading.BrokenBarrierError(message)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r} of {self.parties} parties>"
+
+    # -- waiting
 
     def _wait_gen(self, party: str, timeout: float | None) -> OpGen[int]:
         node = self._node
@@ -108,11 +106,12 @@ class _BarrierBase:
             timeout = self._timeout
         until_ms = deadline_of(node, timeout)
         while True:
-            index = yield from retry_in_outage_gen(node, until_ms, partial(self._arrive_gen, party, until_ms))
+            attempt_gen = partial(self._arrive_and_wait_gen, party, until_ms)
+            index = yield from retry_in_outage_gen(node, until_ms, attempt_gen)
             if index is not None:
                 return index
 
-    def _arrive_gen(self, party: str, until_ms: int) -> OpGen[int | None]:
+    def _arrive_and_wait_gen(self, party: str, until_ms: int) -> OpGen[int | None]:
         """
         Arrive at the barrier, wait for it to open, and return this party's index.
 
@@ -121,11 +120,11 @@ class _BarrierBase:
         cache = WatchCache(self._prefix)
         yield from cache.load_gen()
         self._check_can_wait(cache.items, party)
-        ephemeral = EphemeralKey(self._prefix, party, self._value)
+        ephemeral = EphemeralKey(self._prefix, party, self._encoded_parties)
         try:
             yield from ephemeral.write_gen()
             try:
-                index = yield from self._follow_gen(cache, party, until_ms)
+                index = yield from self._watch_round_gen(cache, party, until_ms)
             except (NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted, SessionExpired) as error:
                 # These errors would suggest that nothing has happened, but the party's key has been written.
                 raise IndeterminateError(
@@ -134,30 +133,30 @@ class _BarrierBase:
         except BaseException:
             yield ephemeral.withdrawal()
             raise
-        # The party's key is gone. If it was deleted without passing, the cause is a reset or the end of its session.
         session = ephemeral.request.view
         now = self._node.clock()
         if index is not None:
             return index
+        # The party's key was deleted without passing, so the cause is a reset or the end of its session.
         has_lost_session = session is not None and not session.is_valid(now)
         if has_lost_session and now < until_ms:
             return None
-        raise self._error(f"barrier {self.name!r} was reset, or this process has lost its session")
+        raise self._broken_error(f"barrier {self.name!r} was reset, or this process has lost its session")
 
     def _check_can_wait(self, items: Items, party: str) -> None:
         """Raise an error if the barrier is broken, or if an earlier party expects another number of parties."""
         if _BROKEN in items:
-            raise self._error(f"barrier {self.name!r} is broken by a timeout or an abort; reset() repairs it")
+            raise self._broken_error(f"barrier {self.name!r} is broken by a timeout or an abort; reset() repairs it")
         for earlier in _parties_of(items):
             if earlier == party:
                 break
-            if items[earlier] != self._value:
+            if items[earlier] != self._encoded_parties:
                 raise UsageError(
                     f"others wait at barrier {self.name!r} for {decode_value(items[earlier])} parties, not for "
                     f"{self.parties}: give all of them the same number"
                 )
 
-    def _follow_gen(self, cache: WatchCache, party: str, until_ms: int) -> OpGen[int | None]:
+    def _watch_round_gen(self, cache: WatchCache, party: str, until_ms: int) -> OpGen[int | None]:
         """
         Watch the barrier until `party` passes, and return the party's index.
 
@@ -171,48 +170,50 @@ class _BarrierBase:
         items = cache.items
         # The round for which this party last tried to open the barrier. After a failed attempt, the cache takes a
         # while to show the reason, and the action must not run again for the same round in the meantime.
-        last_attempt: list[str] = []
+        attempted_round: list[str] | None = None
         while True:
             # The party cannot time out until its key is in the cache. Before that, only `give_up_ms` applies.
             step_until_ms = until_ms if party in items else give_up_ms
             changes = yield from cache.step_gen(step_until_ms)
             is_waiting = party in items
-            if party in changes and not is_waiting:  # its key was deleted
+            was_removed = party in changes and not is_waiting
+            if was_removed:
                 if _PASSED not in changes:
                     return None
                 return sorted(_parties_of(changes)).index(party)
-            if is_waiting and (party in changes or _BROKEN in changes):
-                # Either the party's key has just appeared, so all earlier parties are known, or the barrier has broken.
+            has_just_arrived = party in changes  # so all earlier parties are known by now
+            if is_waiting and (has_just_arrived or _BROKEN in changes):
                 self._check_can_wait(items, party)
-            if cache.feed.found:
+            has_unapplied_changes = bool(cache.feed.found)
+            if has_unapplied_changes:
                 continue  # catch up with the latest revision before deciding
             if is_waiting:
                 waiting = _parties_of(items)
                 next_round = waiting[: self.parties]
                 is_last_of_round = waiting.index(party) == self.parties - 1
-                if is_last_of_round and next_round != last_attempt:
-                    last_attempt = next_round
-                    has_opened = yield from self._open_gen(next_round)
+                if is_last_of_round and next_round != attempted_round:
+                    attempted_round = next_round
+                    has_opened = yield from self._try_to_open_gen(next_round)
                     if has_opened:
                         return sorted(next_round).index(party)
                 elif node.clock() >= until_ms:
-                    yield from self._time_out_gen(party, arrived=len(waiting))
+                    yield from self._break_if_waiting_gen(party, arrived=len(waiting))
                     # That did not raise, so the party's key is already gone. Wait for the changes that show why.
                     until_ms = give_up_ms
             if node.clock() >= give_up_ms:
                 raise CommitTimeout(f"barrier {self.name!r}: no answer in time; the others may have passed it")
 
-    def _time_out_gen(self, party: str, *, arrived: int) -> OpGen[None]:
+    def _break_if_waiting_gen(self, party: str, *, arrived: int) -> OpGen[None]:
         """Break the barrier and raise an error, unless `party` has been removed from it in the meantime."""
-        is_still_waiting = self._prefix.has(party, self._value)
-        has_broken = yield from self._prefix.write_gen({_BROKEN: _MARK}, [is_still_waiting])
+        is_still_waiting = self._prefix.has(party, self._encoded_parties)
+        has_broken = yield from self._prefix.write_gen({_BROKEN: _NO_VALUE}, [is_still_waiting])
         if has_broken:
-            raise self._error(
+            raise self._broken_error(
                 f"barrier {self.name!r} is broken: {arrived} of {self.parties} parties had arrived at the timeout; "
                 "reset() repairs it"
             )
 
-    def _open_gen(self, parties: list[str]) -> OpGen[bool]:
+    def _try_to_open_gen(self, parties: list[str]) -> OpGen[bool]:
         """
         Run the action and let `parties` pass.
 
@@ -227,9 +228,9 @@ class _BarrierBase:
                     yield from self._abort_gen()
                 raise
         is_unbroken = prefix.has(_BROKEN, None)
-        are_waiting = [prefix.has(party, self._value) for party in parties]
+        are_waiting = [prefix.has(party, self._encoded_parties) for party in parties]
         changes: dict[str, bytes | None] = dict.fromkeys(parties)  # None deletes a key
-        changes[_PASSED] = _MARK
+        changes[_PASSED] = _NO_VALUE
         try:
             return (yield from prefix.write_gen(changes, [is_unbroken, *are_waiting]))
         finally:
@@ -237,8 +238,10 @@ class _BarrierBase:
             # it in the background, so that an idle barrier has no keys.
             yield Request(RequestKind.COMMAND, Maps.delete.encode(*prefix.place(_PASSED)), is_detached=True)
 
+    # -- the other operations
+
     def _abort_gen(self) -> OpGen[None]:
-        yield from self._prefix.write_gen({_BROKEN: _MARK})
+        yield from self._prefix.write_gen({_BROKEN: _NO_VALUE})
 
     def _reset_gen(self) -> OpGen[None]:
         """Delete the marker "broken" and the keys of all parties. Start again if a key changes after the read."""
@@ -250,7 +253,7 @@ class _BarrierBase:
             if is_reset:
                 return
 
-    def _waiting_gen(self) -> OpGen[int]:
+    def _count_waiting_gen(self) -> OpGen[int]:
         _revision, items = yield from self._prefix.read_gen()
         return 0 if _BROKEN in items else len(_parties_of(items))
 
@@ -313,7 +316,7 @@ class Barrier(_BarrierBase):
     @property
     def n_waiting(self) -> int:
         """The number of parties that are currently waiting. Reading this property queries the cluster."""
-        return self._node.run(self._waiting_gen(), "barriers.waiting", self.name)
+        return self._node.run(self._count_waiting_gen(), "barriers.waiting", self.name)
 
     @property
     def broken(self) -> bool:
@@ -331,7 +334,7 @@ class AsyncBarrier(_BarrierBase, AsyncBlock):
     .. versionadded:: 0.1
     """
 
-    def _error(self, message: str) -> RuntimeError:
+    def _broken_error(self, message: str) -> RuntimeError:
         return asyncio.BrokenBarrierError(message)
 
     async def wait(self, timeout: float | None = -1) -> int:
@@ -355,7 +358,7 @@ class AsyncBarrier(_BarrierBase, AsyncBlock):
     @property
     def n_waiting(self) -> Awaitable[int]:
         """The number of parties that are currently waiting. Use it as `await barrier.n_waiting`."""
-        return self._node.arun(self._waiting_gen(), "barriers.waiting", self.name)
+        return self._node.arun(self._count_waiting_gen(), "barriers.waiting", self.name)
 
     @property
     def broken(self) -> Awaitable[bool]:

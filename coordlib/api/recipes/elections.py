@@ -1,11 +1,7 @@
 """
-Leader election, and two ways to run work in only one process: `leader_only` and `once_per`.
+Leader election.
 
-An election is a lock whose holder is the leader, so this module builds on the terms of `api.locks`:
-
-* An *acquisition* is one attempt to get a lock. A *campaign* is an acquisition of an election's lock.
-* A successful acquisition has a *grant*, whose *fencing token* is greater than that of every earlier holder.
-* A *hold* is one use of a grant, such as a `with` block. The lock is released when its last hold ends.
+An election is a lock whose holder is the leader, and a *campaign* is one attempt to acquire that lock.
 
 A lock cannot carry a payload, so the winner also writes an *announcement*: a map key with its name, token and payload,
 which other processes read and watch. The key is an `EphemeralKey`, so it disappears if the leader dies. Its write is
@@ -39,7 +35,8 @@ from coordlib.operations.request import OpGen
 __all__ = ["LOCK_PREFIX", "AsyncElection", "Campaign", "Election", "Leader", "lock_name_of"]
 
 L = TypeVar("L", Lock, AsyncLock)
-_LEADER: Final = "leader"  # the item that stores the announcement
+
+_ANNOUNCEMENT: Final = "leader"  # the name of the key, within the election's prefix
 LOCK_PREFIX: Final = "coordlib.election."
 
 
@@ -51,17 +48,26 @@ class Leader(NamedTuple):
     payload: Any
 
 
+def lock_name_of(election: str) -> str:
+    """Validate the name of an election, and return the name of its lock."""
+    size = len(encode_name(election, "election"))
+    size_max = NAME_SIZE_BYTES_MAX - len(LOCK_PREFIX)
+    if size > size_max:
+        raise UsageError(f"the name of an election may have at most {size_max} bytes; got {size}")
+    return LOCK_PREFIX + election
+
+
 def _leader_of(items: Items) -> Leader | None:
-    return Leader(*decode_value(items[_LEADER])) if _LEADER in items else None
+    return Leader(*decode_value(items[_ANNOUNCEMENT])) if _ANNOUNCEMENT in items else None
 
 
 @dataclass
 class _Candidate:
-    """The state that an election object shares with its campaigns. `latest` is the most recent campaign that won."""
+    """The state that an election object shares with its campaigns."""
 
     prefix: KeyPrefix
     payload: Any
-    latest: Campaign | None = None
+    last_winner: Campaign | None = None
 
 
 class Campaign(Acquisition):
@@ -92,7 +98,7 @@ class Campaign(Acquisition):
             # as an expired session, which makes the acquisition ask for the lock again.
             raise SessionExpired(f"{self.name!r} was lost just after it was granted") from error
         self.check_cancelled()
-        self._candidate.latest = self
+        self._candidate.last_winner = self
         return token
 
     def proclaim_gen(self, payload: Any) -> OpGen[None]:
@@ -111,7 +117,7 @@ class Campaign(Acquisition):
         info = yield from info_gen(self.spec)
         value = encode_value([info.owner, token, payload])
         guard = (self.spec.keys[0], token)  # an election's lock has exactly one key
-        self._announcement = EphemeralKey(self._candidate.prefix, _LEADER, value, guard)
+        self._announcement = EphemeralKey(self._candidate.prefix, _ANNOUNCEMENT, value, guard)
         yield from self._announcement.write_gen()
 
     def _unregister(self) -> None:
@@ -170,10 +176,10 @@ class _ElectionBase(Generic[L]):
     @property
     def _leadership(self) -> Campaign | None:
         """The campaign through which this candidate leads, or None if it has not won, has resigned or has lost."""
-        latest = self._candidate.latest
-        if latest is None or not self._holds() or latest.lost:
+        last_winner = self._candidate.last_winner
+        if last_winner is None or not self._own_holds() or last_winner.lost:
             return None
-        return latest
+        return last_winner
 
     def _proclaim_gen(self, payload: Any) -> OpGen[None]:
         encode_value(payload)  # raises if it cannot be stored
@@ -187,21 +193,21 @@ class _ElectionBase(Generic[L]):
                 yield from self._resign_gen()
             raise
         except BaseException:  # an interrupted or cancelled operation must not wait, so resign in the background
-            for hold in self._holds():
+            for hold in self._own_holds():
                 hold.abandon()
             raise
         self._candidate.payload = payload
 
-    def _holds(self) -> list[Hold]:
+    def _own_holds(self) -> list[Hold]:
         """Return this candidate's holds on the election's lock, in any thread or task. `resign` releases them all."""
-        latest = self._candidate.latest
-        if latest is None:
+        last_winner = self._candidate.last_winner
+        if last_winner is None:
             return []
         # The campaign may also have the holds of running `@leader_only` calls, which belong to no lock object.
-        return [hold for hold in latest.holds if hold.lock is self._lock]
+        return [hold for hold in last_winner.holds if hold.lock is self._lock]
 
     def _resign_gen(self) -> OpGen[None]:
-        for hold in self._holds():
+        for hold in self._own_holds():
             yield from hold.release_gen()
 
     def _leader_gen(self) -> OpGen[Leader | None]:
@@ -213,14 +219,6 @@ class _ElectionBase(Generic[L]):
         if holder.token != leader.token:
             return None  # the announced leader no longer holds the lock, and its announcement has yet to be removed
         return leader
-
-
-def lock_name_of(election: str) -> str:
-    size = len(encode_name(election, "election"))
-    size_max = NAME_SIZE_BYTES_MAX - len(LOCK_PREFIX)
-    if size > size_max:
-        raise UsageError(f"the name of an election may have at most {size_max} bytes; got {size}")
-    return LOCK_PREFIX + election
 
 
 class Election(_ElectionBase[Lock]):
@@ -270,7 +268,7 @@ class Election(_ElectionBase[Lock]):
             LockLost: The leadership had already been lost, so another process may have been the leader in the meantime.
         """
         self._lock.cancel()
-        if self._holds():
+        if self._own_holds():
             self._node.run(self._resign_gen(), "elections.resign", self.name)
 
     def __enter__(self) -> Grant:
@@ -308,7 +306,7 @@ class AsyncElection(_ElectionBase[AsyncLock], AsyncBlock):
     async def resign(self) -> None:
         """Give up the leadership, or cancel a waiting campaign. See `Election.resign`."""
         self._lock.cancel()
-        if self._holds():
+        if self._own_holds():
             await self._node.arun(self._resign_gen(), "elections.resign", self.name)
 
     async def leader(self) -> Leader | None:

@@ -40,7 +40,9 @@ class _NotLeading(Enum):
     """Why this process cannot run a `@leader_only` function at present."""
 
     VACANT = auto()  # no process leads, so a campaign may succeed
-    TAKEN = auto()  # another process holds the lock, or this process still does but has lost or resigned the leadership
+    OTHER_LEADER = auto()  # another process holds the lock
+    STEPPED_DOWN = auto()  # this process still holds the lock, but has lost the leadership or resigned
+    UNSETTLED = auto()  # this process holds the lock, but polling found no campaign that uses it
 
 
 class LeaderOnly:
@@ -63,19 +65,18 @@ class LeaderOnly:
             if holder is None:
                 return _NotLeading.VACANT
             if holder.session != session.session_id:
-                return _NotLeading.TAKEN
+                return _NotLeading.OTHER_LEADER
             # This process holds the lock. Find the campaign that won it among all the grants of its session.
             for campaign in list(session.grants.values()):
                 if isinstance(campaign, Campaign) and campaign.spec.keys == (self._key,) and campaign.holds:
-                    # After a resignation, only the holds of running `@leader_only` calls remain, which have no owner.
-                    has_resigned = all(hold.owner is None for hold in campaign.holds)
+                    has_resigned = all(_is_hold_of_call(hold) for hold in campaign.holds)
                     if has_resigned or campaign.lost:
-                        return _NotLeading.TAKEN
+                        return _NotLeading.STEPPED_DOWN
                     return campaign
             yield Pause(_POLL_SECONDS)  # another thread or task is in the middle of winning or resigning
-        return _NotLeading.TAKEN
+        return _NotLeading.UNSETTLED
 
-    def _lead(self) -> Acquisition | None:
+    def _try_to_lead(self) -> Acquisition | None:
         """Campaign if the election is vacant. Return the winning campaign if it is this process's, or else None."""
         leadership = self._node.run(self._leadership_gen())
         if leadership is _NotLeading.VACANT:
@@ -84,7 +85,7 @@ class LeaderOnly:
             leadership = self._node.run(self._leadership_gen())  # another thread of this process may have won
         return None if isinstance(leadership, _NotLeading) else leadership
 
-    async def _alead(self) -> Acquisition | None:
+    async def _atry_to_lead(self) -> Acquisition | None:
         leadership = await self._node.arun(self._leadership_gen())
         if leadership is _NotLeading.VACANT:
             await AsyncElection(self._node, self._name).campaign(blocking=False)
@@ -102,7 +103,7 @@ class LeaderOnly:
 
             @functools.wraps(function)
             async def awrapper(*args: Any, **kwargs: Any) -> Any:
-                campaign = await self._alead()
+                campaign = await self._atry_to_lead()
                 if campaign is None:
                     return None
                 with _holding(campaign):
@@ -112,7 +113,7 @@ class LeaderOnly:
 
         @functools.wraps(function)
         def wrapper(*args: Any, **kwargs: Any) -> Any:
-            campaign = self._lead()
+            campaign = self._try_to_lead()
             if campaign is None:
                 return None
             with _holding(campaign):
@@ -148,8 +149,13 @@ def _holding(campaign: Acquisition) -> Iterator[None]:
     hold = Hold(lock=None, owner=None, acquisition=campaign, is_block=True)
     try:
         with _LeaderCall(campaign):
-            hold.begin(campaign)
+            hold.begin(campaign)  # only from here on does the hold keep the lock held
             yield
     finally:
-        hold.is_block = False
+        hold.is_block = False  # the block is over, so `context_holds` must stop listing the hold
         hold.abandon()  # this releases the lock only if no other hold remains, as after a resignation
+
+
+def _is_hold_of_call(hold: Hold) -> bool:
+    """Return True if `_holding` made `hold` for a running call, and False if it is a candidate's own hold."""
+    return hold.owner is None

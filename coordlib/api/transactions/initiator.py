@@ -20,7 +20,7 @@ from coordlib.api.context.retry_queue import RetryTicket
 from coordlib.api.context.scope import Scope, ScopeRole
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.locks.acquisition import context_holds, enter_keeper
-from coordlib.api.maps.own_writes import reach_writes_gen
+from coordlib.api.maps.own_writes import wait_for_own_write_gen
 from coordlib.api.routing import once_routable, sender
 from coordlib.api.streams.gate import with_transaction
 from coordlib.api.transactions.coordinator import Coordinator
@@ -211,7 +211,7 @@ class TransactionInitiator:
         # A write is a tuple of its command's number and arguments. For a map, the first argument is the map's name.
         written = [write[1] for write in self.record.change.writes]
         try:
-            yield from reach_writes_gen(self.scope.buffer.shard, written, self.scope.revision)
+            yield from wait_for_own_write_gen(self.scope.buffer.shard, written, self.scope.revision)
         except CommitTimeout as error:
             # Raising this error would suggest that the outcome is unknown, but the transaction has committed.
             log.warning("a transaction has committed: %s", error, extra={"event": "transaction.unfinished"})

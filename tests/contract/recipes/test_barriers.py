@@ -136,8 +136,10 @@ def test_bad_arguments_are_refused(arguments: tuple[Any, ...]) -> None:
 
 
 def test_a_party_that_never_sees_its_own_arrival_cannot_tell_the_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
-    follow_gen, errors = _BarrierBase._follow_gen, list[str]()
-    monkeypatch.setattr(_BarrierBase, "_follow_gen", lambda self, cache, _, end: follow_gen(self, cache, "unseen", end))
+    watch_gen, errors = _BarrierBase._watch_round_gen, list[str]()
+    monkeypatch.setattr(
+        _BarrierBase, "_watch_round_gen", lambda self, cache, _, end: watch_gen(self, cache, "unseen", end)
+    )
 
     def party(cluster: coordlib.Cluster) -> None:
         try:

@@ -598,7 +598,7 @@ def test_a_sequential_map_that_lags_does_not_make_a_commit_look_uncertain(
     def lagging(*_: object) -> None:
         raise coordlib.CommitTimeout("its sequential maps show older values")
 
-    monkeypatch.setattr("coordlib.api.transactions.initiator.reach_writes_gen", lagging)
+    monkeypatch.setattr("coordlib.api.transactions.initiator.wait_for_own_write_gen", lagging)
     with cluster.transaction():
         cluster.map("stock")["a"] = 1
     assert "has committed: its sequential maps" in caplog.text
