@@ -57,7 +57,8 @@ from coordlib.databases.orm import (
     watching_if_open,
 )
 from coordlib.databases.outside import OutsideConnection, beside_batch, refusal
-from coordlib.databases.postgresql.protocol import PostgreSQLBase, TransactionStatus
+from coordlib.databases.postgresql.connection import TransactionStatus
+from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.databases.row_locks import explain_earlier_lock
 from coordlib.errors import ConfigError, UsageError
 from coordlib.frameworks import HookContext, frameworks, independent_aliases

@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib.databases.django.internals import Connection
-from coordlib.databases.postgresql.protocol import TransactionStatus
+from coordlib.databases.postgresql.connection import TransactionStatus
 from coordlib.frameworks import HookContext
 from coordlib.sql.statements import Impact, Statement
 

@@ -12,8 +12,8 @@ The module has these parts:
 
 * `MariaDB` is the *resource*, the object that stands for the database. It checks the server, begins branches, and
   finishes those that recovery finds. `MySQL`, `OnePhaseMariaDB` and `OrmMariaDB` are small variants of it.
-* `MariaDBBranch` runs one branch on its connection. Its helpers are `_StatementWatch`, which observes the application's
-  statements, and `_Killer`, which enforces the timeout on MySQL.
+* `MariaDBBranch` runs one branch on its connection. Its helpers are `StatementWatch`, which observes the application's
+  statements, and `Killer`, which enforces the timeout on MySQL.
 * `_prune` deletes old rows from the marker table, which is explained below.
 
 MariaDB's pitfalls, and how this adapter avoids them:
@@ -51,7 +51,6 @@ import contextlib
 import hashlib
 import logging
 import math
-import threading
 import time
 from collections.abc import Callable
 from functools import partial
@@ -61,22 +60,20 @@ from coordlib.databases.base import (
     ANSWER_S,
     CONNECTIONS_MAX,
     AdapterBranch,
-    Failures,
     Phase,
     PooledResource,
     check_configure,
     explain_repeatable_read,
 )
-from coordlib.databases.mariadb import drivers
+from coordlib.databases.mariadb import drivers, error_codes
 from coordlib.databases.mariadb.drivers import session_of
+from coordlib.databases.mariadb.killer import Killer
 from coordlib.databases.mariadb.servers import ServerKind, account_of, kind_of
-from coordlib.databases.mariadb.session import LOST, ServerSession, code_of, message_of
-from coordlib.databases.watchdog import watchdog, watching
+from coordlib.databases.mariadb.session import ServerSession, code_of, message_of
+from coordlib.databases.mariadb.statement_watch import StatementWatch
+from coordlib.databases.watchdog import watching
 from coordlib.errors import ConfigError, UsageError, invariant
-from coordlib.sql.statements import Dialect, Impact, describe, may_use_tables, releases_advisory_lock
-from coordlib.system.threads import DaemonThread
 from coordlib.txn.aborts import text_of_error
-from coordlib.txn.advisory import RELEASED_EARLY
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
 from coordlib.txn.gtid import FORMAT_ID, bqual_text, gtrid_of, join_gtid, mint_ms_of, parse_bqual, parse_gtrid
 from coordlib.txn.refusals import RefusedConfigError
@@ -91,30 +88,6 @@ Connection: TypeAlias = Any
 MARKER_TABLE: Final = "coordlib_tx"
 
 _DEFAULT_DRIVER: Final = drivers.import_driver()
-
-# The servers' error codes
-_RECORD_CHANGED: Final = 1020  # from MariaDB with innodb_snapshot_isolation, which is the default since 11.6
-_NO_SUCH_SESSION: Final = 1094
-_NO_SUCH_TABLE: Final = 1146
-_READ_ONLY: Final = 1290
-_NO_SUCH_SAVEPOINT: Final = 1305
-_XAER_OUTSIDE: Final = 1400  # an ordinary transaction is open
-_XAER_NOTA: Final = 1397  # there is no such XID, or it belongs to another connection
-_XAER_RMFAIL: Final = 1399  # the statement is not allowed in this state
-_READ_ONLY_SESSION: Final = 1792
-_LOCK_WAIT: Final = 1205
-_NOWAIT: Final = 3572  # MySQL's error when NOWAIT finds a row locked; MariaDB reports `_LOCK_WAIT` instead
-_DEADLOCK: Final = 1213
-_ROLLED_BACK: Final = (_DEADLOCK, 1402, 1613, 1614)  # the numbers are XA_RBROLLBACK, XA_RBTIMEOUT and XA_RBDEADLOCK
-_DENIED: Final = (1044, 1142)  # access denied to a database, and to a table
-_CONFLICTS: Final = (_RECORD_CHANGED, _LOCK_WAIT, _NOWAIT, *_ROLLED_BACK)
-_INTERRUPTED: Final = (1317, 1969, 3024)  # by KILL, and by the statement timeouts of MariaDB and MySQL
-_TIMEOUTS: Final = (_LOCK_WAIT, *_INTERRUPTED, *LOST)
-
-_RMFAIL_ADVICE: Final = (
-    "leave BEGIN, COMMIT and ROLLBACK to the block that enlisted the connection, and run statements that commit "
-    "implicitly, such as CREATE, outside of it"
-)
 
 _WAIT_AFTER_CLOSE_S: Final = 0.5
 """
@@ -277,7 +250,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             session.row(f"SELECT 1 FROM {MARKER_TABLE} LIMIT 1")
         except session.Error as exc:
             # A user without privileges on the table is denied access whether or not it exists.
-            if code_of(exc) != _NO_SUCH_TABLE and code_of(exc) not in _DENIED:
+            if code_of(exc) != error_codes.NO_SUCH_TABLE and code_of(exc) not in error_codes.DENIED:
                 raise
             self._create_marker_table(session, database, table)
         self._check_marker_privileges(session, table)
@@ -301,12 +274,14 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             session.execute(f"EXPLAIN INSERT INTO {table} VALUES ('', '')")
             session.execute(f"EXPLAIN DELETE FROM {table} WHERE FALSE")
         except session.Error as exc:
-            if code_of(exc) in _DENIED:
+            if code_of(exc) in error_codes.DENIED:
                 raise ConfigError(
                     f"{self.name!r} cannot record how its branches end ({message_of(exc)}). If it only reads, pass "
                     f"has_markers=False. Otherwise, run as administrator: {_marker_grant(session, table)}"
                 ) from exc
-            if code_of(exc) != _READ_ONLY_SESSION:  # a read-only session writes nothing, so it inserts no markers
+            if (
+                code_of(exc) != error_codes.READ_ONLY_SESSION
+            ):  # a read-only session writes nothing, so it inserts no markers
                 raise
 
     # -- classifying errors
@@ -315,7 +290,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         """Return True if `error` is one that a transaction's timeout can cause, such as a lost connection."""
         # The drivers raise InterfaceError when a closed connection is used, but each has its own class of that name.
         is_closed = type(error).__name__ == "InterfaceError"
-        return drivers.is_from_driver(error) and (is_closed or code_of(error) in _TIMEOUTS)
+        return drivers.is_from_driver(error) and (is_closed or code_of(error) in error_codes.TIMEOUTS)
 
     def is_conflict(self, error: BaseException) -> bool:
         """Return True if `error` is a deadlock or a lock wait timeout, after which a retry may succeed."""
@@ -325,11 +300,11 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         if driver_error is None:
             return False
         code = code_of(driver_error)
-        if code == _NO_SUCH_SAVEPOINT and driver_error.__context__ is not None:
+        if code == error_codes.NO_SUCH_SAVEPOINT and driver_error.__context__ is not None:
             # A deadlock also removes the savepoints. If the code that handles it rolls back to a savepoint, that fails
             # too, and the deadlock is only the context of the second error.
             return self.is_conflict(driver_error.__context__)
-        return code in _CONFLICTS
+        return code in error_codes.CONFLICTS
 
     # -- inspecting an ORM's connection before a branch takes it over
 
@@ -398,7 +373,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         try:
             self._with_connection(kill_holder)
         except Exception as error:
-            if code_of(error) != _NO_SUCH_SESSION:
+            if code_of(error) != error_codes.NO_SUCH_SESSION:
                 message = "a session in %r could not be ended, so it keeps its rows until its statement finishes: %s"
                 log.warning(message, self.name, error, extra={"event": "transaction.cleanup-failed"})
 
@@ -480,7 +455,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         try:
             session.execute(f"XA {verb} {self.xid(gtid, bqual)}")
         except session.Error as exc:
-            if code_of(exc) != _XAER_NOTA:
+            if code_of(exc) != error_codes.XAER_NOTA:
                 raise
             try:
                 return Finish.found(self._was_committed(session, gtid, bqual), commit)
@@ -511,7 +486,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         horizon, is_replica = session.row(f"SELECT MAX(bqual), @@read_only FROM {self._marker_table} WHERE gtid = ''")
         if is_replica:
             raise session.connection.OperationalError(
-                _READ_ONLY, "the server is read-only, so it may be a replica that lacks the branch"
+                error_codes.READ_ONLY, "the server is read-only, so it may be a replica that lacks the branch"
             )
         may_have_been_pruned = horizon is not None and gtid < horizon
         return None if may_have_been_pruned else False
@@ -526,7 +501,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         try:
             row = session.row(f"SELECT 1 FROM {self._marker_table} WHERE {key} {self._kind.SHARE} NOWAIT")
         except session.Error as exc:
-            if code_of(exc) not in (_LOCK_WAIT, _NOWAIT, _DEADLOCK):
+            if code_of(exc) not in (error_codes.LOCK_WAIT, error_codes.NOWAIT, error_codes.DEADLOCK):
                 raise
             raise ResourceBusy("the branch's connection is still open") from exc
         return row is not None
@@ -651,10 +626,10 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         except BaseException:
             self._unwatch()
             raise
-        self._statements = _StatementWatch(self._session, self.has_written)
-        self._killer: _Killer | None = None
+        self._statements = StatementWatch(self._session, self.has_written)
+        self._killer: Killer | None = None
         if not kind.LIMITS_WRITES:  # the server would let a write run past the timeout
-            self._killer = _Killer(partial(resource.kill, self._named_lock), remaining_s())
+            self._killer = Killer(partial(resource.kill, self._named_lock), remaining_s())
 
     def _begin(self) -> None:
         """Check the session's settings, run XA START, limit the session's timeouts, and take the named lock."""
@@ -688,7 +663,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             self._set_session(limited, f"GET_LOCK('{self._named_lock}', 0)")
             self._count_writes = kind.write_counter(session, baseline)
         except BaseException as error:
-            if code_of(error) in (_XAER_OUTSIDE, _XAER_RMFAIL):
+            if code_of(error) in (error_codes.XAER_OUTSIDE, error_codes.XAER_RMFAIL):
                 raise UsageError(
                     f"a connection to {name!r} is in a transaction of its own: commit or roll back before enlisting"
                 ) from None
@@ -746,7 +721,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         try:
             self._session.execute(f"XA PREPARE {self._xid}")
         except self._session.Error as exc:
-            if code_of(exc) not in _ROLLED_BACK:
+            if code_of(exc) not in error_codes.ROLLED_BACK:
                 raise  # the branch may have been prepared
             self._rollback_unprepared()
             raise BranchFailed(f"{self.resource.name!r} refused to prepare: {text_of_error(exc)}") from exc
@@ -820,7 +795,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             self._session.execute(f"XA COMMIT {self._xid} ONE PHASE")
         except self._session.Error as exc:
             self._rollback_unprepared()
-            if may_have_written and code_of(exc) not in _ROLLED_BACK:
+            if may_have_written and code_of(exc) not in error_codes.ROLLED_BACK:
                 raise self._unknown(text_of_error(exc)) from exc
             raise BranchFailed(f"{self.resource.name!r} did not commit: {text_of_error(exc)}") from exc
         self._end()
@@ -882,114 +857,6 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             self._restore_options()
             if self.is_connected:
                 self._give_back(self.connection)
-
-
-class _Killer:
-    """
-    A timer that calls `kill` at most once, to end a branch's session on MySQL when its transaction times out.
-
-    The call runs on a new thread, because it uses the network, and the watchdog's thread must not block.
-    """
-
-    def __init__(self, kill: Callable[[], None], seconds: float) -> None:
-        self._kill: Callable[[], None] | None = kill
-        self._has_fired = False
-        self._lock = threading.Lock()
-        self._timer = watchdog.get().call_after(seconds, self.fire)
-
-    def fire(self) -> float | None:
-        """Start the call now, unless it was started or cancelled. Return None, or the seconds until another attempt."""
-        with self._lock:
-            if self._kill is not None:
-                try:
-                    DaemonThread(self._kill, name="coordlib-kill").start()
-                except RuntimeError:
-                    return 0.0  # no thread is available, so the watchdog should try again
-                self._kill = None
-                self._has_fired = True
-        return None
-
-    def cancel(self) -> bool:
-        """Stop the timer. Return False if it has already fired."""
-        watchdog.get().unwatch(self._timer)
-        with self._lock:
-            self._kill = None
-            return not self._has_fired
-
-
-class _StatementWatch:
-    """
-    A monitor that intercepts the statements on a connection, in order to detect failures, table access and unlocks.
-
-    An *unlock* releases one of the application's advisory locks, which it has taken with `GET_LOCK`. If the branch has
-    written by then, the lock's next holder would not see those uncommitted rows, so the branch must not commit.
-
-    Attributes:
-        has_used_tables: Whether a statement may have read or written a table.
-    """
-
-    def __init__(self, session: ServerSession, has_written: Callable[[], bool]) -> None:
-        self.has_used_tables = False
-        self._has_written = has_written
-        self._has_lost_lock = False  # whether an advisory lock was released while there may be uncommitted writes
-        self._session = session
-        self._failures = Failures(Dialect.MARIADB)
-        self._latest_sql = ""
-        session.intercept(self._watched_query, self._watched_read)
-
-    def end(self) -> None:
-        self._session.stop_intercepting()
-
-    @property
-    def error(self) -> Exception | None:
-        return self._failures.error
-
-    def problem(self) -> str | None:
-        """Return the reason why the branch must not commit, or None."""
-        if not self._session.is_open:
-            return "its connection is lost"
-        failure = self._failures.problem()
-        if failure is not None:
-            return failure
-        return RELEASED_EARLY if self._has_lost_lock else None
-
-    def _watched_query(self, query: Callable[..., Any], sql: str | bytes, *arguments: Any, **options: Any) -> Any:
-        text = sql.decode("latin-1") if isinstance(sql, bytes | bytearray) else sql
-        self._latest_sql = text
-        if not self.has_used_tables:
-            self.has_used_tables = may_use_tables(text, Dialect.MARIADB)
-        if releases_advisory_lock(text, Dialect.MARIADB):
-            may_also_write = describe(text, Dialect.MARIADB).impact & Impact.CHANGES
-            if may_also_write or self._has_written():
-                self._has_lost_lock = True
-        try:
-            result = self._session.exchange(query, sql, *arguments, **options)
-        except self._session.Error as exc:
-            if code_of(exc) == _XAER_RMFAIL:
-                self._explain_refusal(exc)
-            self._note_failure(exc)
-            raise
-        self._failures.statement(text)
-        return result
-
-    def _explain_refusal(self, refusal: Exception) -> None:
-        """Rewrite an XAER_RMFAIL error, whose own message names only the state of the XA transaction."""
-        if code_of(self.error) in _ROLLED_BACK:
-            refusal.args = (code_of(self.error), f"an earlier error rolled back the transaction: {self.error}")
-        else:
-            refusal.args = (_XAER_RMFAIL, f"{message_of(refusal)}: {_RMFAIL_ADVICE}")
-
-    def _watched_read(self, read: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        try:
-            return self._session.exchange(read, *arguments, **options)
-        except self._session.Error as exc:
-            self._note_failure(exc)
-            raise
-
-    def _note_failure(self, error: Exception) -> None:
-        if code_of(error) == _NO_SUCH_TABLE and self._latest_sql.startswith("DESCRIBE "):
-            return  # this is how SQLAlchemy asks whether a table exists
-        self._failures.note(error)
 
 
 def _marker_grant(session: ServerSession, table: str) -> str:

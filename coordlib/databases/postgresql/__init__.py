@@ -1,1 +1,5 @@
-"""PostgreSQL. `protocol` implements two-phase commit for any driver, and `resource` has the public class."""
+"""
+PostgreSQL. `resource` has the public class, and `protocol` implements two-phase commit for any driver.
+
+`connection` is the interface to a driver. `identity` and `evidence` prove how a branch has ended.
+"""

@@ -61,13 +61,10 @@ evidence in advance, which saves the second round trip.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import re
-import struct
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable
-from enum import IntEnum
 from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -86,6 +83,14 @@ from coordlib.databases.base import (
     sqlstate_of,
     stages_of,
 )
+from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
+from coordlib.databases.postgresql.evidence import Evidence, classify_vanished_gen
+from coordlib.databases.postgresql.identity import (
+    FUNCTION_REFUSED,
+    NO_WAL_COLUMNS,
+    WAL_COLUMNS,
+    select_with_identity_gen,
+)
 from coordlib.databases.watchdog import watching
 from coordlib.errors import ConfigError, HeuristicOutcome, UsageError, invariant
 from coordlib.operations.parallel import Stages
@@ -94,10 +99,10 @@ from coordlib.system import is_readable
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.advisory import HELD_AT_VOTE, RELEASED_EARLY
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
-from coordlib.txn.gtid import FORMAT_ID, BranchName, parse_postgresql_gid, postgresql_gid, text_of, with_evidence
+from coordlib.txn.gtid import FORMAT_ID, parse_postgresql_gid, postgresql_gid, text_of, with_evidence
 from coordlib.txn.refusals import RefusedConfigError
 
-__all__ = ["AsyncPostgreSQLBranch", "DriverConnection", "PostgreSQLBase", "PostgreSQLBranch", "TransactionStatus"]
+__all__ = ["AsyncPostgreSQLBranch", "PostgreSQLBase", "PostgreSQLBranch"]
 
 T = TypeVar("T")
 
@@ -106,7 +111,6 @@ _TRANSACTION_TIMEOUT_VERSION: Final = 170000  # the first version with the setti
 _TRANSACTION_TIMEOUT_MARGIN_MS: Final = 1000  # how much longer than the statement timeout that setting is made
 _TIMEOUT_MAX_MS: Final = 2**31 - 1  # the largest timeout that the server accepts
 _BRANCH_SETTING: Final = "coordlib.branch"  # marks the server's transaction as that of a branch
-_EVIDENCE: Final = struct.Struct(">QII")  # the fields of `_Evidence`
 _WAL_POSITIONS_MAX: Final = 10_000
 """
 The number of recent branches whose WAL positions a resource remembers.
@@ -115,19 +119,12 @@ If an older branch vanishes in a failover, its commit cannot be proved, so it is
 """
 
 # SQLSTATE codes
-_INVALID_PARAMETER_VALUE: Final = "22023"
 _ACTIVE_SQL_TRANSACTION: Final = "25001"
 _INVALID_SAVEPOINT: Final = "3B001"
 _INSUFFICIENT_PRIVILEGE: Final = "42501"
 _UNDEFINED_OBJECT: Final = "42704"
 _NOT_IN_PREREQUISITE_STATE: Final = "55000"
 _TRANSACTION_ROLLBACK_CLASS: Final = "40"
-_FUNCTION_REFUSED: Final = ("0A", "42", "55", "P0", "XX")
-"""
-The classes of SQLSTATE with which a server may refuse a function, as opposed to failing temporarily.
-
-They are: not supported, syntax error or access denied, not in the required state, raised in PL/pgSQL, and internal.
-"""
 _TIMEOUTS: Final = ("57014", "25P03", "25P04", "08003", "08006", "08P01")
 """The SQLSTATEs of the three timeouts that a branch sets, and of a connection that a driver or a pooler has lost."""
 
@@ -137,20 +134,8 @@ _LOST_CONNECTION: Final = re.compile(
 )
 """The drivers' messages for a lost connection. Such an error has no SQLSTATE and no exception class of its own."""
 
-# The name of the current WAL file begins with the current timeline, in 8 hexadecimal digits. pg_control_checkpoint()
-# also reports a timeline, but lags behind a promotion.
-_TIMELINE: Final = "substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)"
-# Two columns: the timeline in hexadecimal, and the current position in the WAL (its LSN) as a number.
-_WAL_COLUMNS: Final = f"{_TIMELINE}, (pg_current_wal_insert_lsn() - '0/0')::text"
-_NO_WAL_COLUMNS: Final = "NULL, NULL"  # the substitute for a server that refuses those functions
-# The LSN up to which the server had replayed the WAL when it was promoted, or NULL. A restart after a crash also sets
-# the replayed position, so the timestamp is tested first: only a replay that ends in a promotion sets that.
-_PROMOTION_LSN: Final = (
-    "CASE WHEN pg_last_xact_replay_timestamp() IS NOT NULL THEN (pg_last_wal_replay_lsn() - '0/0')::text END"
-)
-_SYSTEM_IDENTIFIER: Final = "(SELECT system_identifier::text FROM pg_control_system())"
 # Four columns: the value of `_BRANCH_SETTING`, the transaction number if there is one, the timeline and the LSN. The
-# caller supplies the last two, by putting `_WAL_COLUMNS` or `_NO_WAL_COLUMNS` in place of %s.
+# caller supplies the last two, by putting `WAL_COLUMNS` or `NO_WAL_COLUMNS` in place of %s.
 _STATE_OF_BRANCH: Final = f"current_setting('{_BRANCH_SETTING}', true), pg_current_xact_id_if_assigned()::text, %s"
 _STATE_OF_SERVER: Final = (
     "SELECT current_setting('server_version_num'), current_setting('fsync'), pg_is_in_recovery()::text, "
@@ -182,148 +167,14 @@ _LIST_PREPARED: Final = (
 )
 
 
-class TransactionStatus(IntEnum):
-    """The state of a connection, with the values that libpq uses."""
-
-    IDLE = 0  # not in a transaction
-    ACTIVE = 1  # a statement is running
-    INTRANS = 2  # in a transaction
-    INERROR = 3  # in a transaction in which a statement has failed
-    UNKNOWN = 4  # the connection is closed or lost
-
-
-class DriverConnection(ABC):
-    """
-    The interface that the PostgreSQL adapter needs from a driver's connection.
-
-    Implementations raise the DB-API exceptions of their driver.
-
-    Attributes:
-        driver: The driver's own connection object.
-        exposed: The object that the application uses, which is either `driver` or a tracing library's proxy for it.
-        error_class: The base class of the driver's exceptions.
-        can_interleave: Whether `execute` yields between sending and blocking, so that one thread can wait for several
-            servers.
-    """
-
-    driver: Any
-    exposed: Any
-    error_class: type[Exception]
-    can_interleave = False
-
-    @property
-    @abstractmethod
-    def status(self) -> int:
-        """A `TransactionStatus`, which is UNKNOWN if the connection is closed."""
-
-    @property
-    def is_autocommit(self) -> bool:
-        return bool(self.driver.autocommit)
-
-    @property
-    def is_in_block(self) -> bool:
-        """Whether the application is in a `transaction()` or `pipeline()` block. Only psycopg reports this."""
-        return False
-
-    @property
-    def is_deferrable(self) -> bool:
-        return bool(self.driver.deferrable)
-
-    @property
-    def reads_from_snapshot(self) -> bool:
-        """Whether the driver is known to begin transactions at the level REPEATABLE READ or above."""
-        return False
-
-    @property
-    @abstractmethod
-    def backend_pid(self) -> int:
-        """The process id that the server, or a pooler in front of it, reported when the connection was opened."""
-
-    def fileno(self) -> int:
-        return int(self.driver.fileno())
-
-    @abstractmethod
-    def close(self) -> None:
-        """Close the connection without waiting. It is safe to call this more than once."""
-
-    def disable_prepared_statements(self) -> None:  # noqa: B027
-        """
-        Stop the driver from preparing statements automatically.
-
-        Only psycopg implements this. psycopg2 never prepares statements, and asyncpg only obeys the engine's options.
-        """
-
-    def observe(self, observer: Callable[[bytes], None] | None) -> None:  # noqa: B027
-        """
-        Pass each of the application's statements to `observer`, which must not do I/O. None stops that.
-
-        Only psycopg does this. The other drivers are always used through an ORM, which reports the statements itself.
-        """
-
-    @abstractmethod
-    def execute(self, sql: str) -> Flow[Rows]:
-        """Send statements in one message without beginning a transaction, and return the rows of the last one."""
-
-    @abstractmethod
-    def begin(self, sql: str) -> Flow[Rows]:
-        """Begin a transaction with the connection's configured options, and `execute` the statements in `sql` in it."""
-
-    @abstractmethod
-    def prepare(self, sql: str) -> Flow[None]:
-        """Run statements that end with PREPARE TRANSACTION, after which the driver considers the connection idle."""
-
-    @abstractmethod
-    def commit(self) -> Flow[None]: ...
-
-    @abstractmethod
-    def rollback(self) -> Flow[None]: ...
-
-
 class _Server(NamedTuple):
     """The properties of a PostgreSQL server, which are read once per connection."""
 
     version: int
     statement_timeout_ms: int  # 0 if there is none
     system: int  # a hash of the server's system identifier, or 0 if the server does not reveal it
-    reveals_timeline: bool  # whether it allows the functions in `_WAL_COLUMNS`
+    reveals_timeline: bool  # whether it allows the functions in `WAL_COLUMNS`
     allows_prepared_statements: bool  # False behind a pooler, unless the application has asked for them
-
-
-class _Evidence(NamedTuple):
-    """The part of a bqual that identifies the server's transaction. `system` and `timeline` are 0 if unknown."""
-
-    xid: int  # the transaction number
-    system: int  # a hash of the system identifier
-    timeline: int
-
-    @classmethod
-    def of(cls, bqual: bytes) -> _Evidence | None:
-        """Return the evidence that is stored in `bqual`, or None if it has none."""
-        name = BranchName.unpack(bqual)
-        if name is None or len(name.evidence) != _EVIDENCE.size:
-            return None
-        return cls(*_EVIDENCE.unpack(name.evidence))
-
-    def predates(self, timeline: int) -> bool:
-        """Return True if a server that is now on `timeline` is known to have left the branch's timeline."""
-        are_both_known = self.timeline != 0 and timeline != 0
-        return are_both_known and self.timeline != timeline
-
-
-class _Selection(NamedTuple):
-    """A row, and the identity of the server that returned it. `system` and `timeline` are 0 if it refuses them."""
-
-    row: list[str]
-    system: int
-    timeline: int
-
-
-def _system_hash(identifier: str) -> int:
-    """Return a 32-bit hash of a server's system identifier, or 0 if the identifier is unknown."""
-    if not identifier:
-        return 0
-    digest = hashlib.sha256(identifier.encode()).digest()
-    return int.from_bytes(digest[:4], "big")
 
 
 class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
@@ -436,7 +287,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         """
         if (known := self._servers.get(connection.driver)) is not None:
             return known
-        selection = yield from _select_with_identity_gen(connection, _STATE_OF_SERVER)
+        selection = yield from select_with_identity_gen(connection, _STATE_OF_SERVER)
         version, fsync, is_standby, backend_pid, statement_timeout_ms = selection.row
         if int(version) < _VERSION_MIN:
             raise ConfigError(f"{self.name!r} is PostgreSQL {int(version) // 10000}: 13 or later is needed")
@@ -504,7 +355,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
             # The transaction is no longer prepared, so find out how it ended.
             wal_positions = dict(self._wal_positions.copy())  # other threads may be appending
             written_lsn = wal_positions.get(bqual, 0)  # 0 if another process prepared the branch, or long ago
-            return (yield from _classify_vanished_gen(connection, bqual, written_lsn, commit))
+            return (yield from classify_vanished_gen(connection, bqual, written_lsn, commit))
         return Finish.DONE
 
     def note_prepared(self, bqual: bytes, written_lsn: int) -> None:
@@ -513,8 +364,8 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
 
     def predates_failover(self, bqual: bytes) -> bool:
         """Return True if the server has left the timeline on which a branch was prepared."""
-        evidence = _Evidence.of(bqual)
-        server = self._run_on_own(lambda connection: _select_with_identity_gen(connection, "SELECT NULL"))
+        evidence = Evidence.of(bqual)
+        server = self._run_on_own(lambda connection: select_with_identity_gen(connection, "SELECT NULL"))
         return evidence is not None and evidence.predates(server.timeline)
 
     # -- connections
@@ -601,7 +452,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
 
         # The evidence
         self._system = 0  # a hash of the server's system identifier, or 0 if unknown
-        self._wal_sql = _NO_WAL_COLUMNS  # `_WAL_COLUMNS` if the server allows it
+        self._wal_sql = NO_WAL_COLUMNS  # `WAL_COLUMNS` if the server allows it
         self._written_lsn = 0  # a position in the WAL after the branch's writes, or 0 if unknown
         self._early_evidence = b""  # read before the vote, by `PostgreSQLBranch.select_with_evidence`
         self._evidence_savepoint = ""  # a savepoint that exists only in the transaction that `_early_evidence` is for
@@ -652,7 +503,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             server = yield from self.resource.inspect_gen(connection)
             self._system = server.system
             if server.reveals_timeline:
-                self._wal_sql = _WAL_COLUMNS
+                self._wal_sql = WAL_COLUMNS
             if not server.allows_prepared_statements:
                 connection.disable_prepared_statements()
             settings = self._settings(server)
@@ -705,7 +556,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         """Pack the evidence from two columns of `_STATE_OF_BRANCH`. Return b"" if there is no transaction number."""
         if not xid:  # a transaction without a number has written nothing
             return b""
-        return _EVIDENCE.pack(int(xid), self._system, int(timeline or "0", 16))
+        return Evidence(int(xid), self._system, int(timeline or "0", 16)).pack()
 
     def _check_gen(self) -> Flow[bytes]:
         """
@@ -728,7 +579,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         try:
             (row,) = yield from self._connection.execute(query)
         except self._connection.error_class as exc:
-            if sqlstate_of(exc).startswith(_FUNCTION_REFUSED):
+            if sqlstate_of(exc).startswith(FUNCTION_REFUSED):
                 self.resource.forget_server(self._connection)
             yield from self._rollback_unprepared_gen()
             # The deferred SQL rolls back to a savepoint, which is gone if the application has ended the transaction.
@@ -937,7 +788,7 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
         try:
             (row,) = self.resource.run(self._connection.execute(f"{sql}, {_STATE_OF_BRANCH % self._wal_sql}"))
         except self._connection.error_class as exc:
-            if sqlstate_of(exc).startswith(_FUNCTION_REFUSED):
+            if sqlstate_of(exc).startswith(FUNCTION_REFUSED):
                 self.resource.forget_server(self._connection)
             raise
         *selected, setting, xid, timeline, lsn = row
@@ -1060,98 +911,3 @@ def _execute_as_owner_gen(connection: DriverConnection, gid: str, sql: str) -> F
         finally:
             if connection.status == TransactionStatus.IDLE:
                 yield from connection.execute(switch_back)
-
-
-def _classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_lsn: int, commit: bool) -> Flow[Finish]:
-    """
-    Determine whether a branch that is no longer prepared has ended as decided, using the evidence in `bqual`.
-
-    Args:
-        written_lsn: A position in the WAL that follows the branch's writes, or 0 if it is unknown.
-        commit: Whether the decision was to commit.
-
-    Raises:
-        ResourceBusy: The server is still working on the transaction.
-    """
-    evidence = _Evidence.of(bqual)
-    if evidence is None:
-        return Finish.HAZARD
-    try:
-        server = yield from _select_with_identity_gen(connection, f"SELECT pg_xact_status('{evidence.xid}')")
-    except connection.error_class as exc:
-        if sqlstate_of(exc).startswith(_FUNCTION_REFUSED):
-            return Finish.HAZARD
-        if sqlstate_of(exc) != _INVALID_PARAMETER_VALUE:
-            raise
-        # "Transaction ID is in the future": the server has lost the transaction in a crash or a restore.
-        server = yield from _select_with_identity_gen(connection, "SELECT 'aborted'")
-    (status,) = server.row
-    if server.system != evidence.system:
-        return Finish.HAZARD  # this may be a different server, where the number means something else
-    has_failed_over = evidence.predates(server.timeline)
-
-    # "aborted" counts only if the system identifier is known. Otherwise both are 0, and the test above proved nothing.
-    if status == "aborted" and server.system:
-        if commit and has_failed_over:
-            return Finish.UNVERIFIED  # the former primary may have committed it without the standby receiving that
-        # If the number was reused, our transaction was lost, so it did not commit either.
-        return Finish.found(was_committed=False, commit=commit)
-
-    # Any other status counts only if the number is known to belong to our transaction.
-    if has_failed_over:
-        # The number is ours if the standby had replayed the branch's writes. Either LSN is 0 if it is unknown.
-        inherited_lsn = yield from _inherited_lsn_gen(connection, evidence.timeline)
-        if not 0 < written_lsn <= inherited_lsn:
-            return Finish.UNVERIFIED  # the number may belong to another transaction
-    elif server.timeline != evidence.timeline:
-        return Finish.HAZARD  # one of the two timelines is unknown, so a failover cannot be ruled out
-    if status == "in progress":
-        raise ResourceBusy(f"transaction {evidence.xid} is still in progress")
-    if status == "committed" and server.timeline:  # the timeline is 0 if the server hides it
-        return Finish.found(was_committed=True, commit=commit)
-    # Either the server hides its identity, or the transaction is so old that its status is no longer kept.
-    return Finish.HAZARD
-
-
-def _inherited_lsn_gen(connection: DriverConnection, timeline: int) -> Flow[int]:
-    """
-    Return the position up to which the server had replayed the WAL of `timeline` when it was promoted, or 0 if unknown.
-
-    The server reveals that only for the latest promotion, and only until it restarts.
-    """
-    try:
-        server = yield from _select_with_identity_gen(connection, f"SELECT {_PROMOTION_LSN}")
-    except connection.error_class as exc:
-        if not sqlstate_of(exc).startswith(_FUNCTION_REFUSED):
-            raise
-        return 0
-    (lsn,) = server.row
-    is_next_timeline = server.timeline == timeline + 1
-    return int(lsn) if lsn and is_next_timeline else 0
-
-
-def _select_with_identity_gen(connection: DriverConnection, select: str) -> Flow[_Selection]:
-    """
-    Return the single row of `select`, with as much of the server's identity as it is willing to provide.
-
-    Ask for the system identifier and the timeline first, then only for the former, and finally for neither. Checking
-    privileges would not be enough, because some providers replace these functions with ones that raise an error.
-    """
-    needs_savepoint = connection.status == TransactionStatus.INTRANS  # a refusal must not abort the transaction
-    if needs_savepoint:
-        yield from connection.execute("SAVEPOINT coordlib_identity")
-    for identity in (f"{_SYSTEM_IDENTIFIER}, {_WAL_COLUMNS}", f"{_SYSTEM_IDENTIFIER}, {_NO_WAL_COLUMNS}"):
-        try:
-            (row,) = yield from connection.execute(f"{select}, {identity}")
-            break
-        except connection.error_class as exc:
-            if not sqlstate_of(exc).startswith(_FUNCTION_REFUSED):
-                raise
-        if needs_savepoint:
-            yield from connection.execute("ROLLBACK TO coordlib_identity")
-    else:  # the server has refused both
-        (row,) = yield from connection.execute(f"{select}, NULL, {_NO_WAL_COLUMNS}")
-    if needs_savepoint:
-        yield from connection.execute("RELEASE coordlib_identity")
-    *selected, system, timeline, _lsn = row
-    return _Selection(selected, _system_hash(system), int(timeline or "0", 16))

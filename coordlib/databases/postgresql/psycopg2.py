@@ -22,7 +22,8 @@ from psycopg2 import extensions
 
 from coordlib import system
 from coordlib.databases.base import Flow, Rows, unwrap
-from coordlib.databases.postgresql.protocol import DriverConnection, PostgreSQLBase, TransactionStatus
+from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
+from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.errors import ConfigError
 
 __all__ = ["Psycopg2PostgreSQL"]

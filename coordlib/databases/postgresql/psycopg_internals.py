@@ -30,7 +30,7 @@ from psycopg.pq.abc import PGresult
 from coordlib import system
 from coordlib.databases.base import Flow, Rows, unwrap
 from coordlib.databases.postgresql import catalogue
-from coordlib.databases.postgresql.protocol import DriverConnection
+from coordlib.databases.postgresql.connection import DriverConnection
 
 __all__ = ["PsycopgConnection", "check_patches", "renew_lock"]
 

@@ -18,13 +18,8 @@ from functools import partial
 from typing import Any
 
 from coordlib.databases.base import CONNECT_S, CONNECTIONS_MAX, IdleConnections, arun, check_configure, missing_driver
-from coordlib.databases.postgresql.protocol import (
-    AsyncPostgreSQLBranch,
-    DriverConnection,
-    PostgreSQLBase,
-    PostgreSQLBranch,
-    TransactionStatus,
-)
+from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
+from coordlib.databases.postgresql.protocol import AsyncPostgreSQLBranch, PostgreSQLBase, PostgreSQLBranch
 from coordlib.errors import ConfigError, FlavourError, UsageError
 from coordlib.txn.branches import AsyncResource
 

@@ -30,7 +30,8 @@ from sqlalchemy.engine import Engine
 
 from coordlib.databases.base import Flow, Rows, sqlstate_of
 from coordlib.databases.postgresql import asyncpg_internals
-from coordlib.databases.postgresql.protocol import DriverConnection, PostgreSQLBase, TransactionStatus
+from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
+from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.databases.sqlalchemy.internals import await_only, begin_asyncpg, greenlet_spawn, raise_as_dbapi_error
 from coordlib.operations.pool import start_thread
 from coordlib.system import fork

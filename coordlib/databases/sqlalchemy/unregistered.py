@@ -32,7 +32,7 @@ from coordlib.txn.frameworks import CurrentTransaction
 
 __all__ = ["guard_engines", "independent_dialects", "mark_as_independent"]
 
-_REGISTERED: Final = "_coordlib"  # the attribute that `pool.RegisteredEngine` sets on the dialect of its engine
+_REGISTERED: Final = "_coordlib"  # the attribute that `RegisteredEngine` sets on the dialect of its engine
 
 independent_dialects: Final[WeakSet[object]] = WeakSet()  # the dialects of the engines that are exempt
 

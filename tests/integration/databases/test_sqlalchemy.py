@@ -27,8 +27,8 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import coordlib
 from coordlib.contrib.web import independent_calls
+from coordlib.databases.sqlalchemy.postgresql_savepoint import PostgreSQLSavepoint
 from coordlib.databases.sqlalchemy.resource import AsyncSQLAlchemy, SQLAlchemy
-from coordlib.databases.sqlalchemy.savepoints import PostgreSQLSavepoint
 from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, TransactionAborted, UsageError
 from coordlib.wire.keys import generate_secret
 from tests.support.databases import CLUSTER, AnyDatabase, sql

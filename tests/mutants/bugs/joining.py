@@ -34,7 +34,7 @@ MUTANTS = (
         ),
         [
             Edit(
-                "coordlib.databases.sqlalchemy.sessions:_Ownership.before_read",
+                "coordlib.databases.sqlalchemy.ownership:SessionOwnership.before_read",
                 "self._expire(session)",
                 "_mutant_hit()",
             )

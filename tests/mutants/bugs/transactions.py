@@ -58,7 +58,7 @@ MUTANTS = (
         ),
         [
             Edit(
-                "coordlib.databases.postgresql.protocol:_classify_vanished_gen",
+                "coordlib.databases.postgresql.evidence:classify_vanished_gen",
                 "0 < written_lsn <= inherited_lsn",
                 "_mutant_hit()",
             )

@@ -10,7 +10,8 @@ from typing import Any, ClassVar, cast
 
 from sqlalchemy import create_engine
 
-from coordlib.databases.sqlalchemy.pool import Checkout, RegisteredEngine
+from coordlib.databases.sqlalchemy.pool import Checkout
+from coordlib.databases.sqlalchemy.registered import RegisteredEngine
 from coordlib.databases.sqlalchemy.sharing import SharedConnection
 from coordlib.errors import UsageError
 from coordlib.sql.statements import Impact, Statement

@@ -1,4 +1,4 @@
-"""The transitions of `_Ownership`. The tests make the calls that the patches of `Session` would make."""
+"""The transitions of `SessionOwnership`. The tests make the calls that the patches of `Session` would make."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from sqlalchemy.orm.attributes import instance_state
 
-from coordlib.databases.sqlalchemy.sessions import _Ownership, _State
+from coordlib.databases.sqlalchemy.ownership import SessionOwnership, _State
 from coordlib.errors import UsageError
 from tests.support.harnesses.registered_engine import Database
 
@@ -31,12 +31,12 @@ def session(database: Database) -> Iterator[Session]:
 
 
 @pytest.fixture
-def ownership() -> _Ownership:
-    return _Ownership()
+def ownership() -> SessionOwnership:
+    return SessionOwnership()
 
 
 def test_a_session_without_work_belongs_to_its_last_user(
-    database: Database, session: Session, ownership: _Ownership
+    database: Database, session: Session, ownership: SessionOwnership
 ) -> None:
     first, second, ended = database.begin(), database.begin(), database.begin()
     ended.end(commit=True)
@@ -51,10 +51,12 @@ def test_a_session_without_work_belongs_to_its_last_user(
         assert (ownership._state, ownership.owner) == (state, owner)
 
 
-@pytest.mark.parametrize("use", [_Ownership.claim, _Ownership.before_rollback, _Ownership.before_close])
+@pytest.mark.parametrize(
+    "use", [SessionOwnership.claim, SessionOwnership.before_rollback, SessionOwnership.before_close]
+)
 @pytest.mark.parametrize("has_transaction", [False, True])
 def test_the_work_of_a_transaction_can_be_neither_taken_nor_discarded(
-    database: Database, session: Session, ownership: _Ownership, use: Any, has_transaction: bool
+    database: Database, session: Session, ownership: SessionOwnership, use: Any, has_transaction: bool
 ) -> None:
     owner = database.begin()
     ownership.claim(session, owner)
@@ -67,13 +69,13 @@ def test_the_work_of_a_transaction_can_be_neither_taken_nor_discarded(
 
 @pytest.mark.parametrize("is_flushed", [False, True])
 def test_a_transaction_that_was_refused_cannot_discard_the_work_of_a_plain_request(
-    database: Database, session: Session, ownership: _Ownership, is_flushed: bool
+    database: Database, session: Session, ownership: SessionOwnership, is_flushed: bool
 ) -> None:
     transaction = database.begin()
     session.add(Note(body="plain"))
     if is_flushed:
         session.flush()
-    for use in _Ownership.claim, _Ownership.before_rollback, _Ownership.before_close:
+    for use in SessionOwnership.claim, SessionOwnership.before_rollback, SessionOwnership.before_close:
         with database.inside(transaction), pytest.raises(UsageError, match="from another request"):
             use(ownership, session, transaction)
         assert (ownership._state, ownership.owner) == (_State.CONTESTED, None)
@@ -85,7 +87,7 @@ def test_a_transaction_that_was_refused_cannot_discard_the_work_of_a_plain_reque
 
 
 def test_only_the_owner_can_reset_a_session_and_it_can_do_so_from_any_context(
-    database: Database, session: Session, ownership: _Ownership
+    database: Database, session: Session, ownership: SessionOwnership
 ) -> None:
     ownership.claim(session, owner := database.begin())
     session.add(Note(body="pending"))
@@ -101,7 +103,7 @@ def test_only_the_owner_can_reset_a_session_and_it_can_do_so_from_any_context(
 
 
 def test_a_transaction_leaves_the_session_to_its_next_user(
-    database: Database, session: Session, ownership: _Ownership
+    database: Database, session: Session, ownership: SessionOwnership
 ) -> None:
     ownership.claim(session, owner := database.begin())
     owner.end(commit=True)
@@ -110,7 +112,7 @@ def test_a_transaction_leaves_the_session_to_its_next_user(
 
 
 def test_a_session_that_is_closed_during_a_reset_stays_closed(
-    database: Database, session: Session, ownership: _Ownership
+    database: Database, session: Session, ownership: SessionOwnership
 ) -> None:
     ownership.claim(session, owner := database.begin())
     with ownership.resetting(owner):
@@ -120,7 +122,7 @@ def test_a_session_that_is_closed_during_a_reset_stays_closed(
 
 
 def test_the_next_user_neither_changes_nor_reads_a_value_that_was_rolled_back(
-    database: Database, session: Session, ownership: _Ownership
+    database: Database, session: Session, ownership: SessionOwnership
 ) -> None:
     session.add(note := Note(body="committed"))
     session.commit()

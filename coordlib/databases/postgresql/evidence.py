@@ -1,0 +1,130 @@
+"""
+Proving how a prepared branch ended, once it has *vanished* from the server's list of prepared transactions.
+
+COMMIT PREPARED fails if the transaction has already ended, without saying how it ended. So a branch stores *evidence*
+in its id, the bqual: the server's identity (see `identity`), and the *transaction number* (xid), which the server
+assigns at a transaction's first write. `pg_xact_status` reports the outcome for that number.
+
+The status is proof only if the number still belongs to the same transaction, which may not be so on another server or
+after a failover. Without proof, the branch is reported as a HAZARD, or as UNVERIFIED if a failover is the reason.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final, NamedTuple
+
+from coordlib.databases.base import (
+    Flow,
+    sqlstate_of,
+)
+from coordlib.databases.postgresql.connection import DriverConnection
+from coordlib.databases.postgresql.identity import (
+    FUNCTION_REFUSED,
+    select_with_identity_gen,
+)
+from coordlib.txn.branches import Finish, ResourceBusy
+from coordlib.txn.gtid import BranchName
+
+__all__ = ["Evidence", "classify_vanished_gen"]
+
+_EVIDENCE: Final = struct.Struct(">QII")  # the fields of `Evidence`
+_INVALID_PARAMETER_VALUE: Final = "22023"
+
+# The LSN up to which the server had replayed the WAL when it was promoted, or NULL. A restart after a crash also sets
+# the replayed position, so the timestamp is tested first: only a replay that ends in a promotion sets that.
+_PROMOTION_LSN: Final = (
+    "CASE WHEN pg_last_xact_replay_timestamp() IS NOT NULL THEN (pg_last_wal_replay_lsn() - '0/0')::text END"
+)
+
+
+class Evidence(NamedTuple):
+    """The part of a bqual that identifies the server's transaction. `system` and `timeline` are 0 if unknown."""
+
+    xid: int  # the transaction number
+    system: int  # a hash of the system identifier
+    timeline: int
+
+    @classmethod
+    def of(cls, bqual: bytes) -> Evidence | None:
+        """Return the evidence that is stored in `bqual`, or None if it has none."""
+        name = BranchName.unpack(bqual)
+        if name is None or len(name.evidence) != _EVIDENCE.size:
+            return None
+        return cls(*_EVIDENCE.unpack(name.evidence))
+
+    def pack(self) -> bytes:
+        return _EVIDENCE.pack(*self)
+
+    def predates(self, timeline: int) -> bool:
+        """Return True if a server that is now on `timeline` is known to have left the branch's timeline."""
+        are_both_known = self.timeline != 0 and timeline != 0
+        return are_both_known and self.timeline != timeline
+
+
+def classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_lsn: int, commit: bool) -> Flow[Finish]:
+    """
+    Determine whether a branch that is no longer prepared has ended as decided, using the evidence in `bqual`.
+
+    Args:
+        written_lsn: A position in the WAL that follows the branch's writes, or 0 if it is unknown.
+        commit: Whether the decision was to commit.
+
+    Raises:
+        ResourceBusy: The server is still working on the transaction.
+    """
+    evidence = Evidence.of(bqual)
+    if evidence is None:
+        return Finish.HAZARD
+    try:
+        server = yield from select_with_identity_gen(connection, f"SELECT pg_xact_status('{evidence.xid}')")
+    except connection.error_class as exc:
+        if sqlstate_of(exc).startswith(FUNCTION_REFUSED):
+            return Finish.HAZARD
+        if sqlstate_of(exc) != _INVALID_PARAMETER_VALUE:
+            raise
+        # "Transaction ID is in the future": the server has lost the transaction in a crash or a restore.
+        server = yield from select_with_identity_gen(connection, "SELECT 'aborted'")
+    (status,) = server.row
+    if server.system != evidence.system:
+        return Finish.HAZARD  # this may be a different server, where the number means something else
+    has_failed_over = evidence.predates(server.timeline)
+
+    # "aborted" counts only if the system identifier is known. Otherwise both are 0, and the test above proved nothing.
+    if status == "aborted" and server.system:
+        if commit and has_failed_over:
+            return Finish.UNVERIFIED  # the former primary may have committed it without the standby receiving that
+        # If the number was reused, our transaction was lost, so it did not commit either.
+        return Finish.found(was_committed=False, commit=commit)
+
+    # Any other status counts only if the number is known to belong to our transaction.
+    if has_failed_over:
+        # The number is ours if the standby had replayed the branch's writes. Either LSN is 0 if it is unknown.
+        inherited_lsn = yield from _inherited_lsn_gen(connection, evidence.timeline)
+        if not 0 < written_lsn <= inherited_lsn:
+            return Finish.UNVERIFIED  # the number may belong to another transaction
+    elif server.timeline != evidence.timeline:
+        return Finish.HAZARD  # one of the two timelines is unknown, so a failover cannot be ruled out
+    if status == "in progress":
+        raise ResourceBusy(f"transaction {evidence.xid} is still in progress")
+    if status == "committed" and server.timeline:  # the timeline is 0 if the server hides it
+        return Finish.found(was_committed=True, commit=commit)
+    # Either the server hides its identity, or the transaction is so old that its status is no longer kept.
+    return Finish.HAZARD
+
+
+def _inherited_lsn_gen(connection: DriverConnection, timeline: int) -> Flow[int]:
+    """
+    Return the position up to which the server had replayed the WAL of `timeline` when it was promoted, or 0 if unknown.
+
+    The server reveals that only for the latest promotion, and only until it restarts.
+    """
+    try:
+        server = yield from select_with_identity_gen(connection, f"SELECT {_PROMOTION_LSN}")
+    except connection.error_class as exc:
+        if not sqlstate_of(exc).startswith(FUNCTION_REFUSED):
+            raise
+        return 0
+    (lsn,) = server.row
+    is_next_timeline = server.timeline == timeline + 1
+    return int(lsn) if lsn and is_next_timeline else 0

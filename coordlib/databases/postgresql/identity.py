@@ -1,0 +1,78 @@
+"""
+Finding out which PostgreSQL server has answered a query.
+
+A server's *identity* consists of two values. The *system identifier* is the same for a primary and its standbys, and
+differs between unrelated servers. The *timeline* is a number that increases when a standby is promoted to primary.
+Managed servers may refuse the functions that report them, so either can be unknown.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final, NamedTuple
+
+from coordlib.databases.base import (
+    Flow,
+    sqlstate_of,
+)
+from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
+
+__all__ = ["FUNCTION_REFUSED", "NO_WAL_COLUMNS", "WAL_COLUMNS", "IdentifiedRow", "select_with_identity_gen"]
+
+FUNCTION_REFUSED: Final = ("0A", "42", "55", "P0", "XX")
+"""
+The classes of SQLSTATE with which a server may refuse a function, as opposed to failing temporarily.
+
+They are: not supported, syntax error or access denied, not in the required state, raised in PL/pgSQL, and internal.
+"""
+
+# The name of the current WAL file begins with the current timeline, in 8 hexadecimal digits. pg_control_checkpoint()
+# also reports a timeline, but lags behind a promotion.
+_TIMELINE: Final = "substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)"
+# Two columns: the timeline in hexadecimal, and the current position in the WAL (its LSN) as a number.
+WAL_COLUMNS: Final = f"{_TIMELINE}, (pg_current_wal_insert_lsn() - '0/0')::text"
+NO_WAL_COLUMNS: Final = "NULL, NULL"  # the substitute for a server that refuses those functions
+_SYSTEM_IDENTIFIER: Final = "(SELECT system_identifier::text FROM pg_control_system())"
+
+
+class IdentifiedRow(NamedTuple):
+    """A row, and the identity of the server that returned it. `system` and `timeline` are 0 if it refuses them."""
+
+    row: list[str]
+    system: int
+    timeline: int
+
+
+def select_with_identity_gen(connection: DriverConnection, select: str) -> Flow[IdentifiedRow]:
+    """
+    Return the single row of `select`, with as much of the server's identity as it is willing to provide.
+
+    Ask for the system identifier and the timeline first, then only for the former, and finally for neither. Checking
+    privileges would not be enough, because some providers replace these functions with ones that raise an error.
+    """
+    needs_savepoint = connection.status == TransactionStatus.INTRANS  # a refusal must not abort the transaction
+    if needs_savepoint:
+        yield from connection.execute("SAVEPOINT coordlib_identity")
+    for identity in (f"{_SYSTEM_IDENTIFIER}, {WAL_COLUMNS}", f"{_SYSTEM_IDENTIFIER}, {NO_WAL_COLUMNS}"):
+        try:
+            (row,) = yield from connection.execute(f"{select}, {identity}")
+            break
+        except connection.error_class as exc:
+            if not sqlstate_of(exc).startswith(FUNCTION_REFUSED):
+                raise
+        if needs_savepoint:
+            yield from connection.execute("ROLLBACK TO coordlib_identity")
+    else:  # the server has refused both
+        (row,) = yield from connection.execute(f"{select}, NULL, {NO_WAL_COLUMNS}")
+    if needs_savepoint:
+        yield from connection.execute("RELEASE coordlib_identity")
+    *selected, system, timeline, _lsn = row
+    return IdentifiedRow(selected, _system_hash(system), int(timeline or "0", 16))
+
+
+def _system_hash(identifier: str) -> int:
+    """Return a 32-bit hash of a server's system identifier, or 0 if the identifier is unknown."""
+    if not identifier:
+        return 0
+    digest = hashlib.sha256(identifier.encode()).digest()
+    return int.from_bytes(digest[:4], "big")

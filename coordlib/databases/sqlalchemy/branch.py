@@ -1,0 +1,240 @@
+"""
+A transaction's *branch* in a SQLAlchemy engine, which is its part in that engine's database.
+
+The branch owns the connection that the transaction's sessions share. At the end of the transaction, it keeps what those
+sessions have committed provisionally, and *votes* on the commit by preparing. It also commits the *enlisted* session,
+which `Transaction.enlist` returns, on the application's behalf.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from typing import Any, Final
+
+from coordlib.databases.base import LoopBranch, sqlstate_of
+from coordlib.databases.orm import (
+    Ending,
+    OrmBranch,
+)
+from coordlib.databases.sqlalchemy import internals
+from coordlib.databases.sqlalchemy.engine_resource import EngineResource
+from coordlib.databases.sqlalchemy.enlisted import EnlistedSession
+from coordlib.databases.sqlalchemy.internals import await_only, greenlet_spawn
+from coordlib.databases.sqlalchemy.savepoints import Savepoint
+from coordlib.databases.sqlalchemy.sharing import DISCARDED, SharedConnection
+from coordlib.errors import HeuristicOutcome
+from coordlib.operations.parallel import Stages
+from coordlib.operations.request import Do
+from coordlib.sql.statements import Impact, Statement
+from coordlib.txn.aborts import text_of_error
+from coordlib.txn.branches import Branch, BranchFailed, Vote
+from coordlib.txn.frameworks import CurrentTransaction
+
+# isort: split
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.orm import Session
+
+__all__ = ["AsyncSQLAlchemyBranch", "SQLAlchemyBranch"]
+
+# PostgreSQL's no_active_sql_transaction and invalid_savepoint_specification.
+_SAVEPOINT_IS_GONE: Final = ("25P01", "3B001")
+
+
+class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
+    """
+    A transaction branch on a connection from an engine's pool.
+
+    The base class forwards the commit protocol to the adapter's branch, which begins with the first statement.
+
+    Args:
+        lock: Returns a context manager that gives one thread or task exclusive use of the connection.
+
+    Attributes:
+        connection: The connection, which the sessions of the transaction share.
+    """
+
+    connection: SharedConnection
+
+    def __init__(
+        self,
+        resource: EngineResource[Any],
+        lock: Callable[[], AbstractContextManager[object]],
+        gtid: bytes,
+        bqual: bytes,
+        remaining_s: Callable[[], float],
+    ) -> None:
+        resource.require_adapter()
+        connection = SharedConnection(resource.sync_engine, lock, resource.savepoint_on, self._begin_on)
+        super().__init__(resource, connection, gtid, bqual, remaining_s)
+        self._enlisted: Any = None  # the Session or AsyncSession for `Transaction.enlist`
+
+    def _begin_on(self, savepoint: Savepoint, first: Statement) -> Branch[Any]:
+        """Begin the adapter's branch. The shared connection calls this before `first`, its first statement."""
+        self._branch = savepoint.begin(self.gtid, self.bqual, self._remaining_s, first)
+        return self._branch
+
+    # -- the session for `Transaction.enlist`
+
+    def session_for(self, transaction: CurrentTransaction) -> Any:
+        """Return the enlisted session, which is created on first use."""
+        if self._enlisted is None:
+            refuse = partial(self.connection.refuse, "discarded-work")
+            self._enlisted = self.resource.open_session(owner=transaction, refuse=refuse)
+        # Each call of a hosted service passes a new object for the same transaction, so update the owner every time.
+        self._session.owner = transaction
+        return self._enlisted
+
+    @property
+    def _session(self) -> EnlistedSession:
+        """The enlisted session, or the blocking session inside it if it is an `AsyncSession`."""
+        session: EnlistedSession = getattr(self._enlisted, "sync_session", self._enlisted)
+        return session
+
+    @property
+    def needs_flush(self) -> bool:
+        """Whether the enlisted session has work that coordlib has to commit provisionally before the vote."""
+        return self._enlisted is not None and self._session.in_transaction() and self.connection.failure is None
+
+    def flush_step(self) -> Do | None:
+        return Do(self.flush) if self.needs_flush else None
+
+    def flush(self) -> None:
+        """Commit the enlisted session provisionally, or fail the branch if an error has rolled that session back."""
+        if self._session.is_active:
+            # A commit would end the session's local settings, but the next call of a hosted service still expects them.
+            with self.connection.keeping_settings():
+                self._session.commit()
+        else:
+            self.connection.refuse("discarded-work", DISCARDED)
+
+    # -- advisory locks, which must not pass to their next holder while the branch has uncommitted writes
+
+    def has_written(self) -> bool:
+        if self.needs_flush:
+            session = self._session
+            if session.new or session.dirty or session.deleted:
+                return True
+        if not internals.can_block(self.resource.sync_engine):
+            return True  # the server cannot be asked from here, so assume the worst
+        return super().has_written()
+
+    def keep_advisory_locks(self) -> bool:
+        self.connection.note_kept_lock()
+        return super().keep_advisory_locks()
+
+    # -- the commit protocol
+
+    @property
+    def has_unfinished_work(self) -> bool:
+        # The enlisted session's work does not count, because coordlib commits that session itself.
+        return self.connection.has_unfinished_work and not self.needs_flush
+
+    def prepare_stages(self) -> Stages | None:
+        # Stages let one thread prepare several databases at once, but each stage may wait for only one reply. Rolling
+        # back what an open session has left behind takes further round trips, so None asks for a plain `prepare`.
+        return super().prepare_stages() if self.connection.is_idle else None
+
+    def rollback(self) -> None:
+        with self.connection.lock():  # another thread or task may still be running a statement
+            super().rollback()
+
+    @property
+    def _history(self) -> Impact:
+        return self.connection.history
+
+    def _check(self) -> None:
+        """Leave only provisionally committed work in the branch, and raise `BranchFailed` if it cannot commit."""
+        with self.connection.lock():
+            self.connection.before_vote()
+        cause = self.connection.failure
+        if cause is None:
+            return
+        name = self.resource.name
+        failed = BranchFailed(f"the branch in {name!r} was rolled back: {text_of_error(cause)}")
+        if sqlstate_of(cause) in _SAVEPOINT_IS_GONE:
+            # Only a real commit or rollback removes coordlib's savepoint. Some work may therefore be committed, and
+            # the usual TransactionAborted would be untrue.
+            failed.for_caller = HeuristicOutcome(
+                "the transaction is aborted, but the application committed or rolled back on the driver's connection "
+                f"to {name!r}, and what it committed stays committed",
+                gtid=self.gtid,
+                branches=[self.bqual.hex()],
+            )
+        raise failed from cause
+
+    def _integrity_error(self, cause: BaseException) -> Exception:
+        return IntegrityError(None, None, cause)
+
+    def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
+        try:
+            if self._enlisted is not None:
+                Session.close(self._session)  # `EnlistedSession.close` would leave it open
+        finally:
+            # The pool resets the connection with a ROLLBACK. A frozen server would never answer, so limit the wait.
+            pooled = self.connection.pooled
+            time_limit = self.resource.watching(pooled.dbapi_connection) if is_usable and pooled else nullcontext()
+            with time_limit:
+                self.connection.release(is_usable=is_usable, is_rolled_back=ending is Ending.ROLLED_BACK)
+
+
+class AsyncSQLAlchemyBranch(LoopBranch, SQLAlchemyBranch):
+    """
+    A branch that runs the blocking methods of `SQLAlchemyBranch` in SQLAlchemy's greenlets.
+
+    `LoopBranch` overrides those methods for other threads: its `prepare` runs `aprepare` in the event loop and waits.
+    The coroutines must therefore name `SQLAlchemyBranch.prepare` and the like explicitly, to reach the real work.
+    """
+
+    def __init__(
+        self, resource: EngineResource[Any], gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+    ) -> None:
+        super().__init__(resource, partial(_holding, asyncio.Lock()), gtid, bqual, remaining_s)
+        self._loop = asyncio.get_running_loop()
+
+    def flush_step(self) -> Do | None:
+        return Do(partial(self._wait, self.aflush), self.aflush) if self.needs_flush else None
+
+    def commit(self) -> None:
+        # A callee returns its connection to the pool when it votes. Its branch is then finished on one of the
+        # adapter's own connections, which works on this thread and does not need the application's event loop.
+        if self._is_released:
+            OrmBranch.commit(self)
+        else:
+            super().commit()
+
+    def rollback(self) -> None:
+        if self._is_released:  # as in `commit`
+            OrmBranch.rollback(self)
+        else:
+            super().rollback()
+
+    async def aflush(self) -> None:
+        await greenlet_spawn(self.flush)
+
+    async def ahas_snapshot(self) -> bool:
+        return await greenlet_spawn(SQLAlchemyBranch.has_snapshot, self)
+
+    async def aprepare(self) -> Vote:
+        return await greenlet_spawn(SQLAlchemyBranch.prepare, self)
+
+    async def acommit_one_phase(self) -> None:
+        await greenlet_spawn(SQLAlchemyBranch.commit_one_phase, self)
+
+    async def acommit(self) -> None:
+        await greenlet_spawn(SQLAlchemyBranch.commit, self)
+
+    async def arollback(self) -> None:
+        await greenlet_spawn(SQLAlchemyBranch.rollback, self)
+
+
+@contextmanager
+def _holding(lock: asyncio.Lock) -> Iterator[None]:
+    """Hold an asyncio lock in blocking code that runs inside `greenlet_spawn`."""
+    await_only(lock.acquire())
+    try:
+        yield
+    finally:
+        lock.release()

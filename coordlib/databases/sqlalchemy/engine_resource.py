@@ -1,0 +1,186 @@
+"""
+What the blocking and the asynchronous resource for SQLAlchemy have in common.
+
+Both leave two-phase commit to an *adapter*, which is coordlib's PostgreSQL or MariaDB resource. They add the hooks
+through which the engine's sessions join transactions, and a time limit for opening the engine's connections.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
+
+from coordlib.databases.orm import (
+    Adapter,
+    OrmResource,
+    check_driver,
+    connect_within,
+    watching_if_open,
+)
+from coordlib.databases.postgresql.protocol import PostgreSQLBase
+from coordlib.databases.sqlalchemy import internals
+from coordlib.databases.sqlalchemy.mariadb_savepoint import MariaDBSavepoint
+from coordlib.databases.sqlalchemy.postgresql_savepoint import PostgreSQLSavepoint
+from coordlib.databases.sqlalchemy.registered import RegisteredEngine
+from coordlib.databases.sqlalchemy.savepoints import Savepoint
+from coordlib.databases.sqlalchemy.sessions import watch_sessions
+from coordlib.databases.sqlalchemy.sharing import SharedConnection
+from coordlib.databases.sqlalchemy.unregistered import guard_engines
+from coordlib.errors import ConfigError, UsageError
+from coordlib.txn.branches import Finish, PreparedBranch, Recoverable
+from coordlib.txn.frameworks import CurrentTransaction, TransactionFinder
+
+# isort: split
+from sqlalchemy.engine import Engine
+
+if TYPE_CHECKING:  # it needs a driver, which an application may lack
+    from coordlib.databases.mariadb.resource import MariaDB
+
+__all__ = ["EngineResource"]
+
+C = TypeVar("C")
+
+
+class EngineResource(OrmResource[C]):
+    """
+    The base class of `SQLAlchemy` and `AsyncSQLAlchemy`.
+
+    Attributes:
+        sync_engine: The engine, or the blocking `Engine` inside an `AsyncEngine`.
+        early_listeners: Whether `after_commit` listeners may run at the provisional commit.
+    """
+
+    _DRIVERS: ClassVar[tuple[str, ...]]  # the supported engines, as "dialect+driver"; "mysql" includes MariaDB
+    _OPTIONS: ClassVar[set[str]]  # the names of the options that are passed on to the adapter
+
+    def __init__(
+        self, name: str, engine: Engine, connect_timeout: int, early_listeners: bool, options: Mapping[str, Any]
+    ) -> None:
+        super().__init__(name)
+        if unknown := sorted(options.keys() - self._OPTIONS):
+            raise ConfigError(
+                f"{name!r} does not take {', '.join(unknown)}: it uses the engine's connections, "
+                "so configure the engine"
+            )
+        if type(connect_timeout) is not int or connect_timeout < 1:
+            raise ConfigError(f"connect_timeout must be a whole number of seconds, at least 1; got {connect_timeout!r}")
+        self.sync_engine = engine
+        self.early_listeners = early_listeners
+        self._connect_timeout = connect_timeout
+        self._driver = f"{engine.dialect.name}+{engine.dialect.driver}".replace("mariadb+", "mysql+")
+        # An unsupported engine, such as SQLite in the application's tests, gets no adapter. It still works outside
+        # transactions, and `require_adapter` raises inside one.
+        self._adapter = self._make_adapter(options) if self._driver in self._DRIVERS else None
+
+    # -- implemented by the sync and async subclasses
+
+    @abstractmethod
+    def _make_adapter(self, options: Mapping[str, Any]) -> Adapter: ...
+
+    @abstractmethod
+    def _call_creator(self, creator: Callable[[], Any]) -> Any:
+        """Call the engine's `creator`, and raise `TimeoutError` if it takes longer than `connect_timeout`."""
+
+    @abstractmethod
+    def connection_in(self, transaction: CurrentTransaction) -> SharedConnection:
+        """Enlist the resource in `transaction` if necessary, and return the connection of its branch."""
+
+    @abstractmethod
+    def open_session(self, **options: Any) -> Any:
+        """Return a new session for `Transaction.enlist`. The options are those of `EnlistedSession`."""
+
+    # -- the resource
+
+    def attach(self, finder: TransactionFinder) -> None:
+        """Make the engine join a cluster object's transactions automatically. `Cluster.resource` calls this."""
+        check_driver(self.sync_engine.dialect.driver)
+        guard_engines(finder.innermost)  # refuse a transaction's writes through engines that are not registered
+        watch_sessions(finder.innermost, finder.peek)
+        self._registered = RegisteredEngine.of(self.sync_engine) or RegisteredEngine(self.sync_engine, finder)
+        self._registered.add(finder, self)
+
+    def open(self, cluster: bytes) -> None:
+        super().open(cluster)
+        if self._adapter is not None:
+            self._adapter.open(cluster)
+
+    def rely_on(self, successor: Recoverable) -> bool:
+        """
+        Return True if this resource can still be used, now that `successor` has been registered under its name.
+
+        Recovery will look for its prepared branches through `successor`, so both must certainly reach one database.
+        """
+        url = self.sync_engine.url
+        if not isinstance(successor, EngineResource):
+            return False
+        if not url.database or successor.sync_engine.url != url:
+            return False
+        if self._cluster != successor.cluster:
+            self.open(successor.cluster)
+        return True
+
+    def prepared(self) -> list[PreparedBranch]:
+        return [] if self._adapter is None else self._adapter.prepared()
+
+    def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
+        return self.require_adapter().finish(branch, commit)
+
+    def require_adapter(self) -> Adapter:
+        if self._adapter is None:
+            raise ConfigError(
+                f"the engine of {self.name!r} uses {self._driver}, so it works only outside transactions. Two-phase "
+                f"commit needs one of {', '.join(self._DRIVERS)}"
+            )
+        return self._adapter
+
+    def _refuse_connection(self) -> UsageError:
+        """Return the error that the base class raises for `Transaction.enlist(using=...)`."""
+        return UsageError(
+            f"every session of {self.name!r} takes part in the transaction automatically. Remove the call of "
+            "enlist(using=...), and call the session's commit() inside the transaction"
+        )
+
+    # -- the engine's connections
+
+    def capacity(self) -> int | None:
+        """
+        Return the limit of the engine's pool, or None if it has none or the engine is not supported.
+
+        This and `extend_pool` also enable *extras*: connections beyond that limit, for checkouts that must not wait.
+        """
+        if not self._adapter:
+            return None
+        extras = self._registered.allow_extras()
+        return extras.capacity if extras else None
+
+    def extend_pool(self) -> Callable[[], None]:
+        extras = self._registered.allow_extras()
+        return extras.extend() if extras else super().extend_pool()
+
+    def savepoint_on(self, connection: Any) -> Savepoint:
+        if isinstance(self._adapter, PostgreSQLBase):
+            return PostgreSQLSavepoint(self._adapter, connection)
+        return MariaDBSavepoint(cast("MariaDB", self._adapter), connection)
+
+    def _connect_outside_pool(self) -> Any:
+        """Open a DB-API connection for finishing branches, which must not wait for the engine's pool."""
+        with internals.connecting_through(self):
+            return internals.connect_outside_pool(self.sync_engine)
+
+    # -- the implementation of `internals.Connector`, which applies `connect_timeout`
+
+    def dial(self, connect: Callable[..., Any], /, **parameters: Any) -> Any:
+        return connect_within(self._connect_timeout, self.sync_engine.dialect.driver, connect, **parameters)
+
+    def create(self, creator: Callable[[], Any]) -> Any:
+        try:
+            return self._call_creator(creator)
+        except TimeoutError as error:
+            message = f"connecting to {self.name!r} timed out (connect_timeout={self._connect_timeout})"
+            raise self.sync_engine.dialect.loaded_dbapi.OperationalError(message) from error
+
+    def watching(self, connection: object) -> AbstractContextManager[None]:
+        return watching_if_open(partial(self.require_adapter().fileno, connection), self._connect_timeout)

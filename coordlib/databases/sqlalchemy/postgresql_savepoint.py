@@ -1,0 +1,305 @@
+"""
+Provisional commits on PostgreSQL. See `savepoints` for the idea and the interface.
+
+A real COMMIT also checks deferred constraints and ends *local* settings, such as those of SET LOCAL. A provisional
+commit therefore checks the constraints too, and sets each local setting back to its earlier value. *Session* settings,
+such as those of a plain SET, outlast a commit.
+
+Settings matter because applications often use them to select a *tenant*, the customer whose data the connection shows.
+They do so with variables of their own, or with the search path and the role, which together are the connection's
+*identity*.
+
+Invariant: a statement runs with the identity that it would have had after real commits, or it is refused. Settings that
+appear in the text of a statement can be restored. But if a stored function changes the identity, the server does not
+reveal whether the change is local, so no statement may follow the next commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, ClassVar, Final
+
+from coordlib.databases.base import Rows
+from coordlib.databases.postgresql.connection import TransactionStatus
+from coordlib.databases.postgresql.protocol import PostgreSQLBase, PostgreSQLBranch
+from coordlib.databases.sqlalchemy.savepoints import ROLL_BACK_TO_SAVEPOINT, SET_SAVEPOINT
+from coordlib.errors import TransactionRefused, UsageError
+from coordlib.sql.statements import UNKNOWN_SETTING, Impact, Statement
+
+__all__ = ["PostgreSQLSavepoint"]
+
+_MOVE_SAVEPOINT: Final = f"RELEASE SAVEPOINT coordlib; {SET_SAVEPOINT}"
+# Making the deferred constraints immediate checks them. The rollback to a second savepoint then makes each of them
+# deferred again, which no SET CONSTRAINTS could do without knowing their names.
+_CHECK_CONSTRAINTS: Final = "SAVEPOINT coordlib_check; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO coordlib_check"
+_IDENTITY: Final = "concat_ws('/', current_setting('search_path'), current_user, session_user)"
+# Drivers return only the rows of a message's last statement, so an earlier result has to be kept on the server.
+_STORE_IDENTITY: Final = f"SELECT set_config('coordlib.identity', {_IDENTITY}, true)"
+_STORED_IDENTITY: Final = "current_setting('coordlib.identity')"
+_IDENTITY_SETTINGS: Final = ("search_path", "role", "session_authorization")
+# Whether anything has been written since the savepoint. The transaction holds a lock on its own id, and a savepoint
+# gets a second id, with a second lock, when it first changes or locks a row.
+_HAS_NEW_WRITES: Final = (
+    "SELECT (CASE WHEN pg_current_xact_id_if_assigned() IS NULL THEN false ELSE "
+    "(SELECT count(*) > 1 FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid') END)::text"
+)
+# Selects the open transaction's id (NULL unless it has written), its isolation level, and whether it has an open
+# cursor. asyncpg's cursors are ignored, because it leaves them open on the server even after their last row.
+_EARLIER_WORK: Final = (
+    "SELECT pg_current_xact_id_if_assigned()::text, current_setting('transaction_isolation'), "
+    "(EXISTS (SELECT FROM pg_cursors WHERE name <> '' AND name !~ '^__asyncpg' AND NOT is_holdable))::text"
+)
+# Whether the search path or the role differs from the one that the connection started with.
+_IS_CUSTOMIZED: Final = (
+    "SELECT (setting <> reset_val OR current_user <> session_user)::text FROM pg_settings WHERE name = 'search_path'"
+)
+_HAS_DEFERRED_TRIGGERS: Final = "(EXISTS (SELECT FROM pg_trigger WHERE tginitdeferred AND NOT tgisinternal))::text"
+
+_NEEDS_PLAIN_BEGIN: Final = Impact.UNDOES | Impact.SETS_TRANSACTION | Impact.LOCKS_TABLE
+"""The kinds of first statement for which BEGIN is sent without a query. See `PostgreSQLSavepoint.before`."""
+
+_UNKNOWN_SETTINGS: Final = (
+    "coordlib cannot tell which search path, role or other settings should apply after this session's commit(), "
+    "because they were changed by a stored function, under a computed name, or before the transaction began. Change "
+    "them inside the transaction, with SET, SET LOCAL or set_config(). Read any locked tables inside it too, "
+    "because their locks come with local settings"
+)
+
+
+class PostgreSQLSavepoint:
+    """
+    The `Savepoint` of a PostgreSQL connection.
+
+    To save round trips, the savepoint is normally set in the same message as BEGIN, and a commit is a single message.
+
+    A *deferred trigger* is a constraint trigger that runs at the commit. The real commit runs it with the settings of
+    that moment, which may select a different tenant from the one under which the rows were written. `before_vote`
+    refuses that.
+    """
+
+    EXCLUSIVE: ClassVar[Impact] = Impact.NONE
+
+    def __init__(self, adapter: PostgreSQLBase, connection: Any) -> None:
+        self._adapter = adapter
+        self._dbapi_connection = connection
+        self._connection = adapter.wrap(connection)
+
+        self._is_set = False  # whether the savepoint exists
+        self._owes_rollback = False  # whether a rollback has been put off
+        self._prefetched: Rows = []  # the result of `_preamble`, if `begin` has sent it and `before` has yet to use it
+
+        # The settings, and what is known about them.
+        self._identity = ""  # the expected search path and role, or "" if they have to be read again
+        self._changed_settings: _SettingChanges | None = None  # None until a statement changes a setting
+        self._committed_impact = Impact.NONE  # of the statements that have been committed provisionally
+        self._has_switched_tenant = False  # whether committed changes may have been made under another tenant
+        self._has_unsafe_triggers = False  # whether deferred triggers could therefore run under the wrong tenant
+        # Whether settings were changed before the savepoint, in a database transaction that `adopt` has taken over.
+        # Their earlier values are unknown, so the next commit or rollback sets `_has_unknown_settings`.
+        self._has_earlier_settings = False
+        self._has_unknown_settings = False  # whether the settings may be wrong, so that statements are refused
+        self._isolation = ""  # the isolation level, or "" until `has_repeatable_reads` has read it
+
+    @property
+    def is_in_transaction(self) -> bool:
+        return self._connection.status != TransactionStatus.IDLE
+
+    @property
+    def is_autocommit(self) -> bool:
+        return self._connection.is_autocommit
+
+    @property
+    def is_in_driver_block(self) -> bool:
+        return self._connection.is_in_block
+
+    def read_tenant(self) -> object:
+        return self._run(f"SELECT current_database()::text, {_IDENTITY}")
+
+    def inspect(self, impact: Impact) -> Impact:
+        # The text of the statements only suggests changes and cursors, so replace them with what the server reports.
+        actual = impact & ~(Impact.CHANGES | Impact.STREAMS)
+        if impact & Impact.CHANGES and self._run(_IS_CUSTOMIZED) == ["true"]:
+            actual |= Impact.SETS_SESSION
+        if self.is_in_transaction:
+            transaction_id, isolation, has_cursor = self._run(_EARLIER_WORK)
+            if has_cursor == "true":
+                actual |= Impact.STREAMS
+            if transaction_id:
+                actual |= Impact.WRITES
+            if isolation != "read committed":
+                actual |= Impact.SETS_TRANSACTION
+        return actual
+
+    def adopt(self, impact: Impact) -> None:
+        self._has_earlier_settings = bool(impact & Impact.SETS) and self.is_in_transaction
+
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> PostgreSQLBranch:
+        sql = "" if first.impact & _NEEDS_PLAIN_BEGIN else self._preamble(first)
+        self._branch, self._prefetched = self._adapter.enlist_managed(
+            self._dbapi_connection, gtid, bqual, remaining_s, sql
+        )
+        return self._branch
+
+    def _preamble(self, statement: Statement) -> str:
+        """Return SQL that sets the savepoint if necessary, and reads the settings as they are before `statement`."""
+        values = [f"quote_nullable(current_setting('{setting.name}', true))" for setting in statement.settings]
+        query = f"SELECT {', '.join([_IDENTITY, *values])}"
+        return query if self._is_set else f"{SET_SAVEPOINT}; {query}"
+
+    def before(self, statement: Statement) -> None:
+        if self._has_unknown_settings:
+            raise TransactionRefused(_UNKNOWN_SETTINGS, reason="unsupported")
+        if self._owes_rollback:
+            self.rollback(is_urgent=True)
+        # Three kinds of statement must not be preceded by the query below. The first is a rollback to one of the
+        # application's savepoints: the database transaction may have failed, and then accepts nothing else.
+        if statement.impact & Impact.UNDOES:
+            if self._changed_settings:
+                self._changed_settings.note_partial_rollback()
+            return
+        # The second is SET TRANSACTION on its own, because the isolation level cannot be changed inside a savepoint.
+        # (Every statement has the flag READS.)
+        if not self._is_set and statement.impact == Impact.READS | Impact.SETS_TRANSACTION:
+            return
+        # The third is LOCK TABLE on its own, because a query would take the snapshot before the lock is granted.
+        if not self._is_set and statement.impact == Impact.READS | Impact.LOCKS_TABLE:
+            self._run(SET_SAVEPOINT)
+            self._is_set = True
+            return
+        if self._identity and not statement.settings:
+            return  # the usual case: the savepoint is set, the identity is known, and no setting will change
+        row = self._prefetched.pop() if self._prefetched else self._run(self._preamble(statement))
+        identity, *current_values = row
+        self._is_set = True
+        if statement.settings:
+            self._changed_settings = self._changed_settings or _SettingChanges()
+            if self._identity not in ("", identity):  # a stored function has changed it
+                self._changed_settings.is_uncertain = True
+            self._changed_settings.note(statement, current_values)
+        will_change_identity = any(setting.name in _IDENTITY_SETTINGS for setting in statement.settings)
+        self._identity = "" if will_change_identity else identity
+
+    def has_new_writes(self) -> bool:
+        return self._run(_HAS_NEW_WRITES) == ["true"]
+
+    def has_repeatable_reads(self) -> bool:
+        if not self._isolation:
+            (self._isolation,) = self._run("SELECT current_setting('transaction_isolation')")
+        return self._isolation in ("repeatable read", "serializable")
+
+    def commit(self, impact: Impact, *, keeps_settings: bool) -> None:
+        self._has_unknown_settings |= self._has_earlier_settings
+        if not self._is_set:
+            return
+        changes = self._changed_settings
+        committed = self._committed_impact | impact
+        has_switched_tenant = self._has_switched_tenant
+        restorations = ""
+        if changes:
+            # Deferred triggers for the rows changed so far may run under other settings at the real commit.
+            if committed & Impact.CHANGES and changes.may_select_tenant:
+                has_switched_tenant = True
+            if not keeps_settings:
+                restorations = ", ".join(changes.restorations())
+
+        # Send one message that checks the constraints, ends the local settings, moves the savepoint, and selects the
+        # identity that the application's statements have left.
+        statements = []
+        if impact & Impact.CHANGES:
+            statements.append(_CHECK_CONSTRAINTS)
+        if restorations:
+            # Restore the settings before the savepoint moves, or the next rollback would bring the local values back.
+            # Columns are evaluated from left to right, so the identity is stored before the restorations change it.
+            statements.append(f"{_STORE_IDENTITY}, {restorations}")
+        identity_column = _STORED_IDENTITY if restorations else _IDENTITY
+        triggers_column = _HAS_DEFERRED_TRIGGERS if has_switched_tenant else "NULL"
+        statements += [_MOVE_SAVEPOINT, f"SELECT {identity_column}, {triggers_column}"]
+        # This also reads the facts that the branch needs for its vote. The second argument is the savepoint's name.
+        identity, has_triggers = self._branch.select_with_evidence("; ".join(statements), "coordlib")
+
+        # An identity that no statement's text explains must have been set by a stored function.
+        is_identity_unexpected = self._identity not in ("", identity)
+        if is_identity_unexpected or (changes and changes.is_uncertain):
+            self._has_unknown_settings = True
+        self._committed_impact = committed
+        self._has_switched_tenant = has_switched_tenant
+        self._has_unsafe_triggers = has_triggers == "true"
+        if changes and not keeps_settings:
+            self._forget_changes()
+
+    def rollback(self, *, is_urgent: bool) -> None:
+        self._has_unknown_settings |= self._has_earlier_settings
+        self._owes_rollback = self._is_set and not is_urgent
+        if self._is_set and is_urgent:
+            self._run(ROLL_BACK_TO_SAVEPOINT)
+            self._forget_changes()
+
+    def _forget_changes(self) -> None:
+        """Start a new record of changed settings, after a commit or a rollback has ended the local ones."""
+        if self._changed_settings and self._changed_settings.may_select_tenant:
+            self._identity = ""
+        self._changed_settings = None
+
+    def before_vote(self) -> None:
+        if self._owes_rollback:
+            self._branch.defer(ROLL_BACK_TO_SAVEPOINT)  # this is sent together with the vote
+        if self._has_unsafe_triggers:
+            raise UsageError(
+                "the database has deferred constraint triggers, which would run without the search path, role or "
+                "variables that the session had when it committed. Make those triggers immediate"
+            )
+
+    def is_reusable(self, *, is_rolled_back: bool) -> bool:
+        # The real rollback has also undone session settings that the application believes it has committed.
+        has_lost_settings = is_rolled_back and bool(self._committed_impact & Impact.SETS_SESSION)
+        return not (has_lost_settings or self._has_earlier_settings or self._has_unknown_settings)
+
+    def _run(self, sql: str) -> list[str]:
+        """Run the statements in `sql`, and return the row that the last one selects."""
+        rows = self._adapter.run(self._connection.execute(sql))
+        return rows[0] if rows else []
+
+
+class _SettingChanges:
+    """
+    The PostgreSQL settings that have been changed since the savepoint.
+
+    Attributes:
+        is_uncertain: Whether it is unknown which values a real commit would leave.
+    """
+
+    def __init__(self) -> None:
+        self.is_uncertain = False
+        # For each setting whose latest change is local: the value that a commit has to restore, as an SQL literal.
+        self._earlier_values: dict[str, str] = {}
+        self._local_names: set[str] = set()
+        self._session_names: set[str] = set()
+
+    @property
+    def may_select_tenant(self) -> bool:
+        """Whether the search path, the role or one of the application's own variables has been changed."""
+        # PostgreSQL requires a dot in the name of an application's variable, as in `app.tenant`.
+        return any(name in _IDENTITY_SETTINGS or "." in name for name in self._local_names | self._session_names)
+
+    def note(self, statement: Statement, current_values: list[str]) -> None:
+        """Record the settings that `statement` is about to change, given their current values as SQL literals."""
+        for (name, is_local), value in zip(statement.settings, current_values, strict=True):
+            is_set_both_ways = (name, not is_local) in statement.settings
+            if name == UNKNOWN_SETTING or is_set_both_ways:
+                self.is_uncertain = True
+            if is_local:
+                self._local_names.add(name)
+                self._earlier_values.setdefault(name, value)
+            else:
+                self._session_names.add(name)
+                self._earlier_values.pop(name, None)  # the new value outlasts the commit
+
+    def note_partial_rollback(self) -> None:
+        """Record a rollback to one of the application's own savepoints, which may undo any of the changes."""
+        # If a setting was changed both locally and for the session, we cannot tell which of the changes remain.
+        if not self._local_names.isdisjoint(self._session_names):
+            self.is_uncertain = True
+
+    def restorations(self) -> list[str]:
+        """Return the function calls that end the local settings."""
+        return [f"set_config('{name}', {value}, true)" for name, value in reversed(self._earlier_values.items())]
