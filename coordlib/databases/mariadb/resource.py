@@ -4,45 +4,14 @@ Two-phase commit on MariaDB 10.5 or later and MySQL 8.0.30 or later.
 A *branch* is one transaction's work in one database. It runs between XA START and XA END. It then *votes*, which means
 that it promises with XA PREPARE that it can commit, or else rolls back. Once the outcome has been decided, it is
 *finished* with XA COMMIT or XA ROLLBACK. Its name in these statements, the *XID*, consists of the ids of the
-transaction (`gtid`) and of the branch (`bqual`). If its process fails in between, *recovery* finds the prepared branch
-and finishes it on another connection. A prepared branch that has vanished without proof of how it ended is reported as
-a *HAZARD*. A *session* is the server's side of one connection.
+transaction (`gtid`) and of the branch (`bqual`). A *session* is the server's side of one connection.
 
-The module has these parts:
+`MariaDB` stands for the database. It checks the server, begins branches, and finishes the prepared branches that a
+failed process has left behind. If such a branch no longer exists, its row in the marker table proves how it ended (see
+`markers`). `MariaDBBranch` runs one branch on its connection.
 
-* `MariaDB` is the *resource*, the object that stands for the database. It checks the server, begins branches, and
-  finishes those that recovery finds. `MySQL`, `OnePhaseMariaDB` and `OrmMariaDB` are small variants of it.
-* `MariaDBBranch` runs one branch on its connection. Its helpers are `StatementWatch`, which observes the application's
-  statements, and `Killer`, which enforces the timeout on MySQL.
-* `_prune` deletes old rows from the marker table, which is explained below.
-
-MariaDB's pitfalls, and how this adapter avoids them:
-
-* A prepared branch belongs to its connection for as long as that is open. On another connection, XA COMMIT answers
-  "unknown XID", just as it does for a branch that has ended. So each branch inserts a *marker* into the table
-  `coordlib_tx` before it prepares. A locking read of that row proves the state: committed if it exists, rolled back if
-  not, and open if it is locked.
-* While a connection closes, there is a moment in which the server accepts XA COMMIT for its branch from another
-  connection, answers OK, and does nothing. The branch then keeps its locks, unlisted, until the server restarts (seen
-  with 10.11.19, in 1 of 300 commits right after a disconnection). So a branch holds a named lock (`GET_LOCK`), which
-  the server frees when the connection closes. Before another connection finishes the branch, it waits until that lock
-  has been free for `_WAIT_AFTER_CLOSE_S`. It also checks the marker after the OK.
-* An error in reply to XA PREPARE or XA COMMIT does not prove that the statement had no effect, because the session may
-  have been killed just after it. The adapter assumes a rollback only if the error reports one.
-* The server lets a transaction continue after a failed statement, but a branch in which the application has ignored an
-  error must not commit. So the adapter watches the connection's results. A rollback to an earlier savepoint clears the
-  error.
-* The server does not report whether a transaction has written, so the adapter compares the session's counters of
-  written rows.
-* A process that hangs would keep its prepared branch locked, since no other connection can finish it. So the adapter
-  makes the server end statements, lock waits and idle sessions at the transaction's timeout. These are session
-  settings, which are restored afterwards. If the server itself stops answering, the `watchdog` shuts the socket down.
-* Before 10.5, the server rolls back a prepared branch when its connection closes, so older servers are refused. Tables
-  without transactions (MyISAM, Aria) keep their changes even after a rollback.
-
-MySQL differs in two ways. XA PREPARE separates a branch from its connection, so any other connection can finish it at
-once. And its statement timeout applies only to SELECT, so at the transaction's timeout the adapter kills the session
-from another connection.
+Older versions of MariaDB are refused, because they roll back a prepared branch when its connection closes. Tables
+without transactions (MyISAM, Aria) keep their changes even after a rollback.
 """
 
 from __future__ import annotations
@@ -68,24 +37,23 @@ from coordlib.databases.base import (
 from coordlib.databases.mariadb import drivers, error_codes
 from coordlib.databases.mariadb.drivers import session_of
 from coordlib.databases.mariadb.killer import Killer
-from coordlib.databases.mariadb.servers import ServerKind, account_of, kind_of
+from coordlib.databases.mariadb.markers import MarkerTable, ensure_marker_table
+from coordlib.databases.mariadb.servers import ServerKind, kind_of
 from coordlib.databases.mariadb.session import ServerSession, code_of, message_of
 from coordlib.databases.mariadb.statement_watch import StatementWatch
 from coordlib.databases.watchdog import watching
 from coordlib.errors import ConfigError, UsageError, invariant
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
-from coordlib.txn.gtid import FORMAT_ID, bqual_text, gtrid_of, join_gtid, mint_ms_of, parse_bqual, parse_gtrid
+from coordlib.txn.gtid import FORMAT_ID, bqual_text, gtrid_of, parse_bqual, parse_gtrid
 from coordlib.txn.refusals import RefusedConfigError
 
-__all__ = ["MARKER_TABLE", "MariaDB", "MariaDBBranch", "MySQL", "OnePhaseMariaDB", "OrmMariaDB"]
+__all__ = ["MariaDB", "MariaDBBranch", "MySQL", "OnePhaseMariaDB", "OrmMariaDB"]
 
 log = logging.getLogger("coordlib")
 
 Connection: TypeAlias = Any
 """A connection of PyMySQL or mysqlclient."""
-
-MARKER_TABLE: Final = "coordlib_tx"
 
 _DEFAULT_DRIVER: Final = drivers.import_driver()
 
@@ -99,21 +67,6 @@ This avoids the moment in which MariaDB would ignore XA COMMIT. That lasts only 
 _CLOSE_TIMES_MAX: Final = 10_000
 """The maximum size of `MariaDB._closed_since`. At this limit it is emptied, so that each branch's wait begins again."""
 
-_MARKERS_KEPT_MS: Final = 7 * 24 * 3600 * 1000
-"""
-How long marker rows are kept, which is longer than the cluster's log keeps the outcomes of transactions.
-
-If an older branch has vanished, nothing proves how it ended, so it is a HAZARD.
-"""
-
-_PRUNED_MAX: Final = 10_000
-"""The maximum number of old markers that are deleted at a time."""
-
-_CREATE_MARKER_TABLE: Final = (
-    "CREATE TABLE IF NOT EXISTS {} (gtid VARBINARY(16) NOT NULL, bqual VARBINARY(64) NOT NULL, "
-    "PRIMARY KEY (gtid, bqual)) ENGINE=InnoDB"
-)
-
 
 class _Timeouts(NamedTuple):
     """The timeout settings of a session."""
@@ -122,6 +75,17 @@ class _Timeouts(NamedTuple):
     table_lock_s: int
     statement: float  # in the server's unit; 0 means no timeout
     idle_s: int
+
+    def limited_to(self, remaining_ms: int, kind: ServerKind) -> _Timeouts:
+        """Return these timeouts, with each one that is longer than `remaining_ms` lowered to that."""
+        remaining_s = math.ceil(remaining_ms / 1000)
+        statement_limit = kind.statement_timeout(remaining_ms)
+        return _Timeouts(
+            row_lock_s=min(self.row_lock_s, remaining_s),
+            table_lock_s=min(self.table_lock_s, remaining_s),
+            statement=min(self.statement, statement_limit) if self.statement else statement_limit,
+            idle_s=min(self.idle_s, remaining_s),
+        )
 
 
 class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
@@ -181,10 +145,10 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         self._has_markers = has_markers
         self._is_durable = is_durable
 
-        # The results of `_check`, which runs on the first new connection
+        # The results of `_check_server`, which runs on the first new connection
         self._is_checked = False
         self._kind: ServerKind  # MariaDB or MySQL
-        self._marker_table = ""  # the qualified name of the marker table, if there is one
+        self._markers: MarkerTable  # only if `_has_markers`
 
         # For each (gtid, bqual) that is waiting to be finished, the time when its connection was first found closed.
         self._closed_since: dict[tuple[bytes, bytes], float] = {}
@@ -196,7 +160,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
     # -- checking the server
 
-    def _check(self, session: ServerSession) -> None:
+    def _check_server(self, session: ServerSession) -> None:
         """Raise `ConfigError` unless the server can prepare branches, and create the marker table if it is missing."""
         version, database, is_replica, connection_id = session.row(
             "SELECT VERSION(), DATABASE(), @@read_only, CONNECTION_ID()"
@@ -215,7 +179,8 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             if problems:
                 raise ConfigError(f"{self.name!r} " + ". It also ".join(problems))
         if self._has_markers:
-            self._marker_table = self._ensure_marker_table(session, database)
+            table_name = ensure_marker_table(session, self.name, database)
+            self._markers = MarkerTable(table_name, self._kind.SHARE)
         self._is_checked = True
 
     def _check_xa(self, session: ServerSession, connection_id: int) -> None:
@@ -236,53 +201,6 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         if not self._is_checked:
             self._with_connection(lambda _: None)  # connecting runs the checks
         return self._kind
-
-    def _ensure_marker_table(self, session: ServerSession, database: str | None) -> str:
-        """Create the marker table if it is missing, check the user's privileges, and return its qualified name."""
-        if database is None:
-            raise ConfigError(
-                f"{self.name!r} has no database selected, and needs one for the table {MARKER_TABLE}: "
-                "pass database=..., or has_markers=False"
-            )
-        # A branch's connection may have selected another database, but recovery looks for the marker in this one.
-        table = f"`{database.replace('`', '``')}`.{MARKER_TABLE}"
-        try:
-            session.row(f"SELECT 1 FROM {MARKER_TABLE} LIMIT 1")
-        except session.Error as exc:
-            # A user without privileges on the table is denied access whether or not it exists.
-            if code_of(exc) != error_codes.NO_SUCH_TABLE and code_of(exc) not in error_codes.DENIED:
-                raise
-            self._create_marker_table(session, database, table)
-        self._check_marker_privileges(session, table)
-        return table
-
-    def _create_marker_table(self, session: ServerSession, database: str, table: str) -> None:
-        try:
-            session.execute(_CREATE_MARKER_TABLE.format(MARKER_TABLE))
-            session.row(f"SELECT 1 FROM {MARKER_TABLE} LIMIT 1")
-        except session.Error as denied:
-            create = _CREATE_MARKER_TABLE.format(f"{database}.{MARKER_TABLE}")
-            raise ConfigError(
-                f"{self.name!r} needs the table {MARKER_TABLE} to tell how a branch ended, and cannot create it "
-                f"({message_of(denied)}). Run as administrator: {create}; {_marker_grant(session, table)}. "
-                "Or pass has_markers=False, and check every branch in doubt by hand"
-            ) from denied
-
-    def _check_marker_privileges(self, session: ServerSession, table: str) -> None:
-        """Raise `ConfigError` if the user may not insert and delete markers. EXPLAIN tests that without writing."""
-        try:
-            session.execute(f"EXPLAIN INSERT INTO {table} VALUES ('', '')")
-            session.execute(f"EXPLAIN DELETE FROM {table} WHERE FALSE")
-        except session.Error as exc:
-            if code_of(exc) in error_codes.DENIED:
-                raise ConfigError(
-                    f"{self.name!r} cannot record how its branches end ({message_of(exc)}). If it only reads, pass "
-                    f"has_markers=False. Otherwise, run as administrator: {_marker_grant(session, table)}"
-                ) from exc
-            if (
-                code_of(exc) != error_codes.READ_ONLY_SESSION
-            ):  # a read-only session writes nothing, so it inserts no markers
-                raise
 
     # -- classifying errors
 
@@ -354,11 +272,11 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
     def insert_marker(self, session: ServerSession, gtid: bytes, bqual: bytes) -> None:
         if self._has_markers:
-            session.execute(f"INSERT INTO {self._marker_table} VALUES (X'{gtid.hex()}', X'{bqual.hex()}')")
+            self._markers.insert(session, gtid, bqual)
 
     def kill(self, lock: str) -> None:
         """
-        End the session that holds `lock`, which is the named lock of a branch. Do nothing if the lock is free.
+        End the session that holds `lock`, which is a branch's connection lock. Do nothing if the lock is free.
 
         The session is found by its lock and not by a stored id, because after a restart or a failover that id could
         belong to another session.
@@ -382,12 +300,12 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
     def prepared(self) -> list[PreparedBranch]:
         """Return the prepared branches on the server that belong to this resource and cluster."""
         cluster = self.cluster
-        return self._with_connection(lambda connection: self._prepared_on(cluster, session_of(connection)))
+        return self._with_connection(lambda connection: self._prune_and_list(cluster, session_of(connection)))
 
-    def _prepared_on(self, cluster: bytes, session: ServerSession) -> list[PreparedBranch]:
-        """List the branches for `prepared`. Recovery calls that regularly, so this also deletes old markers."""
+    def _prune_and_list(self, cluster: bytes, session: ServerSession) -> list[PreparedBranch]:
+        """Return the result of `prepared`. Recovery calls that regularly, so it is the time to delete old markers."""
         if self._has_markers:
-            _prune(session)
+            self._markers.prune(session)
         branches = []
         for xid in self._kind.recover(session):
             if xid.format_id != FORMAT_ID or len(xid.data) != xid.gtrid_size + xid.bqual_size:
@@ -414,19 +332,26 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         )
 
     def _finish_from_elsewhere(self, session: ServerSession, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
-        """Finish a branch that was prepared on another connection."""
+        """
+        Finish a branch that was prepared on another connection.
+
+        MariaDB ties the branch to that connection for as long as it is open. While it closes, there is a moment in
+        which the server accepts XA COMMIT from another connection, answers OK, and does nothing. The branch then keeps
+        its locks, unlisted, until the server restarts (seen with 10.11.19, in 1 of 300 commits right after a
+        disconnection). So this waits until the connection has been closed for a while, and checks the result.
+        """
         if self._kind.DETACHES:  # on MySQL, a prepared branch belongs to no connection, so no precautions are needed
             return self.finish_on(session, gtid, bqual, commit)
         if self._has_markers:
             # If the branch has already ended, its marker shows how. Otherwise the marker is locked, which raises
             # `ResourceBusy`, and the branch still has to be finished below.
             with contextlib.suppress(ResourceBusy):
-                return Finish.found(self._was_committed(session, gtid, bqual), commit)
+                return Finish.found(self._markers.was_committed(session, gtid, bqual), commit)
         self._check_connection_closed(session, gtid, bqual)
         finish = self.finish_on(session, gtid, bqual, commit)
         if finish is Finish.DONE and self._has_markers:
             # MariaDB can answer OK without doing anything, so check that the marker agrees with the decision.
-            was_committed = self._is_marked(session, gtid, bqual)
+            was_committed = self._markers.has_marker(session, gtid, bqual)
             if was_committed != commit:
                 finish = Finish.HAZARD
         self._closed_since.pop((gtid, bqual), None)
@@ -436,7 +361,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         """Raise `ResourceBusy` unless the branch's connection was found closed at least `_WAIT_AFTER_CLOSE_S` ago."""
         key = (gtid, bqual)
         now = time.monotonic()
-        if _holder_of(session, _lock_name(gtid, bqual)) is not None:
+        if _holder_of(session, _connection_lock_name(gtid, bqual)) is not None:
             self._closed_since.pop(key, None)
             raise ResourceBusy("the branch's connection is still open")
         if len(self._closed_since) >= _CLOSE_TIMES_MAX:
@@ -458,53 +383,26 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             if code_of(exc) != error_codes.XAER_NOTA:
                 raise
             try:
-                return Finish.found(self._was_committed(session, gtid, bqual), commit)
+                return Finish.found(self._outcome_of_unknown_xid(session, gtid, bqual), commit)
             finally:
                 with contextlib.suppress(session.Error):
                     session.execute("ROLLBACK")  # without autocommit, reading the marker has begun a transaction
         return Finish.DONE
 
-    def _was_committed(self, session: ServerSession, gtid: bytes, bqual: bytes) -> bool | None:
+    def _outcome_of_unknown_xid(self, session: ServerSession, gtid: bytes, bqual: bytes) -> bool | None:
         """
-        Use the marker table to determine whether a branch that the server does not recognise was committed.
-
-        Return None if there is no proof either way.
+        Return whether a branch whose XID is unknown to `session` was committed, or None if there is no proof.
 
         Raises:
             ResourceBusy: The branch is still open on another connection.
         """
         if not self._has_markers:
             # Without markers, the server's list can only show that the branch still exists on another connection.
-            prepared = self._prepared_on(self.cluster, session)
+            prepared = self._prune_and_list(self.cluster, session)
             if any(branch.gtid == gtid and branch.bqual == bqual for branch in prepared):
                 raise ResourceBusy("the branch's connection is still open")
             return None
-        if self._is_marked(session, gtid, bqual):
-            return True
-        # A missing marker means a rollback, unless this server is a replica or the marker has been pruned. `_prune`
-        # stores the *horizon*, the gtid below which it may have deleted markers, in a row whose `gtid` is empty.
-        horizon, is_replica = session.row(f"SELECT MAX(bqual), @@read_only FROM {self._marker_table} WHERE gtid = ''")
-        if is_replica:
-            raise session.connection.OperationalError(
-                error_codes.READ_ONLY, "the server is read-only, so it may be a replica that lacks the branch"
-            )
-        may_have_been_pruned = horizon is not None and gtid < horizon
-        return None if may_have_been_pruned else False
-
-    def _is_marked(self, session: ServerSession, gtid: bytes, bqual: bytes) -> bool:
-        """
-        Return True if the marker table has a committed row for the branch.
-
-        Raise `ResourceBusy` if the row is locked.
-        """
-        key = f"gtid = X'{gtid.hex()}' AND bqual = X'{bqual.hex()}'"
-        try:
-            row = session.row(f"SELECT 1 FROM {self._marker_table} WHERE {key} {self._kind.SHARE} NOWAIT")
-        except session.Error as exc:
-            if code_of(exc) not in (error_codes.LOCK_WAIT, error_codes.NOWAIT, error_codes.DEADLOCK):
-                raise
-            raise ResourceBusy("the branch's connection is still open") from exc
-        return row is not None
+        return self._markers.was_committed(session, gtid, bqual)
 
     # -- connections
 
@@ -524,7 +422,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
                 if self._configure is not None:
                     self._configure(connection)
                 if not self._is_checked:
-                    self._check(session)
+                    self._check_server(session)
         except BaseException:
             self._close(connection)
             raise
@@ -596,6 +494,12 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
     The commit protocol calls either `commit_one_phase`, or `prepare` followed by `commit`. It calls `rollback` to
     abort. Once the branch has ended, the base class calls `_release`, which restores the connection.
 
+    The branch holds a named lock (`GET_LOCK`), its *connection lock*. The server frees that when the connection closes,
+    so other connections can tell from it whether the branch's session still exists, and which one it is.
+
+    A process that hangs would keep its rows locked. So the branch makes the server end statements, lock waits and idle
+    sessions at the transaction's timeout. If the server itself stops answering, the `watchdog` shuts the socket down.
+
     Args:
         give_back: Returns the connection to the resource's pool. None if the connection belongs to the application.
     """
@@ -615,24 +519,24 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         super().__init__(resource, connection, gtid, bqual, remaining_s)
         self._give_back = give_back
         self._xid = resource.xid(gtid, bqual)
-        self._named_lock = _lock_name(gtid, bqual)
+        self._connection_lock = _connection_lock_name(gtid, bqual)
         self._kind = kind
         self._is_detached = False  # only on MySQL: whether `detach` has left the connection to the application
         self._session = session_of(connection)
         self._session.check_driver()
         self._watch_socket(self._session.descriptor)
         try:
-            self._begin()
+            self._start_xa()
         except BaseException:
             self._unwatch()
             raise
         self._statements = StatementWatch(self._session, self.has_written)
         self._killer: Killer | None = None
         if not kind.LIMITS_WRITES:  # the server would let a write run past the timeout
-            self._killer = Killer(partial(resource.kill, self._named_lock), remaining_s())
+            self._killer = Killer(partial(resource.kill, self._connection_lock), remaining_s())
 
-    def _begin(self) -> None:
-        """Check the session's settings, run XA START, limit the session's timeouts, and take the named lock."""
+    def _start_xa(self) -> None:
+        """Check the session's settings, run XA START, limit the session's timeouts, and take the connection lock."""
         kind = self._kind
         session = self._session
         name = self.resource.name
@@ -646,21 +550,11 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
                 "as administrator, and reconnect"
             )
         self.resource.check_isolation(self._isolation)
-        before = _Timeouts(*timeouts)
-        self._timeouts_before = before
-        remaining_ms = self._remaining_ms()
-        whole_s = math.ceil(remaining_ms / 1000)
-        statement = kind.statement_timeout(remaining_ms)
-        # Each timeout is lowered to the transaction's remaining time, but never raised. For statements, 0 is unlimited.
-        limited = _Timeouts(
-            row_lock_s=min(before.row_lock_s, whole_s),
-            table_lock_s=min(before.table_lock_s, whole_s),
-            statement=min(before.statement or statement, statement),
-            idle_s=min(before.idle_s, whole_s),
-        )
+        self._timeouts_before = _Timeouts(*timeouts)
+        limited = self._timeouts_before.limited_to(self._remaining_ms(), kind)
         try:
             session.execute(f"XA START {self._xid}")
-            self._set_session(limited, f"GET_LOCK('{self._named_lock}', 0)")
+            self._set_timeouts_and_lock(limited, f"GET_LOCK('{self._connection_lock}', 0)")
             self._count_writes = kind.write_counter(session, baseline)
         except BaseException as error:
             if code_of(error) in (error_codes.XAER_OUTSIDE, error_codes.XAER_RMFAIL):
@@ -669,6 +563,8 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
                 ) from None
             self._session.disconnect()  # the connection must not be reused with the branch's settings
             raise
+
+    # -- what an ORM needs
 
     @property
     def is_connected(self) -> bool:
@@ -703,6 +599,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         return self._isolation == "REPEATABLE-READ" and self._statements.has_used_tables
 
     def has_written(self) -> bool:
+        # The server does not report whether a transaction has written, so compare the session's counters of writes.
         try:
             return self._count_writes() != 0
         except self._session.Error:
@@ -712,8 +609,10 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         """Return False, because the server cannot make a lock from `GET_LOCK` last until a transaction ends."""
         return False
 
+    # -- the commit protocol
+
     def prepare(self) -> Vote:
-        must_prepare = self._end_statements(will_prepare=True)
+        must_prepare = self._check_and_run_xa_end(will_prepare=True)
         if not must_prepare:
             self._commit_unprepared(may_have_written=False)
             return Vote.READ_ONLY
@@ -722,26 +621,26 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             self._session.execute(f"XA PREPARE {self._xid}")
         except self._session.Error as exc:
             if code_of(exc) not in error_codes.ROLLED_BACK:
-                raise  # the branch may have been prepared
+                raise  # the branch may be prepared even so, if its session was killed just after the statement
             self._rollback_unprepared()
             raise BranchFailed(f"{self.resource.name!r} refused to prepare: {text_of_error(exc)}") from exc
         self.phase = Phase.PREPARED
         return Vote.YES
 
     def commit_one_phase(self) -> None:
-        self._end_statements(will_prepare=False)
+        self._check_and_run_xa_end(will_prepare=False)
         self._commit_unprepared(may_have_written=True)
 
     def commit(self) -> None:
         if self.phase is not Phase.ENDED:
             invariant(self.phase is Phase.PREPARED, "cannot commit: branch is %s", self.phase)
-            self._finish(commit=True)
+            self._finish_prepared(commit=True)
 
     def rollback(self) -> None:
         if self.phase is Phase.ACTIVE:
             self._rollback_unprepared()
         elif self.phase is not Phase.ENDED:
-            self._finish(commit=False)
+            self._finish_prepared(commit=False)
 
     def abandon(self) -> None:
         """Close the connection if it belongs to the application. This rolls the branch back unless it is prepared."""
@@ -750,7 +649,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
 
     # -- the vote
 
-    def _end_statements(self, *, will_prepare: bool) -> bool:
+    def _check_and_run_xa_end(self, *, will_prepare: bool) -> bool:
         """
         Run XA END. Return True if the branch must be prepared, in which case its marker row has been inserted.
 
@@ -765,7 +664,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         name = self.resource.name
         problem = self._statements.problem()
         cause = self._statements.error
-        self._statements.end()
+        self._statements.stop()
         if problem is None:
             try:
                 must_prepare = will_prepare and self.has_written()
@@ -800,9 +699,9 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             raise BranchFailed(f"{self.resource.name!r} did not commit: {text_of_error(exc)}") from exc
         self._end()
 
-    # -- the end
+    # -- after the vote
 
-    def _finish(self, commit: bool) -> None:
+    def _finish_prepared(self, commit: bool) -> None:
         """Commit or roll back a branch that has been asked to prepare, even if the reply to that request was lost."""
         if self.phase is Phase.PREPARING:
             # It is unknown whether XA PREPARE took effect. If it did not, disconnecting rolls the branch back. If it
@@ -816,7 +715,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
 
     def _rollback_unprepared(self) -> None:
         """Roll back a branch that is not prepared. If that fails, close the connection, which has the same effect."""
-        self._statements.end()
+        self._statements.stop()
         try:
             # This fails if the branch is no longer active, and XA ROLLBACK is the next step either way.
             with contextlib.suppress(self._session.Error):
@@ -831,9 +730,9 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             self._session.disconnect()  # the KILL must not hit the connection's next user
         self._end()
 
-    def _set_session(self, timeouts: _Timeouts, lock_call: str) -> None:
+    def _set_timeouts_and_lock(self, timeouts: _Timeouts, lock_call: str) -> None:
         """
-        Set the session's timeouts, and evaluate `lock_call`, an SQL expression that takes or releases the named lock.
+        Set the session's timeouts, and evaluate `lock_call`, the SQL that takes or releases the connection lock.
 
         Its result is assigned to an unused variable, which lets one statement do both in a single round trip.
         """
@@ -844,11 +743,11 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         )
 
     def _release(self) -> None:
-        """Restore the session's timeouts, release the named lock, and return a connection of our own to its pool."""
+        """Restore the session's timeouts, release the connection lock, and give back a pooled connection."""
         if self._is_detached:
             return  # `detach` has already done this
         try:
-            self._set_session(self._timeouts_before, f"RELEASE_LOCK('{self._named_lock}')")
+            self._set_timeouts_and_lock(self._timeouts_before, f"RELEASE_LOCK('{self._connection_lock}')")
         except self._session.Error:
             self._session.disconnect()
         finally:
@@ -859,12 +758,8 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
                 self._give_back(self.connection)
 
 
-def _marker_grant(session: ServerSession, table: str) -> str:
-    return f"GRANT SELECT, INSERT, DELETE ON {table} TO {account_of(session)}"
-
-
-def _lock_name(gtid: bytes, bqual: bytes) -> str:
-    """Return the name of the lock that shows whether a branch's connection is still open."""
+def _connection_lock_name(gtid: bytes, bqual: bytes) -> str:
+    """Return the name for `GET_LOCK` of a branch's connection lock. See `MariaDBBranch`."""
     return "coordlib " + hashlib.sha256(gtid + bqual).hexdigest()[:40]  # MySQL allows only 64 characters
 
 
@@ -872,28 +767,3 @@ def _holder_of(session: ServerSession, lock: str) -> int | None:
     """Return the id of the connection that holds a named lock, or None if the lock is free."""
     holder: int | None = session.row(f"SELECT IS_USED_LOCK('{lock}')")[0]
     return holder
-
-
-def _prune(session: ServerSession) -> None:
-    """
-    Delete old rows from the marker table.
-
-    Gtids sort by time, so the cut-off is a gtid too, called the *horizon*. It lies `_MARKERS_KEPT_MS` before the newest
-    marker. A missing marker proves a rollback only for a transaction after the horizon, so `MariaDB._was_committed`
-    needs to know the horizon. It is therefore stored in the table before anything is deleted, as the `bqual` of a row
-    with an empty `gtid`. The condition `gtid > ''` selects the real markers.
-    """
-    oldest, newest = session.row(f"SELECT MIN(gtid), MAX(gtid) FROM {MARKER_TABLE} WHERE gtid > ''")
-    if newest is None:
-        return
-    horizon_ms = max(0, mint_ms_of(newest) - _MARKERS_KEPT_MS)
-    horizon = join_gtid(horizon_ms, session=0, counter=0)
-    if oldest >= horizon:
-        return
-    horizon_sql = f"X'{horizon.hex()}'"
-    session.execute(f"INSERT IGNORE INTO {MARKER_TABLE} VALUES ('', {horizon_sql})")
-    session.execute(f"DELETE FROM {MARKER_TABLE} WHERE gtid = '' AND bqual < {horizon_sql}")  # earlier horizons
-    # Without an exact limit, InnoDB would also lock the next row, which may belong to a prepared branch.
-    old_rows = f"FROM {MARKER_TABLE} WHERE gtid > '' AND gtid < {horizon_sql} ORDER BY gtid"
-    count = len(session.execute(f"SELECT 1 {old_rows} LIMIT {_PRUNED_MAX}"))
-    session.execute(f"DELETE {old_rows} LIMIT {count}")

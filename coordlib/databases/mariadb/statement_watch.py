@@ -11,9 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from coordlib.databases.base import (
-    Failures,
-)
+from coordlib.databases.base import Failures
 from coordlib.databases.mariadb import error_codes
 from coordlib.databases.mariadb.session import ServerSession, code_of, message_of
 from coordlib.sql.statements import Dialect, Impact, describe, may_use_tables, releases_advisory_lock
@@ -47,7 +45,7 @@ class StatementWatch:
         self._latest_sql = ""
         session.intercept(self._watched_query, self._watched_read)
 
-    def end(self) -> None:
+    def stop(self) -> None:
         self._session.stop_intercepting()
 
     @property

@@ -14,15 +14,9 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-from coordlib.databases.base import (
-    Flow,
-    sqlstate_of,
-)
+from coordlib.databases.base import Flow, sqlstate_of
 from coordlib.databases.postgresql.connection import DriverConnection
-from coordlib.databases.postgresql.identity import (
-    FUNCTION_REFUSED,
-    select_with_identity_gen,
-)
+from coordlib.databases.postgresql.identity import FUNCTION_REFUSED, UNKNOWN, select_with_identity_gen
 from coordlib.txn.branches import Finish, ResourceBusy
 from coordlib.txn.gtid import BranchName
 
@@ -39,7 +33,7 @@ _PROMOTION_LSN: Final = (
 
 
 class Evidence(NamedTuple):
-    """The part of a bqual that identifies the server's transaction. `system` and `timeline` are 0 if unknown."""
+    """The part of a bqual that identifies the server's transaction. `system` and `timeline` may be `UNKNOWN`."""
 
     xid: int  # the transaction number
     system: int  # a hash of the system identifier
@@ -58,7 +52,7 @@ class Evidence(NamedTuple):
 
     def predates(self, timeline: int) -> bool:
         """Return True if a server that is now on `timeline` is known to have left the branch's timeline."""
-        are_both_known = self.timeline != 0 and timeline != 0
+        are_both_known = self.timeline != UNKNOWN and timeline != UNKNOWN
         return are_both_known and self.timeline != timeline
 
 
@@ -66,8 +60,12 @@ def classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_ls
     """
     Determine whether a branch that is no longer prepared has ended as decided, using the evidence in `bqual`.
 
+    A promoted standby begins a new timeline, and reuses the transaction numbers that it had not received. There,
+    "committed" is proof only if the standby had replayed the branch's writes. Their position in the WAL does not fit
+    into a bqual, so only the process that prepared the branch can check that.
+
     Args:
-        written_lsn: A position in the WAL that follows the branch's writes, or 0 if it is unknown.
+        written_lsn: A position in the WAL that follows the branch's writes, or `UNKNOWN`.
         commit: Whether the decision was to commit.
 
     Raises:
@@ -90,8 +88,8 @@ def classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_ls
         return Finish.HAZARD  # this may be a different server, where the number means something else
     has_failed_over = evidence.predates(server.timeline)
 
-    # "aborted" counts only if the system identifier is known. Otherwise both are 0, and the test above proved nothing.
-    if status == "aborted" and server.system:
+    # "aborted" counts only if the system identifier is known, because otherwise this may still be a different server.
+    if status == "aborted" and server.system != UNKNOWN:
         if commit and has_failed_over:
             return Finish.UNVERIFIED  # the former primary may have committed it without the standby receiving that
         # If the number was reused, our transaction was lost, so it did not commit either.
@@ -99,15 +97,16 @@ def classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_ls
 
     # Any other status counts only if the number is known to belong to our transaction.
     if has_failed_over:
-        # The number is ours if the standby had replayed the branch's writes. Either LSN is 0 if it is unknown.
+        # The number is ours if the standby had replayed the branch's writes.
         inherited_lsn = yield from _inherited_lsn_gen(connection, evidence.timeline)
-        if not 0 < written_lsn <= inherited_lsn:
+        has_replayed_writes = UNKNOWN not in (written_lsn, inherited_lsn) and written_lsn <= inherited_lsn
+        if not has_replayed_writes:
             return Finish.UNVERIFIED  # the number may belong to another transaction
     elif server.timeline != evidence.timeline:
         return Finish.HAZARD  # one of the two timelines is unknown, so a failover cannot be ruled out
     if status == "in progress":
         raise ResourceBusy(f"transaction {evidence.xid} is still in progress")
-    if status == "committed" and server.timeline:  # the timeline is 0 if the server hides it
+    if status == "committed" and server.timeline != UNKNOWN:
         return Finish.found(was_committed=True, commit=commit)
     # Either the server hides its identity, or the transaction is so old that its status is no longer kept.
     return Finish.HAZARD
@@ -115,7 +114,7 @@ def classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_ls
 
 def _inherited_lsn_gen(connection: DriverConnection, timeline: int) -> Flow[int]:
     """
-    Return the position up to which the server had replayed the WAL of `timeline` when it was promoted, or 0 if unknown.
+    Return the position up to which the server had replayed the WAL of `timeline` when it was promoted, or `UNKNOWN`.
 
     The server reveals that only for the latest promotion, and only until it restarts.
     """
@@ -124,7 +123,7 @@ def _inherited_lsn_gen(connection: DriverConnection, timeline: int) -> Flow[int]
     except connection.error_class as exc:
         if not sqlstate_of(exc).startswith(FUNCTION_REFUSED):
             raise
-        return 0
+        return UNKNOWN
     (lsn,) = server.row
     is_next_timeline = server.timeline == timeline + 1
-    return int(lsn) if lsn and is_next_timeline else 0
+    return int(lsn) if lsn and is_next_timeline else UNKNOWN

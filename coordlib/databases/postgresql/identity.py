@@ -3,7 +3,9 @@ Finding out which PostgreSQL server has answered a query.
 
 A server's *identity* consists of two values. The *system identifier* is the same for a primary and its standbys, and
 differs between unrelated servers. The *timeline* is a number that increases when a standby is promoted to primary.
-Managed servers may refuse the functions that report them, so either can be unknown.
+Managed servers may refuse the functions that report them, so either can be `UNKNOWN`.
+
+The *WAL* is the server's write-ahead log, and an *LSN* is a position in it.
 """
 
 from __future__ import annotations
@@ -11,13 +13,22 @@ from __future__ import annotations
 import hashlib
 from typing import Final, NamedTuple
 
-from coordlib.databases.base import (
-    Flow,
-    sqlstate_of,
-)
+from coordlib.databases.base import Flow, sqlstate_of
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
 
-__all__ = ["FUNCTION_REFUSED", "NO_WAL_COLUMNS", "WAL_COLUMNS", "IdentifiedRow", "select_with_identity_gen"]
+__all__ = [
+    "FUNCTION_REFUSED",
+    "NO_WAL_COLUMNS",
+    "UNKNOWN",
+    "WAL_COLUMNS",
+    "IdentifiedRow",
+    "parse_lsn",
+    "parse_timeline",
+    "select_with_identity_gen",
+]
+
+UNKNOWN: Final = 0
+"""Stands for a system identifier, a timeline or an LSN that is not known. Branches store it in their evidence."""
 
 FUNCTION_REFUSED: Final = ("0A", "42", "55", "P0", "XX")
 """
@@ -36,10 +47,10 @@ _SYSTEM_IDENTIFIER: Final = "(SELECT system_identifier::text FROM pg_control_sys
 
 
 class IdentifiedRow(NamedTuple):
-    """A row, and the identity of the server that returned it. `system` and `timeline` are 0 if it refuses them."""
+    """A row, and the identity of the server that returned it. Either part of that may be `UNKNOWN`."""
 
     row: list[str]
-    system: int
+    system: int  # a hash of the system identifier
     timeline: int
 
 
@@ -67,12 +78,22 @@ def select_with_identity_gen(connection: DriverConnection, select: str) -> Flow[
     if needs_savepoint:
         yield from connection.execute("RELEASE coordlib_identity")
     *selected, system, timeline, _lsn = row
-    return IdentifiedRow(selected, _system_hash(system), int(timeline or "0", 16))
+    return IdentifiedRow(selected, _system_hash(system), parse_timeline(timeline))
+
+
+def parse_timeline(column: str) -> int:
+    """Convert the first of the `WAL_COLUMNS` to a number, which is `UNKNOWN` for NULL."""
+    return int(column, 16) if column else UNKNOWN
+
+
+def parse_lsn(column: str) -> int:
+    """Convert the second of the `WAL_COLUMNS` to a number, which is `UNKNOWN` for NULL."""
+    return int(column) if column else UNKNOWN
 
 
 def _system_hash(identifier: str) -> int:
-    """Return a 32-bit hash of a server's system identifier, or 0 if the identifier is unknown."""
+    """Return a 32-bit hash of a server's system identifier, or `UNKNOWN` if the server has refused it."""
     if not identifier:
-        return 0
+        return UNKNOWN
     digest = hashlib.sha256(identifier.encode()).digest()
     return int.from_bytes(digest[:4], "big")

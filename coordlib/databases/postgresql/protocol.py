@@ -4,58 +4,13 @@ Two-phase commit on PostgreSQL 13 or later, for any driver.
 A *branch* is one transaction's work in one database. It is an ordinary PostgreSQL transaction until it *votes*, which
 means that it promises with PREPARE TRANSACTION that it can commit, or else rolls back. Once the outcome has been
 decided, it is *finished* with COMMIT PREPARED or ROLLBACK PREPARED, on any connection. Its name in these statements,
-the *gid*, consists of the ids of the transaction (`gtid`) and of the branch (`bqual`). If its process fails in between,
-*recovery* finds the prepared branch and finishes it. A prepared branch that no longer exists by then has *vanished*.
-If nothing proves how it ended, it is reported as a HAZARD, or as UNVERIFIED if a failover is the reason.
+the *gid*, consists of the ids of the transaction (`gtid`) and of the branch (`bqual`).
 
-These terms are PostgreSQL's:
+A prepared branch may no longer exist by the time that it is finished. So before it prepares, it adds *evidence* to its
+bqual, from which any process can usually tell how it ended. The module `evidence` explains that.
 
-* The *transaction number* (xid) is the server's own id for a transaction, which it assigns at the first write.
-* The *system identifier* is the same for a primary and its standbys, and differs between unrelated servers.
-* The *WAL* is the write-ahead log, and an *LSN* is a position in it.
-* The *timeline* is a number that increases when a standby is promoted to primary.
-
-After the SQL constants, the module has these parts:
-
-* `DriverConnection` is the interface to a driver, implemented in `psycopg_internals`, `psycopg2` and
-  `sqlalchemy.bridges`.
-* `PostgreSQLBase` is the *resource*, the object that stands for the database. It checks the server, begins branches,
-  and serves recovery.
-* `_Branch` has the logic of a branch, and has a blocking and an asynchronous subclass.
-* The functions at the end finish a prepared branch, and find out how a vanished one ended.
-
-A function whose name ends in `_gen` returns a `Flow`. That is a generator which yields whatever the driver returns, a
-result or an awaitable, so that the same code works on blocking and asynchronous connections.
-
-The pitfalls, and how this adapter avoids them:
-
-* COMMIT PREPARED fails if the transaction has already ended, without saying how it ended. So a branch stores *evidence*
-  in its bqual: its transaction number, and the server's system identifier and timeline. `pg_xact_status` then reports
-  the outcome.
-* That status is proof only if PREPARE is known to have succeeded. Until then the number may not be on disk, and after a
-  crash the server gives it to another transaction. So a one-phase COMMIT whose answer is lost has an unknown outcome,
-  and the status "committed" means nothing for a branch whose answer to PREPARE was lost.
-* A promoted standby begins a new timeline, and reuses the numbers that it had not received. There, "committed" is proof
-  only if the standby had replayed the branch's writes. Their position in the WAL does not fit into a bqual, so only the
-  process that prepared the branch can check that. Without proof, the branch is UNVERIFIED.
-* Managed servers may refuse the functions that report the system identifier or the timeline. Branches work without
-  them, but the outcome of a branch that has vanished may then be impossible to prove, which is reported as a HAZARD.
-* If the application ends the transaction in SQL, its next statement begins another one. So the branch sets
-  `_BRANCH_SETTING`, which ends with its transaction, and checks before the vote that the setting is still there.
-* A transaction without a number wrote nothing, so it commits immediately and votes READ_ONLY. It may have sent a
-  NOTIFY, which goes out with the vote. The server refuses to prepare a transaction that has both written and sent a
-  NOTIFY.
-* A row lock also gives a transaction a number. `can_drop_row_locks` tells row locks from writes by the modes of the
-  transaction's table locks. It cannot see writes that a rollback to a savepoint has undone, because that releases
-  their table locks too.
-* Behind a pooler in transaction mode, such as PgBouncer, each transaction may use a different server connection. The
-  statements that psycopg prepares automatically would be missing there, so that feature is turned off.
-* A process that hangs would keep its rows locked. So the adapter makes the server end statements, lock waits and idle
-  sessions at the transaction's timeout. If the server itself stops answering, the `watchdog` shuts the socket down.
-
-On psycopg 3, a branch takes four round trips: BEGIN with its settings, a query for the evidence, PREPARE, and COMMIT
-PREPARED. When the application calls its ORM's `commit()` inside the transaction, the ORM's resource can read the
-evidence in advance, which saves the second round trip.
+`PostgreSQLBase` stands for the database. It checks the server, begins branches, and finishes the prepared branches that
+a failed process has left behind. `_Branch` runs one branch, and has a blocking and an asynchronous subclass.
 """
 
 from __future__ import annotations
@@ -88,7 +43,10 @@ from coordlib.databases.postgresql.evidence import Evidence, classify_vanished_g
 from coordlib.databases.postgresql.identity import (
     FUNCTION_REFUSED,
     NO_WAL_COLUMNS,
+    UNKNOWN,
     WAL_COLUMNS,
+    parse_lsn,
+    parse_timeline,
     select_with_identity_gen,
 )
 from coordlib.databases.watchdog import watching
@@ -107,10 +65,6 @@ __all__ = ["AsyncPostgreSQLBranch", "PostgreSQLBase", "PostgreSQLBranch"]
 T = TypeVar("T")
 
 _VERSION_MIN: Final = 130000  # in the format of server_version_num, which is 10,000 times the major version
-_TRANSACTION_TIMEOUT_VERSION: Final = 170000  # the first version with the setting transaction_timeout
-_TRANSACTION_TIMEOUT_MARGIN_MS: Final = 1000  # how much longer than the statement timeout that setting is made
-_TIMEOUT_MAX_MS: Final = 2**31 - 1  # the largest timeout that the server accepts
-_BRANCH_SETTING: Final = "coordlib.branch"  # marks the server's transaction as that of a branch
 _WAL_POSITIONS_MAX: Final = 10_000
 """
 The number of recent branches whose WAL positions a resource remembers.
@@ -134,30 +88,13 @@ _LOST_CONNECTION: Final = re.compile(
 )
 """The drivers' messages for a lost connection. Such an error has no SQLSTATE and no exception class of its own."""
 
-# Four columns: the value of `_BRANCH_SETTING`, the transaction number if there is one, the timeline and the LSN. The
-# caller supplies the last two, by putting `WAL_COLUMNS` or `NO_WAL_COLUMNS` in place of %s.
-_STATE_OF_BRANCH: Final = f"current_setting('{_BRANCH_SETTING}', true), pg_current_xact_id_if_assigned()::text, %s"
-_STATE_OF_SERVER: Final = (
+_SELECT_SERVER_SETTINGS: Final = (
     "SELECT current_setting('server_version_num'), current_setting('fsync'), pg_is_in_recovery()::text, "
     "pg_backend_pid()::text, (extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int::text"
 )
-# Takes each advisory lock of the session again at transaction level, and selects the isolation level and their count.
-# pg_locks shows a 64-bit key in two halves with objsubid 1, and a pair of 32-bit keys with objsubid 2.
-_KEEP_ADVISORY_LOCKS: Final = """SELECT current_setting('transaction_isolation'), count(CASE
-    WHEN objsubid = 1 AND mode = 'ShareLock' THEN pg_advisory_xact_lock_shared(classid::int8 << 32 | objid::int8)
-    WHEN objsubid = 1 THEN pg_advisory_xact_lock(classid::int8 << 32 | objid::int8)
-    WHEN mode = 'ShareLock' THEN pg_advisory_xact_lock_shared(classid::int4, objid::int4)
-    ELSE pg_advisory_xact_lock(classid::int4, objid::int4)
-END)::text FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"""
-# Whether the transaction has only read and locked rows, so that a rollback loses nothing. A write would have taken a
-# stronger table lock than these two. A serializable transaction is excluded, because only a commit validates its reads.
-_CAN_DROP_ROW_LOCKS: Final = """SELECT (current_setting('transaction_isolation') <> 'serializable' AND NOT EXISTS (
-    SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'relation'
-    AND mode NOT IN ('AccessShareLock', 'RowShareLock')
-))::text"""
 # Three columns: a statement that switches to the role that owns the prepared transaction with the gid %s, a statement
 # that switches back, and the id of the server's process.
-_ROLES: Final = (
+_SELECT_ROLE_SWITCHES: Final = (
     "SELECT (SELECT 'SET ROLE ' || quote_literal(owner) FROM pg_prepared_xacts WHERE gid = '%s'), "
     "'SET ROLE ' || quote_literal(current_setting('role')), pg_backend_pid()::text"
 )
@@ -167,12 +104,15 @@ _LIST_PREPARED: Final = (
 )
 
 
-class _Server(NamedTuple):
+# --- the resource -------------------------------------------------------------------------------------------
+
+
+class _ServerSettings(NamedTuple):
     """The properties of a PostgreSQL server, which are read once per connection."""
 
     version: int
     statement_timeout_ms: int  # 0 if there is none
-    system: int  # a hash of the server's system identifier, or 0 if the server does not reveal it
+    system: int  # a hash of the server's system identifier, or `UNKNOWN`
     reveals_timeline: bool  # whether it allows the functions in `WAL_COLUMNS`
     allows_prepared_statements: bool  # False behind a pooler, unless the application has asked for them
 
@@ -197,7 +137,9 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         super().__init__(name, dbapi.OperationalError, idle_max, connections_max)
         self._error_class: type[Exception] = dbapi.Error
         self._is_durable = is_durable
-        self._servers: WeakKeyDictionary[object, _Server] = WeakKeyDictionary()  # keyed by driver connection
+        self._settings_by_connection: WeakKeyDictionary[object, _ServerSettings] = (
+            WeakKeyDictionary()
+        )  # keyed by driver connection
         self._wal_positions: deque[tuple[bytes, int]] = deque(maxlen=_WAL_POSITIONS_MAX)  # (bqual, LSN)
 
     @abstractmethod
@@ -248,7 +190,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
 
     def enlist(self, connection: Any, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> PostgreSQLBranch:
         """Begin a branch on an idle connection, which refuses `commit()` and `rollback()` until the branch ends."""
-        return self._start(self.wrap(connection, is_guarded=True), gtid, bqual, remaining_s)
+        return self._begin_branch(self.wrap(connection, is_guarded=True), gtid, bqual, remaining_s)
 
     def enlist_managed(
         self, connection: Any, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first_sql: str
@@ -267,7 +209,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         rows = self.run(branch.begin_gen(first_sql, may_continue=True))
         return branch, rows
 
-    def _start(
+    def _begin_branch(
         self,
         connection: DriverConnection,
         gtid: bytes,
@@ -279,16 +221,16 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         self.run(branch.begin_gen())
         return branch
 
-    def inspect_gen(self, connection: DriverConnection) -> Flow[_Server]:
+    def server_settings_gen(self, connection: DriverConnection) -> Flow[_ServerSettings]:
         """
         Return the settings of the server behind `connection`. They are read once per connection and cached.
 
         Raise `ConfigError` if the server's version or configuration is not supported.
         """
-        if (known := self._servers.get(connection.driver)) is not None:
+        if (known := self._settings_by_connection.get(connection.driver)) is not None:
             return known
-        selection = yield from select_with_identity_gen(connection, _STATE_OF_SERVER)
-        version, fsync, is_standby, backend_pid, statement_timeout_ms = selection.row
+        identified = yield from select_with_identity_gen(connection, _SELECT_SERVER_SETTINGS)
+        version, fsync, is_standby, backend_pid, statement_timeout_ms = identified.row
         if int(version) < _VERSION_MIN:
             raise ConfigError(f"{self.name!r} is PostgreSQL {int(version) // 10000}: 13 or later is needed")
         if is_standby == "true":
@@ -299,28 +241,30 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
                 f"{self.name!r} runs with fsync = {fsync} and may lose prepared branches in a power failure: set it to "
                 "on, or pass is_durable=False for a test server"
             )
-        # A pooler gives the driver a process id of its own, which differs from the one that a query returns.
+        # A pooler gives the driver a process id of its own, which differs from the one that a query returns. Behind a
+        # pooler such as PgBouncer, each transaction may use a different server connection, which would lack the
+        # statements that psycopg prepares automatically.
         is_behind_pooler = connection.backend_pid != int(backend_pid)
-        server = _Server(
+        server = _ServerSettings(
             version=int(version),
             statement_timeout_ms=int(statement_timeout_ms),
-            system=selection.system,
-            reveals_timeline=bool(selection.timeline),
+            system=identified.system,
+            reveals_timeline=identified.timeline != UNKNOWN,
             allows_prepared_statements=not is_behind_pooler or self._keeps_prepared_statements,
         )
-        self._servers[connection.driver] = server
+        self._settings_by_connection[connection.driver] = server
         return server
 
-    def forget_server(self, connection: DriverConnection) -> None:
+    def forget_server_settings(self, connection: DriverConnection) -> None:
         """Make the next branch on `connection` find out which functions the server still allows."""
-        self._servers.pop(connection.driver, None)
+        self._settings_by_connection.pop(connection.driver, None)
 
     # -- recovery
 
     def prepared(self) -> list[PreparedBranch]:
         """Return the prepared branches in this database that belong to this resource and cluster."""
         cluster = self.cluster
-        rows = self._run_on_own(lambda connection: connection.execute(_LIST_PREPARED))
+        rows = self._run_outside_branch(lambda connection: connection.execute(_LIST_PREPARED))
         branches = []
         for gid, xid, owner, since in rows:
             ids = parse_postgresql_gid(cluster, gid)
@@ -340,9 +284,9 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
             Exception: The driver's error if the database cannot be reached, or if this role may not finish the branch.
         """
         gid = postgresql_gid(self.cluster, branch.gtid, branch.bqual)
-        return self._run_on_own(lambda connection: self.finish_gen(connection, gid, branch.bqual, commit))
+        return self._run_outside_branch(lambda connection: self.finish_on_gen(connection, gid, branch.bqual, commit))
 
-    def finish_gen(self, connection: DriverConnection, gid: str, bqual: bytes, commit: bool) -> Flow[Finish]:
+    def finish_on_gen(self, connection: DriverConnection, gid: str, bqual: bytes, commit: bool) -> Flow[Finish]:
         """Commit or roll back the prepared transaction `gid` on an idle connection."""
         verb = "COMMIT" if commit else "ROLLBACK"
         try:
@@ -354,29 +298,29 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
                 raise
             # The transaction is no longer prepared, so find out how it ended.
             wal_positions = dict(self._wal_positions.copy())  # other threads may be appending
-            written_lsn = wal_positions.get(bqual, 0)  # 0 if another process prepared the branch, or long ago
+            written_lsn = wal_positions.get(bqual, UNKNOWN)  # it lacks old branches, and those of other processes
             return (yield from classify_vanished_gen(connection, bqual, written_lsn, commit))
         return Finish.DONE
 
     def note_prepared(self, bqual: bytes, written_lsn: int) -> None:
-        """Remember a position in the WAL that lies between a branch's writes and its PREPARE, or 0 if it is unknown."""
+        """Remember a position in the WAL that lies between a branch's writes and its PREPARE. It may be `UNKNOWN`."""
         self._wal_positions.append((bqual, written_lsn))
 
     def predates_failover(self, bqual: bytes) -> bool:
         """Return True if the server has left the timeline on which a branch was prepared."""
         evidence = Evidence.of(bqual)
-        server = self._run_on_own(lambda connection: select_with_identity_gen(connection, "SELECT NULL"))
+        server = self._run_outside_branch(lambda connection: select_with_identity_gen(connection, "SELECT NULL"))
         return evidence is not None and evidence.predates(server.timeline)
 
     # -- connections
 
-    def _run_on_own(self, flow: Callable[[DriverConnection], Flow[T]]) -> T:
+    def _run_outside_branch(self, flow: Callable[[DriverConnection], Flow[T]]) -> T:
         """Run `flow` on one of the resource's own connections, outside any branch, and return its result."""
 
         def work(connection: DriverConnection) -> T:
             if connection.status in (TransactionStatus.INTRANS, TransactionStatus.INERROR):
                 raise UsageError(f"a connection to {self.name!r} was used after its transaction had ended")
-            self.run(self.inspect_gen(connection))
+            self.run(self.server_settings_gen(connection))
             return self.run(flow(connection))
 
         return self._with_connection(work)
@@ -400,6 +344,61 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         return connection.fileno()
 
 
+def _execute_as_owner_gen(connection: DriverConnection, gid: str, sql: str) -> Flow[None]:
+    """
+    Run `sql`, which commits or rolls back the prepared transaction `gid`.
+
+    If the current role lacks permission, retry as the role that owns the transaction, such as a tenant's role.
+    """
+    try:
+        yield from connection.execute(sql)
+    except connection.error_class as exc:
+        if sqlstate_of(exc) != _INSUFFICIENT_PRIVILEGE:
+            raise
+        ((switch_to_owner, switch_back, backend_pid),) = yield from connection.execute(_SELECT_ROLE_SWITCHES % gid)
+        # Behind a pooler, each statement could reach another server connection, so switching roles would be unsafe.
+        if connection.backend_pid != int(backend_pid):
+            raise
+        # If the transaction has just ended, it has no owner. The role then stays the same, and `sql` reports the error.
+        yield from connection.execute(switch_to_owner or switch_back)
+        try:
+            yield from connection.execute(sql)
+        finally:
+            if connection.status == TransactionStatus.IDLE:
+                yield from connection.execute(switch_back)
+
+
+# --- branches -----------------------------------------------------------------------------------------------
+
+_TRANSACTION_TIMEOUT_VERSION: Final = 170000  # the first version with the setting transaction_timeout
+_TRANSACTION_TIMEOUT_MARGIN_MS: Final = 1000  # how much longer than the statement timeout that setting is made
+_TIMEOUT_MAX_MS: Final = 2**31 - 1  # the largest timeout that the server accepts
+
+_BRANCH_SETTING: Final = "coordlib.branch"
+"""
+A setting that marks the server's transaction as that of a branch, and that ends with this transaction.
+
+If the application ends the transaction in SQL, its next statement begins another one, which lacks the setting.
+"""
+
+# Four columns: the value of `_BRANCH_SETTING`, the transaction number if there is one, the timeline and the LSN. The
+# caller supplies the last two, by putting `WAL_COLUMNS` or `NO_WAL_COLUMNS` in place of %s.
+_BRANCH_COLUMNS: Final = f"current_setting('{_BRANCH_SETTING}', true), pg_current_xact_id_if_assigned()::text, %s"
+# Takes each advisory lock of the session again at transaction level, and selects the isolation level and their count.
+# pg_locks shows a 64-bit key in two halves with objsubid 1, and a pair of 32-bit keys with objsubid 2.
+_KEEP_ADVISORY_LOCKS: Final = """SELECT current_setting('transaction_isolation'), count(CASE
+    WHEN objsubid = 1 AND mode = 'ShareLock' THEN pg_advisory_xact_lock_shared(classid::int8 << 32 | objid::int8)
+    WHEN objsubid = 1 THEN pg_advisory_xact_lock(classid::int8 << 32 | objid::int8)
+    WHEN mode = 'ShareLock' THEN pg_advisory_xact_lock_shared(classid::int4, objid::int4)
+    ELSE pg_advisory_xact_lock(classid::int4, objid::int4)
+END)::text FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"""
+# Whether the transaction has only read and locked rows, so that a rollback loses nothing. A write would have taken a
+# stronger table lock than these two. A serializable transaction is excluded, because only a commit validates its reads.
+_CAN_DROP_ROW_LOCKS: Final = """SELECT (current_setting('transaction_isolation') <> 'serializable' AND NOT EXISTS (
+    SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'relation'
+    AND mode NOT IN ('AccessShareLock', 'RowShareLock')
+))::text"""
+
 _ENDED_IN_SQL: Final = (
     "the application ended the transaction itself; what it committed stays committed. Leave COMMIT and ROLLBACK to "
     "the block that enlisted the connection"
@@ -416,11 +415,14 @@ _PROBLEM_BY_STATUS: Final[dict[int, str]] = {
 
 class _Branch(BranchBase[PostgreSQLBase, Any]):
     """
-    The logic shared by blocking and asynchronous PostgreSQL branches, written as generators (see `Flow`).
+    The logic shared by blocking and asynchronous PostgreSQL branches, written as generators (see `connection`).
 
     A branch starts with `begin_gen`. The commit protocol then runs either `_commit_one_phase_gen`, or `_prepare_gen`
     followed by `_commit_gen`. It runs `_rollback_gen` to abort. Once the branch has ended, the base class calls
     `_release`, which restores the connection.
+
+    On psycopg 3, a branch takes four round trips: BEGIN with its settings, a check that also reads the evidence,
+    PREPARE, and COMMIT PREPARED. An ORM can save the second one with `PostgreSQLBranch.select_with_evidence`.
 
     An application may take an advisory lock, write, and unlock. The branch commits only later, so the lock's next
     holder would miss those writes. So either the branch keeps the lock until it has finished (`keep_advisory_locks`),
@@ -451,10 +453,10 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         self._deferred_sql = ""  # SQL that `PostgreSQLBranch.defer` has left for the next message, if any
 
         # The evidence
-        self._system = 0  # a hash of the server's system identifier, or 0 if unknown
-        self._wal_sql = NO_WAL_COLUMNS  # `WAL_COLUMNS` if the server allows it
-        self._written_lsn = 0  # a position in the WAL after the branch's writes, or 0 if unknown
-        self._early_evidence = b""  # read before the vote, by `PostgreSQLBranch.select_with_evidence`
+        self._system = UNKNOWN  # a hash of the server's system identifier
+        self._wal_columns = NO_WAL_COLUMNS  # `WAL_COLUMNS` if the server allows it
+        self._written_lsn = UNKNOWN  # a position in the WAL after the branch's writes
+        self._early_evidence: bytes | None = None  # read before the vote, by `PostgreSQLBranch.select_with_evidence`
         self._evidence_savepoint = ""  # a savepoint that exists only in the transaction that `_early_evidence` is for
 
         # Advisory locks
@@ -498,15 +500,15 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
                 f"a connection to {name!r} is {TransactionStatus(connection.status).name}, in a transaction of its "
                 "own: commit or roll back before enlisting"
             )
-        self._watch_socket(connection.fileno())
+        self._watch_socket(connection.fileno())  # in case the server stops answering
         try:
-            server = yield from self.resource.inspect_gen(connection)
+            server = yield from self.resource.server_settings_gen(connection)
             self._system = server.system
             if server.reveals_timeline:
-                self._wal_sql = WAL_COLUMNS
+                self._wal_columns = WAL_COLUMNS
             if not server.allows_prepared_statements:
                 connection.disable_prepared_statements()
-            settings = self._settings(server)
+            settings = self._set_local_sql(server)
             sql = f"{settings}; {first_sql}" if first_sql else settings
             if continues:
                 rows = yield from connection.execute(sql)
@@ -524,8 +526,12 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         if not self._is_keeping_locks and releases_advisory_lock(sql, Dialect.POSTGRESQL):
             self._has_lost_lock = True
 
-    def _settings(self, server: _Server) -> str:
-        """Return the statements that mark the server's transaction as this branch, and limit it to the timeout."""
+    def _set_local_sql(self, server: _ServerSettings) -> str:
+        """
+        Return the statements that mark the server's transaction as this branch, and limit it to the timeout.
+
+        Without that limit, a process that hangs would keep its rows locked.
+        """
         # Use SET and not SELECT set_config(), because the application cannot choose an isolation level after a query.
         timeout_ms = self._remaining_ms()
         statement_timeout_ms = min(server.statement_timeout_ms or timeout_ms, timeout_ms)
@@ -543,7 +549,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
 
     # -- the vote
 
-    def _with_deferred(self, sql: str) -> str:
+    def _prepend_deferred_sql(self, sql: str) -> str:
         """Return `sql` preceded by any deferred SQL, which the caller must then send."""
         deferred, self._deferred_sql = self._deferred_sql, ""
         return f"{deferred}; {sql}" if deferred else sql
@@ -552,18 +558,17 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         """Return an SQL expression that sets the statement timeout to the time that the transaction has left."""
         return f"set_config('statement_timeout', '{self._remaining_ms()}', true)"
 
-    def _pack_evidence(self, xid: str, timeline: str) -> bytes:
-        """Pack the evidence from two columns of `_STATE_OF_BRANCH`. Return b"" if there is no transaction number."""
+    def _pack_evidence(self, xid: str, timeline: str) -> bytes | None:
+        """Pack the evidence from two columns of `_BRANCH_COLUMNS`. Return None if there is no transaction number."""
         if not xid:  # a transaction without a number has written nothing
-            return b""
-        return Evidence(int(xid), self._system, int(timeline or "0", 16)).pack()
+            return None
+        return Evidence(int(xid), self._system, parse_timeline(timeline)).pack()
 
-    def _check_gen(self) -> Flow[bytes]:
+    def _check_and_read_evidence_gen(self) -> Flow[bytes | None]:
         """
         Check that the application has not ended the branch's transaction, and that the transaction has not failed.
 
-        Return the packed transaction number, system id and timeline if the branch has written anything, and b""
-        otherwise.
+        Return the packed `Evidence`, or None if the branch has neither written nor locked a row.
 
         Raises:
             BranchFailed: The check has failed, and the branch has been rolled back.
@@ -573,31 +578,32 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         problem = _PROBLEM_BY_STATUS.get(self._connection.status)
         if problem is not None:
             yield from self._rollback_unprepared_gen()
-            raise self._failure(problem)
+            raise self._rolled_back_error(problem)
 
-        query = self._with_deferred(f"SELECT {_STATE_OF_BRANCH % self._wal_sql}, {self._renew_timeout_sql()}")
+        query = self._prepend_deferred_sql(f"SELECT {_BRANCH_COLUMNS % self._wal_columns}, {self._renew_timeout_sql()}")
         try:
             (row,) = yield from self._connection.execute(query)
         except self._connection.error_class as exc:
             if sqlstate_of(exc).startswith(FUNCTION_REFUSED):
-                self.resource.forget_server(self._connection)
+                self.resource.forget_server_settings(self._connection)
             yield from self._rollback_unprepared_gen()
             # The deferred SQL rolls back to a savepoint, which is gone if the application has ended the transaction.
             if sqlstate_of(exc) == _INVALID_SAVEPOINT:
-                raise self._failure(_ENDED_IN_SQL) from exc
+                raise self._rolled_back_error(_ENDED_IN_SQL) from exc
             raise BranchFailed(f"the branch in {name!r} failed: {text_of_error(exc)}") from exc
         setting, xid, timeline, lsn, _renewed_timeout = row
-        self._written_lsn = int(lsn or "0")
+        self._written_lsn = parse_lsn(lsn)
 
         if setting != self._setting_value:  # the application has ended the transaction, and has begun a new one
             yield from self._rollback_unprepared_gen()
-            raise self._failure(_ENDED_IN_SQL)
+            raise self._rolled_back_error(_ENDED_IN_SQL)
         if xid and self._has_lost_lock:  # the branch has written, and an advisory lock no longer protects its writes
             yield from self._rollback_unprepared_gen()
-            raise self._failure(RELEASED_EARLY)
+            raise self._rolled_back_error(RELEASED_EARLY)
         return self._pack_evidence(xid, timeline)
 
-    def _failure(self, problem: str) -> BranchFailed:
+    def _rolled_back_error(self, problem: str) -> BranchFailed:
+        """Return the exception to raise after the branch has been rolled back because of `problem`."""
         name = self.resource.name
         failed = BranchFailed(f"the branch in {name!r} was rolled back: {problem}")
         if problem is _ENDED_IN_SQL:
@@ -626,10 +632,10 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             return True
         return False
 
-    def _can_skip_check(self) -> bool:
-        """Return True if the evidence is already known, and there is no sign that `_check_gen` would fail."""
+    def _can_use_early_evidence(self) -> bool:
+        """Return True if the evidence is already known, and there is no sign that the check would fail."""
         connection = self._connection
-        if not self._early_evidence or self._has_lost_lock or connection.status != TransactionStatus.INTRANS:
+        if self._early_evidence is None or self._has_lost_lock or connection.status != TransactionStatus.INTRANS:
             return False
         # A readable socket may mean that the server has hung up. If the check then fails, the branch is certainly
         # rolled back, whereas a PREPARE without an answer would leave it in doubt.
@@ -640,15 +646,16 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         # In a failed transaction, PREPARE would roll back without an error. So a preamble precedes it in the same
         # message, because any other statement does raise an error there. If the check is skipped, the preamble also
         # releases the savepoint, which fails if the application has ended the transaction since the evidence was read.
-        if self._can_skip_check():
+        if self._can_use_early_evidence():
             evidence = self._early_evidence
             release_savepoint = f"RELEASE SAVEPOINT {self._evidence_savepoint}"
-            preamble = self._with_deferred(f"{release_savepoint}; SELECT {self._renew_timeout_sql()}")
+            preamble = self._prepend_deferred_sql(f"{release_savepoint}; SELECT {self._renew_timeout_sql()}")
         else:
-            evidence = yield from self._check_gen()
+            evidence = yield from self._check_and_read_evidence_gen()
             preamble = "SELECT"
-        if not evidence:
-            # Only a commit validates the reads of a serializable transaction, so a rollback would not do.
+        if evidence is None:
+            # Only a commit validates the reads of a serializable transaction, so a rollback would not do. Any NOTIFY
+            # goes out now. (After a write, the server would refuse to prepare a transaction with a NOTIFY.)
             yield from self._commit_unprepared_gen(has_written=False)
             return Vote.READ_ONLY
         self.bqual = with_evidence(self.bqual, evidence)
@@ -668,7 +675,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
     def _refusal_to_prepare(self, error: Exception) -> BranchFailed:
         """Return the exception to raise after the server has answered the PREPARE message with `error`."""
         if sqlstate_of(error) == _INVALID_SAVEPOINT:  # the preamble's savepoint has ended with its transaction
-            return self._failure(_ENDED_IN_SQL)
+            return self._rolled_back_error(_ENDED_IN_SQL)
         name = self.resource.name
         text = text_of_error(error)
         # The server's hint names the setting in every language. With asyncpg, only the cause includes the hint.
@@ -686,17 +693,19 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         why = HELD_AT_VOTE if "both session-level and transaction-level" in text else text
         return BranchFailed(f"{name!r} refused to prepare: {why}")
 
-    # -- the end
+    # -- committing and rolling back
 
     def _commit_one_phase_gen(self) -> Flow[None]:
-        evidence = yield from self._check_gen()
-        yield from self._commit_unprepared_gen(has_written=bool(evidence))
+        evidence = yield from self._check_and_read_evidence_gen()
+        yield from self._commit_unprepared_gen(has_written=evidence is not None)
 
     def _commit_unprepared_gen(self, *, has_written: bool) -> Flow[None]:
         try:
             yield from self._connection.commit()
         except self._connection.error_class as exc:
-            is_unknown = has_written and not self.is_connected  # COMMIT may have succeeded before the loss
+            # COMMIT may have succeeded before the connection was lost. The evidence cannot tell, because a transaction
+            # number is not safe from reuse after a crash until PREPARE has succeeded.
+            is_unknown = has_written and not self.is_connected
             yield from self._rollback_unprepared_gen()
             if is_unknown:
                 raise self._unknown(text_of_error(exc)) from exc
@@ -706,13 +715,13 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
     def _commit_gen(self) -> Flow[None]:
         if self.phase is not Phase.ENDED:
             invariant(self.phase is Phase.PREPARED, "cannot commit: branch is %s", self.phase)
-            yield from self._finish_gen(commit=True)
+            yield from self._finish_prepared_gen(commit=True)
 
     def _rollback_gen(self) -> Flow[None]:
         if self.phase is Phase.ACTIVE:
             yield from self._rollback_unprepared_gen()
         elif self.phase is not Phase.ENDED:
-            yield from self._finish_gen(commit=False)
+            yield from self._finish_prepared_gen(commit=False)
 
     @property
     def _can_finish_here(self) -> bool:
@@ -720,10 +729,10 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         is_prepared_here = self.phase is Phase.PREPARED and not self._is_detached
         return is_prepared_here and self._connection.status == TransactionStatus.IDLE
 
-    def _finish_gen(self, commit: bool) -> Flow[None]:
+    def _finish_prepared_gen(self, commit: bool) -> Flow[None]:
         """Commit or roll back a branch that has been asked to prepare, even if the reply to that request was lost."""
         if self._can_finish_here:
-            finish = yield from self.resource.finish_gen(self._connection, self._gid, self.bqual, commit)
+            finish = yield from self.resource.finish_on_gen(self._connection, self._gid, self.bqual, commit)
         else:
             if not self._is_detached:
                 self._connection.close()  # it may have an unread answer
@@ -786,16 +795,16 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
         `savepoint` must exist from now until the vote, where it proves that the transaction is still the same.
         """
         try:
-            (row,) = self.resource.run(self._connection.execute(f"{sql}, {_STATE_OF_BRANCH % self._wal_sql}"))
+            (row,) = self.resource.run(self._connection.execute(f"{sql}, {_BRANCH_COLUMNS % self._wal_columns}"))
         except self._connection.error_class as exc:
             if sqlstate_of(exc).startswith(FUNCTION_REFUSED):
-                self.resource.forget_server(self._connection)
+                self.resource.forget_server_settings(self._connection)
             raise
         *selected, setting, xid, timeline, lsn = row
-        self._written_lsn = int(lsn or "0")
+        self._written_lsn = parse_lsn(lsn)
         # With early evidence the vote skips its check, so a lost connection may only be noticed at PREPARE. Proving the
         # rollback then needs the system identifier, so the evidence is not kept if that is unknown.
-        if setting == self._setting_value and self._system:
+        if setting == self._setting_value and self._system != UNKNOWN:
             self._early_evidence = self._pack_evidence(xid, timeline)
             self._evidence_savepoint = savepoint
         return selected
@@ -811,8 +820,9 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
         return bool(xid)
 
     def can_drop_row_locks(self) -> bool:
-        evidence = self.resource.run(self._check_gen())
-        if not evidence:  # without a transaction number, it has no row locks
+        # A row lock gives a transaction a number, just as a write does. Only the table locks tell the two apart.
+        evidence = self.resource.run(self._check_and_read_evidence_gen())
+        if evidence is None:  # without a transaction number, it has no row locks
             return False
         ((answer,),) = self.resource.run(self._connection.execute(_CAN_DROP_ROW_LOCKS))
         return answer == "true"
@@ -828,7 +838,7 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
         """
         self._is_keeping_locks = True
         try:
-            sql = self._with_deferred(_KEEP_ADVISORY_LOCKS)
+            sql = self._prepend_deferred_sql(_KEEP_ADVISORY_LOCKS)
             ((isolation, _lock_count),) = self.resource.run(self._connection.execute(sql))
         except self._connection.error_class:
             self._connection.close()  # a failed transaction cannot unlock, so this is the only way to free the locks
@@ -887,27 +897,3 @@ class AsyncPostgreSQLBranch(_Branch, LoopBranch):
 
     def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Awaitable[Finish]:
         return asyncio.to_thread(self.resource.finish, branch, commit)
-
-
-def _execute_as_owner_gen(connection: DriverConnection, gid: str, sql: str) -> Flow[None]:
-    """
-    Run `sql`, which commits or rolls back the prepared transaction `gid`.
-
-    If the current role lacks permission, retry as the role that owns the transaction, such as a tenant's role.
-    """
-    try:
-        yield from connection.execute(sql)
-    except connection.error_class as exc:
-        if sqlstate_of(exc) != _INSUFFICIENT_PRIVILEGE:
-            raise
-        ((switch_to_owner, switch_back, backend_pid),) = yield from connection.execute(_ROLES % gid)
-        # Behind a pooler, each statement could reach another server connection, so switching roles would be unsafe.
-        if connection.backend_pid != int(backend_pid):
-            raise
-        # If the transaction has just ended, it has no owner. The role then stays the same, and `sql` reports the error.
-        yield from connection.execute(switch_to_owner or switch_back)
-        try:
-            yield from connection.execute(sql)
-        finally:
-            if connection.status == TransactionStatus.IDLE:
-                yield from connection.execute(switch_back)

@@ -156,7 +156,7 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
         """
         if not isinstance(connection, psycopg.Connection):
             raise FlavourError(f"enlist() takes a psycopg.Connection, got {type(connection).__name__}")
-        return self._start(PsycopgConnection(connection), gtid, bqual, remaining_s)
+        return self._begin_branch(PsycopgConnection(connection), gtid, bqual, remaining_s)
 
     async def aenlist(
         self, connection: psycopg.AsyncConnection[Any], gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
@@ -175,7 +175,7 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
     def _begin_on(
         self, connection: DriverConnection, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> PostgreSQLBranch:
-        return self._start(connection, gtid, bqual, remaining_s, partial(self._give_back, connection))
+        return self._begin_branch(connection, gtid, bqual, remaining_s, partial(self._give_back, connection))
 
     # -- connections
 

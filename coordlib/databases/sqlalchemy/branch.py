@@ -15,10 +15,7 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib.databases.base import LoopBranch, sqlstate_of
-from coordlib.databases.orm import (
-    Ending,
-    OrmBranch,
-)
+from coordlib.databases.orm import Ending, OrmBranch
 from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.engine_resource import EngineResource
 from coordlib.databases.sqlalchemy.enlisted import EnlistedSession
@@ -47,7 +44,8 @@ class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
     """
     A transaction branch on a connection from an engine's pool.
 
-    The base class forwards the commit protocol to the adapter's branch, which begins with the first statement.
+    The base class forwards the commit protocol to a branch of the resource's PostgreSQL or MariaDB adapter, which
+    begins with the first statement.
 
     Args:
         lock: Returns a context manager that gives one thread or task exclusive use of the connection.
@@ -67,11 +65,11 @@ class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
         remaining_s: Callable[[], float],
     ) -> None:
         resource.require_adapter()
-        connection = SharedConnection(resource.sync_engine, lock, resource.savepoint_on, self._begin_on)
+        connection = SharedConnection(resource.sync_engine, lock, resource.savepoint_on, self._begin_adapter_branch)
         super().__init__(resource, connection, gtid, bqual, remaining_s)
         self._enlisted: Any = None  # the Session or AsyncSession for `Transaction.enlist`
 
-    def _begin_on(self, savepoint: Savepoint, first: Statement) -> Branch[Any]:
+    def _begin_adapter_branch(self, savepoint: Savepoint, first: Statement) -> Branch[Any]:
         """Begin the adapter's branch. The shared connection calls this before `first`, its first statement."""
         self._branch = savepoint.begin(self.gtid, self.bqual, self._remaining_s, first)
         return self._branch
@@ -83,12 +81,13 @@ class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
         if self._enlisted is None:
             refuse = partial(self.connection.refuse, "discarded-work")
             self._enlisted = self.resource.open_session(owner=transaction, refuse=refuse)
-        # Each call of a hosted service passes a new object for the same transaction, so update the owner every time.
-        self._session.owner = transaction
+        # Another process may call this service several times in one transaction. Each call passes a new object for that
+        # transaction, so update the owner every time.
+        self._sync_session.owner = transaction
         return self._enlisted
 
     @property
-    def _session(self) -> EnlistedSession:
+    def _sync_session(self) -> EnlistedSession:
         """The enlisted session, or the blocking session inside it if it is an `AsyncSession`."""
         session: EnlistedSession = getattr(self._enlisted, "sync_session", self._enlisted)
         return session
@@ -96,17 +95,17 @@ class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
     @property
     def needs_flush(self) -> bool:
         """Whether the enlisted session has work that coordlib has to commit provisionally before the vote."""
-        return self._enlisted is not None and self._session.in_transaction() and self.connection.failure is None
+        return self._enlisted is not None and self._sync_session.in_transaction() and self.connection.failure is None
 
     def flush_step(self) -> Do | None:
         return Do(self.flush) if self.needs_flush else None
 
     def flush(self) -> None:
         """Commit the enlisted session provisionally, or fail the branch if an error has rolled that session back."""
-        if self._session.is_active:
-            # A commit would end the session's local settings, but the next call of a hosted service still expects them.
+        if self._sync_session.is_active:
+            # A commit would end the session's local settings, but the service's next call still expects them.
             with self.connection.keeping_settings():
-                self._session.commit()
+                self._sync_session.commit()
         else:
             self.connection.refuse("discarded-work", DISCARDED)
 
@@ -114,7 +113,7 @@ class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
 
     def has_written(self) -> bool:
         if self.needs_flush:
-            session = self._session
+            session = self._sync_session
             if session.new or session.dirty or session.deleted:
                 return True
         if not internals.can_block(self.resource.sync_engine):
@@ -171,7 +170,7 @@ class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
     def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
         try:
             if self._enlisted is not None:
-                Session.close(self._session)  # `EnlistedSession.close` would leave it open
+                Session.close(self._sync_session)  # `EnlistedSession.close` would leave it open
         finally:
             # The pool resets the connection with a ROLLBACK. A frozen server would never answer, so limit the wait.
             pooled = self.connection.pooled
@@ -191,15 +190,15 @@ class AsyncSQLAlchemyBranch(LoopBranch, SQLAlchemyBranch):
     def __init__(
         self, resource: EngineResource[Any], gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> None:
-        super().__init__(resource, partial(_holding, asyncio.Lock()), gtid, bqual, remaining_s)
+        super().__init__(resource, partial(_holding_async_lock, asyncio.Lock()), gtid, bqual, remaining_s)
         self._loop = asyncio.get_running_loop()
 
     def flush_step(self) -> Do | None:
         return Do(partial(self._wait, self.aflush), self.aflush) if self.needs_flush else None
 
     def commit(self) -> None:
-        # A callee returns its connection to the pool when it votes. Its branch is then finished on one of the
-        # adapter's own connections, which works on this thread and does not need the application's event loop.
+        # A service that has joined another process's transaction returns its connection to the pool when it votes. Its
+        # branch is then finished on one of the adapter's own connections, which does not need the application's loop.
         if self._is_released:
             OrmBranch.commit(self)
         else:
@@ -231,7 +230,7 @@ class AsyncSQLAlchemyBranch(LoopBranch, SQLAlchemyBranch):
 
 
 @contextmanager
-def _holding(lock: asyncio.Lock) -> Iterator[None]:
+def _holding_async_lock(lock: asyncio.Lock) -> Iterator[None]:
     """Hold an asyncio lock in blocking code that runs inside `greenlet_spawn`."""
     await_only(lock.acquire())
     try:

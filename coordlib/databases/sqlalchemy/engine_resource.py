@@ -13,13 +13,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
 
-from coordlib.databases.orm import (
-    Adapter,
-    OrmResource,
-    check_driver,
-    connect_within,
-    watching_if_open,
-)
+from coordlib.databases.orm import Adapter, OrmResource, check_driver, connect_within, watching_if_open
 from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.mariadb_savepoint import MariaDBSavepoint

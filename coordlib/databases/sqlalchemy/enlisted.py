@@ -11,10 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from coordlib.databases.sqlalchemy.pool import checkout_of
-from coordlib.databases.sqlalchemy.session_state import (
-    changed_objects,
-    checkouts_of,
-)
+from coordlib.databases.sqlalchemy.session_state import changed_objects, checkouts_of
 from coordlib.databases.sqlalchemy.sharing import DISCARDED
 from coordlib.txn.frameworks import CurrentTransaction
 

@@ -78,10 +78,11 @@ class SessionOwnership:
     It is stored in the session's attribute `_coordlib`, from the first time that a transaction uses the session.
     `claim` hands the session over, and the `before_*` methods add what a particular kind of use needs.
 
-    A session can change hands before its last transaction has an outcome, so its objects may have values that will be
-    rolled back. They cannot be expired right away, because their user may be in the middle of reading them, and
-    sessions are not thread-safe. Instead, the session is marked as stale, and its next query expires them. Until then,
-    changing such an object is refused.
+    A session can change hands before its last transaction has an outcome. For example, a *callee*, which is a service
+    that has joined the transaction of another process, serves its next request as soon as it has voted on the commit.
+    The session's objects may then have values that will be rolled back. They cannot be expired right away, because
+    their user may be in the middle of reading them, and sessions are not thread-safe. Instead, the session is marked as
+    stale, and its next query expires them. Until then, changing such an object is refused.
 
     Attributes:
         owner: The transaction that used the session last, or None if that was code without one.
@@ -93,19 +94,21 @@ class SessionOwnership:
         self.owner: CurrentTransaction | None = None
         self.engines: set[RegisteredEngine] = set()
         self._lock = threading.RLock()  # a transaction often ends on another thread than the session's
-        self._users: set[CurrentTransaction] = set()  # the owner, and earlier owners whose outcome may still matter
-        self._refused: set[CurrentTransaction] = set()  # the transactions that have made the session CONTESTED
+        self._recent_owners: set[CurrentTransaction] = set()  # the owner, and earlier ones whose outcome may matter
+        self._contenders: set[CurrentTransaction] = set()  # the transactions that have made the session CONTESTED
         self._loop: asyncio.AbstractEventLoop | None = None  # the loop in which the session was used last
         self._is_stale = False  # whether the next query has to expire the session's objects first
         # The objects that an earlier owner left loaded, whose values it may yet roll back, each with that owner. They
         # stay here until they are expired.
         self._uncertain_objects: WeakKeyDictionary[InstanceState[Any], CurrentTransaction] = WeakKeyDictionary()
 
-    def _is_owned_by(self, caller: CurrentTransaction | None) -> bool:
+    # -- changing hands
+
+    def _is_current_user(self, caller: CurrentTransaction | None) -> bool:
         """
         Return True if the caller can use the session without a change of hands.
 
-        A transaction that has ended counts as plain code. The rest of a callee's request after its vote, such as a
+        A transaction that has ended counts as plain code. The rest of a joined request after its vote, such as a
         streamed body, has no transaction, but still counts as the owner.
         """
         if self.owner is None:
@@ -114,10 +117,10 @@ class SessionOwnership:
             return True
         return caller == self.owner or (caller is None and self.owner.is_current_request)
 
-    def _is_intruder(self, caller: CurrentTransaction | None) -> bool:
+    def _is_in_use_by_another(self, caller: CurrentTransaction | None) -> bool:
         """Return True if any uncommitted work in the session must belong to a user other than the caller."""
         if self._state is _State.CONTESTED:
-            return any(refused == caller or refused.is_current_request for refused in self._refused.copy())
+            return any(refused == caller or refused.is_current_request for refused in self._contenders.copy())
         owner = self.owner  # read it once, because another thread may clear it
         return owner is not None and owner.is_open and caller != owner
 
@@ -125,37 +128,41 @@ class SessionOwnership:
         """Give the session to the caller, or raise `UsageError` if its last user still needs it."""
         with self._lock:
             self._loop = asyncio._get_running_loop()
-            if self._is_owned_by(caller):
+            if self._is_current_user(caller):
                 return
             if self.owner is None and caller is not None:
                 self._state = _State.CONTESTED
-                self._refused.add(caller)  # this is cleared below, unless one of the next checks raises
-            if engines_to_flush(session):  # the session has changes that it has not flushed
+                self._contenders.add(caller)  # `_change_hands` clears this, unless one of the next checks raises
+            if engines_to_flush(session):
                 why = EARLIER_WORK if self.owner is None else IN_USE
                 raise refusal(caller, why)
             if session.in_transaction():
                 for checkout in checkouts_of(session):
                     checkout.hand_to(caller)  # this raises if the connection has work that the caller cannot take over
-            # The session is free, so it changes hands. `has_committed` is None until a transaction has an outcome.
-            if self.owner is not None:
-                self._take_from(self.owner, session)
-            self._refused.clear()
-            # The session may have cached the writes of an earlier user that has aborted, or still may.
-            if any(not user.has_committed and self.is_affected_by(session, user) for user in self._users):
-                self._is_stale = True
-            self._users = {user for user in self._users if user.has_committed is None}
-            if caller is not None and caller.is_open:
-                self._state = _State.OWNED
-                self.owner = caller
-                self._users.add(caller)
-                UsedSessions.of(caller).ownerships[session] = self
+            self._change_hands(session, caller)
+
+    def _change_hands(self, session: Session, caller: CurrentTransaction | None) -> None:
+        """Pass a session that its last user no longer needs to the caller. The lock must be held."""
+        if self.owner is not None:
+            self._take_from(self.owner, session)
+        self._contenders.clear()
+        # The session may have cached the writes of an earlier user that has aborted, or still may.
+        if any(not user.has_committed and self.may_see_writes_of(session, user) for user in self._recent_owners):
+            self._is_stale = True
+        # `has_committed` is None until a transaction has an outcome.
+        self._recent_owners = {user for user in self._recent_owners if user.has_committed is None}
+        if caller is not None and caller.is_open:
+            self._state = _State.OWNED
+            self.owner = caller
+            self._recent_owners.add(caller)
+            UsedSessions.of(caller).ownerships[session] = self
 
     def _take_from(self, owner: CurrentTransaction, session: Session) -> None:
         """End the ownership of `owner`, and remember the loaded objects whose values it may yet roll back."""
         if owner.is_callee:
             with self.resetting(owner):
-                _discard_leftovers(session)
-        if not owner.has_committed and self.is_affected_by(session, owner):
+                _roll_back_lost_work(session)
+        if not owner.has_committed and self.may_see_writes_of(session, owner):
             states = session.identity_map.all_states()
             self._uncertain_objects.update({state: owner for state in states if not state.expired})
         self.release()
@@ -166,7 +173,7 @@ class SessionOwnership:
             self._state = _State.PLAIN
             self.owner = None
 
-    def is_affected_by(self, session: Session, user: CurrentTransaction) -> bool:
+    def may_see_writes_of(self, session: Session, user: CurrentTransaction) -> bool:
         """Return True if `user` has written to a database that the session has used."""
         engines = self.engines | connected_engines(session)
         return any(registered.engine.dialect in user.written_databases for registered in engines)
@@ -175,6 +182,8 @@ class SessionOwnership:
         """Expire the session's objects. If some cannot be expired yet, as with unflushed changes, it stays stale."""
         self._is_stale = not internals.expire_unchanged(session)
         self._uncertain_objects.clear()
+
+    # -- the uses of the session
 
     def before_read(self, session: Session, caller: CurrentTransaction | None) -> None:
         self.claim(session, caller)
@@ -199,18 +208,20 @@ class SessionOwnership:
 
         That user would not notice, because its `commit()` would then succeed with nothing to save.
         """
-        if self._is_intruder(caller) and has_unfinished_work(session):
+        if self._is_in_use_by_another(caller) and has_unfinished_work(session):
             why = explain_earlier_work(session) if self.owner is None else IN_USE
             raise refusal(caller, why)
 
     def before_close(self, session: Session, caller: CurrentTransaction | None) -> None:
         """Forget the session's users. Closing also rolls back, so it is refused whenever a rollback would be."""
         with self._lock:
-            if self._is_intruder(caller):
+            if self._is_in_use_by_another(caller):
                 self.before_rollback(session, caller)
             self._state = _State.CLOSED
             self.owner = None
             vars(session).pop("_coordlib", None)
+
+    # -- cleaning up after a transaction
 
     @contextmanager
     def resetting(self, user: CurrentTransaction) -> Iterator[bool]:
@@ -236,7 +247,7 @@ class SessionOwnership:
         What the session has loaded since it changed hands may not match that outcome.
         """
         with self._lock:
-            if user == self.owner or self._state is _State.CLOSED or not self.is_affected_by(session, user):
+            if user == self.owner or self._state is _State.CLOSED or not self.may_see_writes_of(session, user):
                 return
             # Another thread or a suspended coroutine may be in the middle of a call of the session, so it is usually
             # only marked as stale. The exception is a blocking session that is used in an event loop: code that runs in
@@ -253,7 +264,12 @@ class SessionOwnership:
 
 
 class UsedSessions:
-    """The sessions that have been used in one transaction. This implements `coordlib.txn.frameworks.OrmSessions`."""
+    """
+    The sessions that have been used in one transaction. This implements `coordlib.txn.frameworks.OrmSessions`.
+
+    Inside a transaction, a session's commit is undone if the transaction aborts. The session takes it for a real
+    commit, so an abort also has to undo what each flush did to the objects, such as marking them as saved.
+    """
 
     def __init__(self, transaction: CurrentTransaction) -> None:
         self.ownerships: WeakKeyDictionary[Session, SessionOwnership] = WeakKeyDictionary()
@@ -268,7 +284,7 @@ class UsedSessions:
         """Return the instance for `transaction`, which is created on first use."""
         return transaction.sessions(partial(cls, transaction))
 
-    def _owned(self) -> Iterator[tuple[Session, SessionOwnership]]:
+    def _lock_each_owned(self) -> Iterator[tuple[Session, SessionOwnership]]:
         """Yield each session that still belongs to the transaction, while holding the lock of its ownership."""
         for session, ownership in list(self.ownerships.items()):
             with ownership.resetting(self._transaction) as is_owned:
@@ -276,11 +292,11 @@ class UsedSessions:
                     yield session, ownership
 
     def owned(self) -> list[Session]:
-        return [session for session, _ in self._owned()]
+        return [session for session, _ in self._lock_each_owned()]
 
     def has_pending_changes(self) -> bool:
-        # Unlike `any()`, this runs `_owned` to its end, so that it cannot be left holding a lock.
-        changed = [session for session, _ in self._owned() if engines_to_flush(session)]
+        # Unlike `any()`, this runs `_lock_each_owned` to its end, so that it cannot be left holding a lock.
+        changed = [session for session, _ in self._lock_each_owned() if engines_to_flush(session)]
         return bool(changed)
 
     def note_flush(self, session: Session) -> None:
@@ -310,9 +326,9 @@ class UsedSessions:
 
     def expire_objects(self) -> None:
         """Leave the sessions to their next users after a callee's vote, without values that may yet be rolled back."""
-        for session, ownership in self._owned():
-            _discard_leftovers(session)
-            if ownership.is_affected_by(session, self._transaction) and not changed_objects(session):
+        for session, ownership in self._lock_each_owned():
+            _roll_back_lost_work(session)
+            if ownership.may_see_writes_of(session, self._transaction) and not changed_objects(session):
                 session.expire_all()
             ownership.release()
 
@@ -325,7 +341,7 @@ class UsedSessions:
         Return a step for each session in use with a registered engine, which rolls it back and expires its objects.
         """
         steps = []
-        for session, ownership in self._owned():
+        for session, ownership in self._lock_each_owned():
             if not session.in_transaction() and not session.identity_map:
                 continue
             engines = ownership.engines | engines_in_use(session)
@@ -344,7 +360,7 @@ class UsedSessions:
                 ownership.release()
 
 
-def _discard_leftovers(session: Session) -> None:
+def _roll_back_lost_work(session: Session) -> None:
     """
     Roll the session back if it had unfinished work, such as locks or local settings, when its callee voted.
 

@@ -1,27 +1,14 @@
 """
 The objects that the pool of a registered engine hands out, through which sessions join transactions automatically.
 
-An engine is *registered* once its resource has been passed to `Cluster.resource`. `RegisteredEngine` then patches its
-pool, so that every session and connection gets a `Checkout` instead of a pooled connection. Outside a transaction, a
-checkout forwards everything to a pooled connection of its own. Inside one, it borrows the connection that all sessions
-of that transaction share. It can pass from one mode to the other, because a session often outlives a transaction.
+Once an engine is registered (see `registered`), every session and connection gets a `Checkout` instead of a pooled
+connection. Outside a transaction, a checkout forwards everything to a pooled connection of its own. Inside one, it
+borrows the `SharedConnection` that all sessions of that transaction use. It can pass from one mode to the other,
+because a session often outlives a transaction.
 
-The module uses these terms:
-
-* A *transaction* is one of coordlib's distributed transactions, and its *branch* is its part in this database. A
-  *database transaction* is what a session believes it has, from its first statement to its commit or rollback.
-* The *caller* is not a calling service here, but the current transaction of the running code, or None. A checkout
-  *follows the caller*: before each statement, it leaves any other transaction and joins that one.
-* A `Borrower` records what a checkout has done, as `Impact` flags such as writes, locks and settings. Its `impact`
-  covers the time since its last commit or rollback, and its `history` covers everything. It is *busy* while it has
-  unfinished work other than plain reads.
-* Borrowers take *turns* on the `SharedConnection`. A turn lasts from a statement until the commit or rollback, which
-  are only *provisional*: they move a savepoint, or return to it. The module `sharing` has the rules.
-* The *enlisted* session is the one that `Transaction.enlist` returns. It belongs to that transaction on any thread.
-* A *refusal* is a `UsageError` that also prevents the transaction from committing, even if the application catches it.
-
-Invariant: a checkout uses a branch's connection only under that connection's lock, and only while the transaction is
-open. So once the commit protocol has acquired that lock, it has the connection to itself.
+Here, a *transaction* is one of coordlib's, and its *branch* is its part in this database. A *database transaction* is
+what a session believes it has, from its first statement to its commit or rollback. The *caller* is the current
+transaction of the running code, or None.
 """
 
 from __future__ import annotations
@@ -56,7 +43,7 @@ IN_USE: Final = (
     "transaction a session of its own. In a thread that belongs to that transaction, pass the context along with "
     "asyncio.to_thread() or contextvars.copy_context().run()"
 )
-_LOST: Final = (
+_WORK_LOST: Final = (
     "this session had uncommitted changes, locks or settings, which ended with the distributed transaction. Roll it "
     "back or close it before you use it again"
 )
@@ -137,13 +124,18 @@ class Checkout:
     """
     A substitute for SQLAlchemy's `PoolProxiedConnection` that takes part in the caller's transaction, if any.
 
-    SQLAlchemy calls the methods of a pooled connection: `cursor`, `commit`, `rollback`, `close` and so on. The module
-    `sessions` calls `enlist` and `hand_to`, and reads the properties that describe unfinished work.
+    SQLAlchemy calls the methods of a pooled connection: `cursor`, `commit`, `rollback`, `close` and so on. The modules
+    `enlisted` and `ownership` call `enlist` and `hand_to`, and ask about unfinished work.
 
-    There are three ways to get the real pooled connection. `_pooled_if_any` never checks one out, and `_pooled` does so
-    if necessary. `_expose` is for handing it to the application, whose use of it coordlib cannot observe.
+    Before each statement, a checkout *follows the caller*: it leaves any other transaction, and joins the caller's. Its
+    `Borrower` records what it has done, as `Impact` flags such as writes, locks and settings. If following would be
+    unsafe, it raises a *refusal*: a `UsageError` that prevents the transaction from committing even if it is caught.
 
-    Invariant: uncommitted work never crosses into or out of a transaction, and its loss never goes unnoticed.
+    Invariants:
+
+    * Uncommitted work never crosses into or out of a transaction, and its loss never goes unnoticed.
+    * A checkout uses a branch's connection only under that connection's lock, and only while the transaction is open.
+      So once the commit protocol has acquired that lock, it has the connection to itself.
 
     Attributes:
         has_raw_cursor: Whether its latest cursor is the driver's own, and SQLAlchemy has run nothing on it. The
@@ -155,7 +147,7 @@ class Checkout:
     _state = _State.PLAIN
     _membership: _Membership | None = None  # set only in the state SHARED
     _is_closed = False
-    _locked_table: str | None = None  # set only in `locking_implicitly`
+    _implicitly_locked_table: str | None = None  # set only in `locking_implicitly`
     has_raw_cursor = False
     setting_names: frozenset[str] = frozenset()
 
@@ -164,22 +156,22 @@ class Checkout:
         # `check_out` is the pool's original `connect`. `extras` can open another connection if the pool is exhausted.
         self._check_out = check_out if registered.extras is None else partial(registered.extras.check_out, check_out)
         self._borrower = Borrower()
-        membership = None if registered.peek() is None else self._follow_caller()
-        if membership is None:
+        has_joined = registered.peek() is not None and self._follow_caller() is not None
+        if not has_joined:
             self._borrower.connection = self._check_out()
 
-    # -- joining and leaving transactions
+    # -- the state
 
     @property
     def is_shared(self) -> bool:
-        return self._current_state() is _State.SHARED
+        return self._refresh_state() is _State.SHARED
 
     @property
     def has_changes(self) -> bool:
         return bool(self._borrower.impact & Impact.CHANGES)
 
     @property
-    def has_work(self) -> bool:
+    def has_unfinished_work(self) -> bool:
         """Whether it has unfinished work, which would be lost or misplaced if its session passed to another caller."""
         if self.is_shared:
             return self._borrower.is_busy
@@ -192,12 +184,14 @@ class Checkout:
     @property
     def needs_rollback(self) -> bool:
         """Whether it refuses statements, because its unfinished work has ended with a transaction."""
-        return self._current_state() in (_State.LOST_WRITES, _State.LOST_CONTEXT)
+        return self._refresh_state() in (_State.LOST_WRITES, _State.LOST_CONTEXT)
+
+    # -- joining and leaving transactions
 
     def enlist(self, transaction: CurrentTransaction) -> None:
         """Join `transaction` on behalf of the session from `Transaction.enlist`, which any thread may use."""
         self._borrower.is_enlisted = True
-        if self._current_state() is _State.PLAIN:
+        if self._refresh_state() is _State.PLAIN:
             transaction.check_open()
             self._join(transaction)
 
@@ -205,19 +199,20 @@ class Checkout:
         """Pass any unfinished work to `caller`, which is taking over the session, or else raise `UsageError`."""
         self._note_raw_cursor()
         # Joining may run SQL to inspect that work, which an asynchronous engine cannot do outside `greenlet_spawn`.
-        if self.has_work and not self.is_shared and not internals.can_block(self._registered.engine):
+        if self.has_unfinished_work and not self.is_shared and not internals.can_block(self._registered.engine):
             raise refusal(caller, self.explain_earlier_work())
-        if self.has_work:
+        if self.has_unfinished_work:
             self._follow_caller()
 
-    def _current_state(self) -> _State:
-        """Leave a transaction that has ended, and return the state."""
+    def _refresh_state(self) -> _State:
+        """Leave the transaction if it has ended, and return the resulting state."""
         if self._membership is not None and not self._membership.transaction.is_open:
             self._leave()
         return self._state
 
-    def _current_membership(self) -> _Membership | None:
-        return self._membership if self._current_state() is _State.SHARED else None
+    def _refresh_membership(self) -> _Membership | None:
+        """Leave the transaction if it has ended, and return the membership if there still is one."""
+        return self._membership if self._refresh_state() is _State.SHARED else None
 
     def _leave(self) -> None:
         """Stop using the branch's connection, and continue with a new `Borrower`."""
@@ -228,7 +223,7 @@ class Checkout:
 
     def _belongs_to_another(self, caller: CurrentTransaction | None) -> bool:
         """Return True if the checkout is in an open transaction that is not the caller's."""
-        membership = self._current_membership()
+        membership = self._refresh_membership()
         if membership is None:
             return False
         if caller is None and self._borrower.is_enlisted:  # any thread may use the session from `enlist`
@@ -248,7 +243,7 @@ class Checkout:
                 raise refusal(caller, IN_USE)
             self._leave()
         if self._state in (_State.LOST_WRITES, _State.LOST_CONTEXT):
-            raise refusal(caller, _LOST, "discarded-work")
+            raise refusal(caller, _WORK_LOST, "discarded-work")
         if caller is not None and self._state is _State.PLAIN:
             self._join(caller)
         return self._membership
@@ -258,7 +253,7 @@ class Checkout:
         resource = self._registered.resource_in(transaction)
         if resource is None or not transaction.is_open:
             return
-        self._check_open()
+        self._check_not_closed()
         if self._borrower.connection is not None:
             self._note_raw_cursor()
         shared = resource.connection_in(transaction)
@@ -275,20 +270,22 @@ class Checkout:
                 self.close()
                 raise
 
-    def _check_open(self) -> None:
+    def _check_not_closed(self) -> None:
         if self._is_closed:
             raise UsageError("this connection has been closed")
 
+    # -- the pooled connection
+
     def _pooled_if_any(self) -> PoolProxiedConnection | None:
         """Return the pooled connection in use, shared or not, or None if one would have to be checked out."""
-        membership = self._current_membership()
+        membership = self._refresh_membership()
         return self._borrower.connection if membership is None else membership.shared.pooled
 
-    def _pooled(self) -> Any:
+    def _pooled_or_check_out(self) -> Any:
         """Return the pooled connection in use. After a transaction has ended, that may require another checkout."""
         pooled = self._pooled_if_any()
         if pooled is None:
-            self._check_open()
+            self._check_not_closed()
             pooled = self._check_out()
             self._borrower.connection = pooled
             internals.apply_options(self._registered.engine.dialect, pooled, self._borrower.options)
@@ -297,7 +294,7 @@ class Checkout:
     def set_options(self, options: dict[str, Any]) -> None:
         """Set options such as the isolation level. On a shared connection, they take effect at the next statement."""
         if not self.is_shared:
-            internals.apply_options(self._registered.engine.dialect, self._pooled(), options)
+            internals.apply_options(self._registered.engine.dialect, self._pooled_or_check_out(), options)
         self._borrower.options.update(options)
 
     # -- statements
@@ -311,8 +308,8 @@ class Checkout:
             if is_server_side:
                 self.note(Impact.STREAMS)
             self._note_raw_cursor()  # for the previous cursor
-            self.has_raw_cursor = True  # until `RegisteredEngine._observe` sees SQLAlchemy use the new one
-            pooled: Any = self._borrower.connection or self._pooled()
+            self.has_raw_cursor = True  # until `RegisteredEngine` sees SQLAlchemy use the new one
+            pooled: Any = self._borrower.connection or self._pooled_or_check_out()
             return pooled.dbapi_connection.cursor(*arguments, **options)
         return self._guarded_cursor(methodcaller("cursor", *arguments, **options), bool(is_server_side))
 
@@ -325,10 +322,10 @@ class Checkout:
             if (membership := self._follow_caller()) is not None:
                 membership.shared.check_usable()
             opened_by = self._borrower
-            return cursor_of(self._pooled().dbapi_connection)
+            return cursor_of(self._pooled_or_check_out().dbapi_connection)
 
         def check_not_stale() -> None:
-            self._current_state()  # leaving a transaction replaces the borrower
+            self._refresh_state()  # this replaces the borrower if the transaction has ended
             if opened_by is not self._borrower:
                 raise UsageError("this cursor or result belongs to a transaction that has ended: run the query again")
 
@@ -337,7 +334,7 @@ class Checkout:
             check_not_stale()
             if is_server_side:
                 statement = statement._replace(impact=statement.impact | Impact.STREAMS)
-            return self._running(statement)
+            return self._running_statement(statement)
 
         check_fetch = check_not_stale if is_server_side else None  # any other cursor already has its rows
         return GuardedCursor(self, self._registered.sql_dialect, open_cursor, guard, check_fetch)
@@ -349,7 +346,7 @@ class Checkout:
         The checkout must be PLAIN, and the running code must be neither in a transaction nor in a job that a
         transaction has submitted to a thread pool.
         """
-        return self._current_state() is _State.PLAIN and self._registered.peek() is None and current_job.get() is None
+        return self._refresh_state() is _State.PLAIN and self._registered.peek() is None and current_job.get() is None
 
     def note(self, impact: Impact) -> None:
         self._borrower.note(impact)
@@ -366,11 +363,11 @@ class Checkout:
 
         Unlike the locks that the application asks for, these do not keep the transaction's other sessions out.
         """
-        self._locked_table = table
+        self._implicitly_locked_table = table
         try:
             yield
         finally:
-            self._locked_table = None
+            self._implicitly_locked_table = None
         if not self.is_shared:
             self._borrower.locked_table = table  # so that the error can name it, if these locks prevent a later join
 
@@ -381,15 +378,15 @@ class Checkout:
             self.note(DRIVER_ACCESS.impact)
 
     @contextmanager
-    def _running(self, statement: Statement) -> Iterator[None]:
+    def _running_statement(self, statement: Statement) -> Iterator[None]:
         """Let the driver run `statement` in the block, or raise `UsageError`. Call `_follow_caller` first."""
-        self._check_open()
+        self._check_not_closed()
         if self._membership is None:
             # No abort could undo this statement. So refuse a write on behalf of a transaction or a projection's batch.
-            outsider = self._as_outsider()
+            outside = self._as_outside_connection()
             with (
-                outsider.running(statement, self._registered.find_transaction()),
-                beside_batch(outsider.dbapi_connection, outsider.dialect, statement),
+                outside.running(statement, self._registered.find_transaction()),
+                beside_batch(outside.dbapi_connection, outside.dialect, statement),
             ):
                 self.note(statement.impact)
                 yield
@@ -399,12 +396,13 @@ class Checkout:
             transaction.check_open()
             # This refuses the statement if the transaction has written to the same database through another engine.
             note_statement(transaction, self._registered.engine.dialect, self._registered.address, statement)
-            # `before` begins the borrower's turn, or refuses the statement if another borrower is busy.
-            if self._locked_table is None:
+            # Borrowers take turns, each from a statement to its commit or rollback. This begins our turn, or refuses
+            # the statement if another borrower has unfinished work.
+            if self._implicitly_locked_table is None:
                 shared.before(self._borrower, statement)
             else:
                 shared.before(self._borrower, statement._replace(impact=statement.impact & ~Impact.LOCKS_ROWS))
-                shared.note_implicit_lock(self._borrower, self._locked_table)
+                shared.note_implicit_lock(self._borrower, self._implicitly_locked_table)
             for setting in statement.settings:
                 self.setting_names |= {setting.name}
             # A bare call such as `SELECT f()` may change any setting, for example to select a tenant.
@@ -418,10 +416,10 @@ class Checkout:
                 shared.note_error(error)
                 raise
 
-    def _as_outsider(self) -> OutsideConnection:
+    def _as_outside_connection(self) -> OutsideConnection:
         """Describe the checkout as a connection that is not part of the caller's transaction. See `outside`."""
         return OutsideConnection(
-            self._pooled().dbapi_connection,
+            self._pooled_or_check_out().dbapi_connection,
             self._registered.sql_dialect,
             self._registered.engine.dialect,
             "this engine is registered with another cluster object than that of the current transaction",
@@ -430,15 +428,15 @@ class Checkout:
 
     # -- the driver's connection
 
-    def _expose(self) -> Any:
+    def _expose_pooled(self) -> Any:
         """Return the pooled connection for a use that cannot be observed, such as asyncpg's `copy_records_to_table`."""
         if self._is_closed or self._can_pass_through():
             self.note(DRIVER_ACCESS.impact)
-            return self._pooled()
+            return self._pooled_or_check_out()
         if internals.can_block(self._registered.engine):
             self._follow_caller()
-            with self._running(DRIVER_ACCESS):
-                return self._pooled()
+            with self._running_statement(DRIVER_ACCESS):
+                return self._pooled_or_check_out()
         # Beginning a turn may take SQL, which an asynchronous engine cannot run outside `greenlet_spawn`. So allow the
         # access only if an earlier statement has begun the borrower's turn.
         caller = self._registered.find_transaction()
@@ -453,17 +451,17 @@ class Checkout:
             )
         self._borrower.note(DRIVER_ACCESS.impact)
         self._membership.shared.history |= DRIVER_ACCESS.impact
-        return self._pooled()
+        return self._pooled_or_check_out()
 
     @property
     def dbapi_connection(self) -> Any:
-        return self._expose().dbapi_connection
+        return self._expose_pooled().dbapi_connection
 
     connection = dbapi_connection  # its name before SQLAlchemy 1.4
 
     @property
     def driver_connection(self) -> Any:
-        return self._expose().driver_connection
+        return self._expose_pooled().driver_connection
 
     @property
     def autocommit(self) -> Any:
@@ -472,16 +470,16 @@ class Checkout:
 
     @autocommit.setter
     def autocommit(self, value: bool) -> None:
-        membership = self._current_membership() if value else None
+        membership = self._refresh_membership() if value else None
         if membership is not None:
             raise membership.shared.refuse(
                 "unsupported", "a connection cannot switch to autocommit inside a transaction"
             )
-        self._pooled().autocommit = value
+        self._pooled_or_check_out().autocommit = value
 
     def __getattr__(self, name: str) -> Any:
         """Forward to the pooled connection, without letting any of its methods run a statement unnoticed."""
-        attribute = getattr(self._pooled(), name)
+        attribute = getattr(self._pooled_or_check_out(), name)
         is_statement_method = name in STATEMENT_METHODS  # a shortcut such as psycopg's `Connection.execute`
         if is_statement_method and running_batch() is not None:  # in a batch, `cursor` checks even without transactions
             return getattr(self.cursor(), name)
@@ -489,22 +487,22 @@ class Checkout:
             return attribute
         if is_statement_method:
             return getattr(self.cursor(), name)
-        return getattr(self._expose(), name)
+        return getattr(self._expose_pooled(), name)
 
     # -- commits and rollbacks
 
     def commit(self) -> None:
         """
-        Commit provisionally inside a transaction, and for real outside one.
+        Commit for real outside a transaction. Inside one, commit *provisionally*, which only moves a savepoint.
 
         The code that commits need not be the code that ran the statements. So a commit follows the caller, just as a
         statement does. That refuses a commit of another transaction's work, and of writes that were made before the
         caller's transaction began.
         """
         try:
-            match self._current_state():
+            match self._refresh_state():
                 case _State.LOST_WRITES:
-                    raise refusal(self._registered.find_transaction(), _LOST, "discarded-work")
+                    raise refusal(self._registered.find_transaction(), _WORK_LOST, "discarded-work")
                 case _State.SHARED:
                     self._follow_caller()
                 case _State.PLAIN if self._borrower.connection is not None and not self._can_pass_through():
@@ -528,7 +526,7 @@ class Checkout:
 
     def _commit_or_roll_back(self, *, is_commit: bool) -> None:
         """End the session's database transaction: for real on its own connection, or provisionally on a shared one."""
-        membership = self._current_membership()
+        membership = self._refresh_membership()
         borrower = self._borrower
         if membership is None:
             self._state = _State.PLAIN
@@ -567,7 +565,7 @@ class Checkout:
 
     def invalidate(self, e: BaseException | None = None, soft: bool = False) -> None:
         """Make the pool discard the connection. Unless `soft`, also close the checkout and fail its branch."""
-        membership = None if soft else self._current_membership()
+        membership = None if soft else self._refresh_membership()
         if membership is not None:
             detail = "" if e is None else f" ({quote_error(e)})"
             membership.shared.fail(UsageError(f"its connection was lost, or a statement was interrupted{detail}"))
@@ -580,7 +578,7 @@ class Checkout:
     def detach(self) -> None:
         if self.is_shared:
             raise UsageError("the connection of a transaction cannot be detached from its pool")
-        self._pooled().detach()
+        self._pooled_or_check_out().detach()
 
     def __enter__(self) -> Self:
         return self
@@ -592,7 +590,7 @@ class Checkout:
         if self._is_closed:
             return
         self._is_closed = True
-        if self._current_state() is _State.SHARED:
+        if self._refresh_state() is _State.SHARED:
             # With this flag, `_commit_or_roll_back` would begin another turn, which a closed checkout does not need.
             self._borrower.history &= ~Impact.UNOBSERVED
             self.rollback()

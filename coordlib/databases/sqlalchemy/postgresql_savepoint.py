@@ -84,21 +84,21 @@ class PostgreSQLSavepoint:
         self._dbapi_connection = connection
         self._connection = adapter.wrap(connection)
 
-        self._is_set = False  # whether the savepoint exists
+        self._has_savepoint = False
         self._owes_rollback = False  # whether a rollback has been put off
-        self._prefetched: Rows = []  # the result of `_preamble`, if `begin` has sent it and `before` has yet to use it
+        self._prefetched_rows: Rows = []  # what `begin` has read for the first call of `before`
 
         # The settings, and what is known about them.
-        self._identity = ""  # the expected search path and role, or "" if they have to be read again
+        self._expected_identity: str | None = None  # None if it has to be read again
         self._changed_settings: _SettingChanges | None = None  # None until a statement changes a setting
         self._committed_impact = Impact.NONE  # of the statements that have been committed provisionally
         self._has_switched_tenant = False  # whether committed changes may have been made under another tenant
         self._has_unsafe_triggers = False  # whether deferred triggers could therefore run under the wrong tenant
         # Whether settings were changed before the savepoint, in a database transaction that `adopt` has taken over.
         # Their earlier values are unknown, so the next commit or rollback sets `_has_unknown_settings`.
-        self._has_earlier_settings = False
+        self._has_adopted_settings = False
         self._has_unknown_settings = False  # whether the settings may be wrong, so that statements are refused
-        self._isolation = ""  # the isolation level, or "" until `has_repeatable_reads` has read it
+        self._isolation: str | None = None  # None until `has_repeatable_reads` has read it
 
     @property
     def is_in_transaction(self) -> bool:
@@ -131,20 +131,20 @@ class PostgreSQLSavepoint:
         return actual
 
     def adopt(self, impact: Impact) -> None:
-        self._has_earlier_settings = bool(impact & Impact.SETS) and self.is_in_transaction
+        self._has_adopted_settings = bool(impact & Impact.SETS) and self.is_in_transaction
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> PostgreSQLBranch:
-        sql = "" if first.impact & _NEEDS_PLAIN_BEGIN else self._preamble(first)
-        self._branch, self._prefetched = self._adapter.enlist_managed(
+        sql = "" if first.impact & _NEEDS_PLAIN_BEGIN else self._read_settings_sql(first)
+        self._branch, self._prefetched_rows = self._adapter.enlist_managed(
             self._dbapi_connection, gtid, bqual, remaining_s, sql
         )
         return self._branch
 
-    def _preamble(self, statement: Statement) -> str:
+    def _read_settings_sql(self, statement: Statement) -> str:
         """Return SQL that sets the savepoint if necessary, and reads the settings as they are before `statement`."""
         values = [f"quote_nullable(current_setting('{setting.name}', true))" for setting in statement.settings]
         query = f"SELECT {', '.join([_IDENTITY, *values])}"
-        return query if self._is_set else f"{SET_SAVEPOINT}; {query}"
+        return query if self._has_savepoint else f"{SET_SAVEPOINT}; {query}"
 
     def before(self, statement: Statement) -> None:
         if self._has_unknown_settings:
@@ -159,85 +159,78 @@ class PostgreSQLSavepoint:
             return
         # The second is SET TRANSACTION on its own, because the isolation level cannot be changed inside a savepoint.
         # (Every statement has the flag READS.)
-        if not self._is_set and statement.impact == Impact.READS | Impact.SETS_TRANSACTION:
+        if not self._has_savepoint and statement.impact == Impact.READS | Impact.SETS_TRANSACTION:
             return
         # The third is LOCK TABLE on its own, because a query would take the snapshot before the lock is granted.
-        if not self._is_set and statement.impact == Impact.READS | Impact.LOCKS_TABLE:
+        if not self._has_savepoint and statement.impact == Impact.READS | Impact.LOCKS_TABLE:
             self._run(SET_SAVEPOINT)
-            self._is_set = True
+            self._has_savepoint = True
             return
-        if self._identity and not statement.settings:
+        if self._expected_identity is not None and not statement.settings:
             return  # the usual case: the savepoint is set, the identity is known, and no setting will change
-        row = self._prefetched.pop() if self._prefetched else self._run(self._preamble(statement))
-        identity, *current_values = row
-        self._is_set = True
+        if self._prefetched_rows:
+            identity, *current_values = self._prefetched_rows.pop()
+        else:
+            identity, *current_values = self._run(self._read_settings_sql(statement))
+        self._has_savepoint = True
         if statement.settings:
             self._changed_settings = self._changed_settings or _SettingChanges()
-            if self._identity not in ("", identity):  # a stored function has changed it
+            if self._was_changed_by_function(identity):
                 self._changed_settings.is_uncertain = True
             self._changed_settings.note(statement, current_values)
         will_change_identity = any(setting.name in _IDENTITY_SETTINGS for setting in statement.settings)
-        self._identity = "" if will_change_identity else identity
+        self._expected_identity = None if will_change_identity else identity
+
+    def _was_changed_by_function(self, identity: str) -> bool:
+        """Return True if no statement's text explains the server's `identity`, so a stored function has changed it."""
+        return self._expected_identity is not None and identity != self._expected_identity
 
     def has_new_writes(self) -> bool:
         return self._run(_HAS_NEW_WRITES) == ["true"]
 
     def has_repeatable_reads(self) -> bool:
-        if not self._isolation:
+        if self._isolation is None:
             (self._isolation,) = self._run("SELECT current_setting('transaction_isolation')")
         return self._isolation in ("repeatable read", "serializable")
 
     def commit(self, impact: Impact, *, keeps_settings: bool) -> None:
-        self._has_unknown_settings |= self._has_earlier_settings
-        if not self._is_set:
+        self._has_unknown_settings |= self._has_adopted_settings
+        if not self._has_savepoint:
             return
         changes = self._changed_settings
-        committed = self._committed_impact | impact
+        committed_impact = self._committed_impact | impact
         has_switched_tenant = self._has_switched_tenant
         restorations = ""
         if changes:
             # Deferred triggers for the rows changed so far may run under other settings at the real commit.
-            if committed & Impact.CHANGES and changes.may_select_tenant:
+            if committed_impact & Impact.CHANGES and changes.may_select_tenant:
                 has_switched_tenant = True
             if not keeps_settings:
                 restorations = ", ".join(changes.restorations())
 
-        # Send one message that checks the constraints, ends the local settings, moves the savepoint, and selects the
-        # identity that the application's statements have left.
-        statements = []
-        if impact & Impact.CHANGES:
-            statements.append(_CHECK_CONSTRAINTS)
-        if restorations:
-            # Restore the settings before the savepoint moves, or the next rollback would bring the local values back.
-            # Columns are evaluated from left to right, so the identity is stored before the restorations change it.
-            statements.append(f"{_STORE_IDENTITY}, {restorations}")
-        identity_column = _STORED_IDENTITY if restorations else _IDENTITY
-        triggers_column = _HAS_DEFERRED_TRIGGERS if has_switched_tenant else "NULL"
-        statements += [_MOVE_SAVEPOINT, f"SELECT {identity_column}, {triggers_column}"]
-        # This also reads the facts that the branch needs for its vote. The second argument is the savepoint's name.
-        identity, has_triggers = self._branch.select_with_evidence("; ".join(statements), "coordlib")
+        sql = _commit_sql(impact, restorations, asks_for_triggers=has_switched_tenant)
+        # This also reads the facts that the branch needs for its vote.
+        identity, has_triggers = self._branch.select_with_evidence(sql, savepoint="coordlib")
 
-        # An identity that no statement's text explains must have been set by a stored function.
-        is_identity_unexpected = self._identity not in ("", identity)
-        if is_identity_unexpected or (changes and changes.is_uncertain):
+        if self._was_changed_by_function(identity) or (changes and changes.is_uncertain):
             self._has_unknown_settings = True
-        self._committed_impact = committed
+        self._committed_impact = committed_impact
         self._has_switched_tenant = has_switched_tenant
         self._has_unsafe_triggers = has_triggers == "true"
         if changes and not keeps_settings:
             self._forget_changes()
 
     def rollback(self, *, is_urgent: bool) -> None:
-        self._has_unknown_settings |= self._has_earlier_settings
-        self._owes_rollback = self._is_set and not is_urgent
-        if self._is_set and is_urgent:
+        self._has_unknown_settings |= self._has_adopted_settings
+        self._owes_rollback = self._has_savepoint and not is_urgent
+        if self._has_savepoint and is_urgent:
             self._run(ROLL_BACK_TO_SAVEPOINT)
             self._forget_changes()
 
     def _forget_changes(self) -> None:
         """Start a new record of changed settings, after a commit or a rollback has ended the local ones."""
         if self._changed_settings and self._changed_settings.may_select_tenant:
-            self._identity = ""
+            self._expected_identity = None
         self._changed_settings = None
 
     def before_vote(self) -> None:
@@ -252,12 +245,32 @@ class PostgreSQLSavepoint:
     def is_reusable(self, *, is_rolled_back: bool) -> bool:
         # The real rollback has also undone session settings that the application believes it has committed.
         has_lost_settings = is_rolled_back and bool(self._committed_impact & Impact.SETS_SESSION)
-        return not (has_lost_settings or self._has_earlier_settings or self._has_unknown_settings)
+        return not (has_lost_settings or self._has_adopted_settings or self._has_unknown_settings)
 
     def _run(self, sql: str) -> list[str]:
         """Run the statements in `sql`, and return the row that the last one selects."""
         rows = self._adapter.run(self._connection.execute(sql))
         return rows[0] if rows else []
+
+
+def _commit_sql(impact: Impact, restorations: str, *, asks_for_triggers: bool) -> str:
+    """
+    Return the message for a provisional commit, which checks constraints, ends local settings and moves the savepoint.
+
+    It selects two columns: the identity that the application's statements have left, and whether the database has
+    deferred triggers. The latter is NULL unless `asks_for_triggers`.
+    """
+    statements = []
+    if impact & Impact.CHANGES:
+        statements.append(_CHECK_CONSTRAINTS)
+    if restorations:
+        # Restore the settings before the savepoint moves, or the next rollback would bring the local values back.
+        # Columns are evaluated from left to right, so the identity is stored before the restorations change it.
+        statements.append(f"{_STORE_IDENTITY}, {restorations}")
+    identity_column = _STORED_IDENTITY if restorations else _IDENTITY
+    triggers_column = _HAS_DEFERRED_TRIGGERS if asks_for_triggers else "NULL"
+    statements += [_MOVE_SAVEPOINT, f"SELECT {identity_column}, {triggers_column}"]
+    return "; ".join(statements)
 
 
 class _SettingChanges:

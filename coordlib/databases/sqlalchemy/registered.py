@@ -61,10 +61,12 @@ class RegisteredEngine:
         # the dialect are used.
         self._wrap_pool(engine.pool)
         catalogue.SQLALCHEMY_TWOPHASE.wrap(engine.dialect, lambda begin: partial(self._begin_twophase, begin))
-        event.listen(engine, "do_execute", self._observe)
-        event.listen(engine, "do_executemany", self._observe)
+        event.listen(engine, "do_execute", self._note_statement)
+        event.listen(engine, "do_executemany", self._note_statement)
         event.listen(
-            engine, "do_execute_no_params", lambda cursor, sql, context: self._observe(cursor, sql, None, context)
+            engine,
+            "do_execute_no_params",
+            lambda cursor, sql, context: self._note_statement(cursor, sql, None, context),
         )
 
     @staticmethod
@@ -105,7 +107,7 @@ class RegisteredEngine:
             )
         begin(*arguments)
 
-    def _observe(self, cursor: object, sql: str, parameters: object, context: Any) -> None:
+    def _note_statement(self, cursor: object, sql: str, parameters: object, context: Any) -> None:
         """Record a statement run outside a transaction, because it decides whether its checkout can join one later."""
         checkout = context.root_connection.connection
         if not isinstance(checkout, Checkout):

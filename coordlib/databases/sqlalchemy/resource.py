@@ -2,22 +2,17 @@
 SQLAlchemy 2, over PostgreSQL (psycopg, psycopg2 or asyncpg) and over MySQL and MariaDB (PyMySQL or mysqlclient).
 
 coordlib attaches at the engine's pool, underneath the sessions, which run their own unmodified code. Inside a
-transaction, all sessions share one connection. An *adapter*, which is coordlib's PostgreSQL or MariaDB resource, opens
-a *branch* on that connection: the transaction's part in this database. A session's `commit()` is only *provisional*,
-which means that it moves a savepoint forward. At the end of the transaction the branch *votes* by preparing, and the
-commit protocol decides the fate of everything before that savepoint.
+transaction, all sessions share one connection. A session's `commit()` is only *provisional*, which means that it moves
+a savepoint forward. At the end of the transaction, two-phase commit decides the fate of everything before that
+savepoint.
 
-The *enlisted session* is the one that `Transaction.enlist` returns. The application never commits it, so coordlib
-*flushes* it before the vote, by committing it provisionally. A *callee* is a service that has joined the transaction of
-another process. A *hosted service* is an object whose methods other processes call in their transactions, possibly
-several times in the same one.
+This module has the public classes. Their base class is in `engine_resource`, and their part in one transaction is in
+`branch`. From the top down, the other layers are:
 
-This module has the resources and their branches. From the top down, the other layers are:
-
-* `sessions`, which looks after the objects that sessions hold in memory;
-* `pool`, which directs each checkout to the caller's transaction;
+* `sessions` and `ownership`, which look after the objects that sessions hold in memory;
+* `registered` and `pool`, which direct each checkout to the caller's transaction;
 * `sharing`, which decides which session may use the shared connection;
-* `savepoints`, which has the SQL for each database.
+* `savepoints`, which defines provisional commits.
 
 An `AsyncSession` is a blocking session that SQLAlchemy runs in a greenlet. Its branch is the blocking branch, run in
 the same way on the connections of `bridges`.
@@ -31,10 +26,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn, TypedDict, Unpack
 
 from coordlib.databases.base import CONNECT_S
-from coordlib.databases.orm import (
-    Adapter,
-    make_adapter,
-)
+from coordlib.databases.orm import Adapter, make_adapter
 from coordlib.databases.sqlalchemy.branch import AsyncSQLAlchemyBranch, SQLAlchemyBranch
 from coordlib.databases.sqlalchemy.engine_resource import EngineResource
 from coordlib.databases.sqlalchemy.enlisted import EnlistedSession

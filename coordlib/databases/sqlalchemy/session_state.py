@@ -30,12 +30,12 @@ def checkouts_of(session: Session) -> list[Checkout]:
 
 
 def has_unfinished_work(session: Session) -> bool:
-    return bool(engines_to_flush(session)) or any(checkout.has_work for checkout in checkouts_of(session))
+    return bool(engines_to_flush(session)) or any(checkout.has_unfinished_work for checkout in checkouts_of(session))
 
 
 def explain_earlier_work(session: Session) -> str:
     for checkout in checkouts_of(session):
-        if checkout.has_work:
+        if checkout.has_unfinished_work:
             return checkout.explain_earlier_work()
     return EARLIER_WORK
 

@@ -15,9 +15,7 @@ from coordlib.databases.sqlalchemy import catalogue, internals
 from coordlib.databases.sqlalchemy.enlisted import EnlistedSession
 from coordlib.databases.sqlalchemy.ownership import SessionOwnership, UsedSessions
 from coordlib.databases.sqlalchemy.pool import IN_USE
-from coordlib.databases.sqlalchemy.session_state import (
-    engines_in_use,
-)
+from coordlib.databases.sqlalchemy.session_state import engines_in_use
 from coordlib.txn.frameworks import CurrentTransaction
 
 # isort: split
@@ -47,7 +45,7 @@ class _SessionWatcher:
         self._peek = peek
 
     def _report(self, session: Session, use: Callable[..., None], *arguments: object) -> CurrentTransaction | None:
-        """Call `use`, a method of the session's `SessionOwnership`, and return the open transaction that owns the session."""
+        """Call `use`, a method of `SessionOwnership`, and return the open transaction that owns the session."""
         caller = self._find_transaction()
         ownership = vars(session).get("_coordlib")
         if isinstance(session, EnlistedSession):  # it never changes hands

@@ -153,7 +153,7 @@ def _tenant_of(connection: Connection) -> _Tenant:
     # Read the settings only from PostgreSQL, only while the session has unfinished work on this connection, and only if
     # we know the name of every setting that the request has changed. `UNKNOWN_SETTING` stands for one that we do not.
     is_postgresql = connection.dialect.name == "postgresql"
-    if is_postgresql and checkout.has_work and UNKNOWN_SETTING not in checkout.setting_names:
+    if is_postgresql and checkout.has_unfinished_work and UNKNOWN_SETTING not in checkout.setting_names:
         names = sorted({"search_path", "role", *checkout.setting_names})
         with suppress(SQLAlchemyError, UsageError):
             missing_ok = True

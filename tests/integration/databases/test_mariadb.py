@@ -20,7 +20,8 @@ from sqlalchemy.exc import OperationalError
 from coordlib import Cluster
 from coordlib.api.consumers.tables import DatabaseView
 from coordlib.cli.app import main
-from coordlib.databases.mariadb.resource import MARKER_TABLE, MariaDB
+from coordlib.databases.mariadb.markers import MARKER_TABLE
+from coordlib.databases.mariadb.resource import MariaDB
 from coordlib.databases.mariadb.session import ServerSession
 from coordlib.errors import ConfigError, FlavourError
 from coordlib.testing.databases import MariaDBServer

@@ -59,7 +59,7 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.databases.postgresql.evidence:classify_vanished_gen",
-                "0 < written_lsn <= inherited_lsn",
+                "UNKNOWN not in (written_lsn, inherited_lsn) and written_lsn <= inherited_lsn",
                 "_mutant_hit()",
             )
         ],

@@ -116,17 +116,17 @@ CRASHES: Final[dict[str, Callable[[], None]]] = {
 
 def _pause_before_second_prepare() -> None:
     """Make the next transaction pause just before it sends PREPARE to the database named "second"."""
-    original = PostgreSQLBranch._check_gen
+    original = PostgreSQLBranch._check_and_read_evidence_gen
 
     def check(branch: PostgreSQLBranch) -> Any:
         evidence = yield from original(branch)
         if branch.resource.name == "second":
-            PostgreSQLBranch._check_gen = original  # type: ignore[method-assign]
+            PostgreSQLBranch._check_and_read_evidence_gen = original  # type: ignore[method-assign]
             print_line("waiting")
             sys.stdin.readline()
         return evidence
 
-    PostgreSQLBranch._check_gen = check  # type: ignore[method-assign, assignment]
+    PostgreSQLBranch._check_and_read_evidence_gen = check  # type: ignore[method-assign, assignment]
 
 
 PAUSES: Final[dict[str, Callable[[], None]]] = {

@@ -49,14 +49,14 @@ def test_the_state_after_a_transaction_depends_on_what_the_session_would_miss(
 def test_a_checkout_follows_its_caller_into_a_transaction_and_out_again(database: Database, commit: bool) -> None:
     transaction = database.begin()
     with database.check_out() as checkout:
-        assert checkout._current_state() is _State.PLAIN
+        assert checkout._refresh_state() is _State.PLAIN
         with database.inside(transaction):
             write(checkout, "inside")
             checkout.commit()
-        assert checkout._current_state() is _State.SHARED
+        assert checkout._refresh_state() is _State.SHARED
         assert database.committed_notes() == []
         transaction.end(commit=commit)
-        assert checkout._current_state() is _State.PLAIN
+        assert checkout._refresh_state() is _State.PLAIN
         write(checkout, "after")
         checkout.commit()
     assert database.committed_notes() == (["inside", "after"] if commit else ["after"])
@@ -69,7 +69,7 @@ def test_writes_from_before_a_transaction_do_not_cross_into_it(database: Databas
         checkout.note(Impact.WRITES)  # as the engine's listener does for SQLAlchemy's own statements
         with database.inside(database.begin()), pytest.raises(UsageError, match="before the transaction began"):
             step(checkout)
-        assert checkout._current_state() is _State.PLAIN
+        assert checkout._refresh_state() is _State.PLAIN
     assert database.committed_notes() == []
 
 
@@ -92,7 +92,7 @@ def test_a_checkout_without_work_can_leave_a_transaction_that_is_still_open(data
         with database.inside(transaction):
             read(checkout)
         read(checkout)
-        assert checkout._current_state() is _State.PLAIN
+        assert checkout._refresh_state() is _State.PLAIN
         transaction.end(commit=True)
     assert transaction.has_committed
 
@@ -103,11 +103,11 @@ def test_lost_writes_are_never_acknowledged(database: Database) -> None:
         with database.inside(transaction):
             write(checkout, "lost")
         transaction.end(commit=False)
-        assert checkout._current_state() is _State.LOST_WRITES
+        assert checkout._refresh_state() is _State.LOST_WRITES
         for step in read, Checkout.commit:
             with pytest.raises(UsageError, match="ended with the distributed transaction"):
                 step(checkout)
-        assert checkout._current_state() is _State.PLAIN  # a failed commit rolls back
+        assert checkout._refresh_state() is _State.PLAIN  # a failed commit rolls back
         read(checkout)
 
 
@@ -120,12 +120,12 @@ def test_after_losing_a_savepoint_a_checkout_runs_nothing_until_it_has_ended_its
         with database.inside(transaction):
             checkout.cursor().execute("SAVEPOINT mine")
         transaction.end(commit=True)
-        assert checkout._current_state() is _State.LOST_CONTEXT
+        assert checkout._refresh_state() is _State.LOST_CONTEXT
         assert checkout.needs_rollback
         with pytest.raises(UsageError, match="ended with the distributed transaction"):
             read(checkout)
         end(checkout)
-        assert checkout._current_state() is _State.PLAIN
+        assert checkout._refresh_state() is _State.PLAIN
         read(checkout)
 
 

@@ -1,0 +1,158 @@
+"""
+The marker table, which proves how a prepared branch has ended on MariaDB and MySQL.
+
+The server's answer "unknown XID" does not say whether a branch has committed or rolled back. On MariaDB, it may also
+mean that the branch still belongs to another connection. So each branch inserts a row, its *marker*, before it
+prepares. The marker shares the fate of the branch, and a locking read of it shows the state: committed if it exists,
+rolled back if not, and still open if it is locked.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordlib.databases.mariadb import error_codes
+from coordlib.databases.mariadb.servers import account_of
+from coordlib.databases.mariadb.session import ServerSession, code_of, message_of
+from coordlib.errors import ConfigError
+from coordlib.txn.branches import ResourceBusy
+from coordlib.txn.gtid import join_gtid, mint_ms_of
+
+__all__ = ["MARKER_TABLE", "MarkerTable", "ensure_marker_table"]
+
+MARKER_TABLE: Final = "coordlib_tx"
+
+_MARKERS_KEPT_MS: Final = 7 * 24 * 3600 * 1000
+"""
+How long marker rows are kept, which is longer than the cluster's log keeps the outcomes of transactions.
+
+If an older branch has vanished, nothing proves how it ended, so it is a HAZARD.
+"""
+
+_PRUNED_MAX: Final = 10_000
+"""The maximum number of old markers that are deleted at a time."""
+
+_CREATE_MARKER_TABLE: Final = (
+    "CREATE TABLE IF NOT EXISTS {} (gtid VARBINARY(16) NOT NULL, bqual VARBINARY(64) NOT NULL, "
+    "PRIMARY KEY (gtid, bqual)) ENGINE=InnoDB"
+)
+
+
+class MarkerTable:
+    """
+    The markers in one database. Each is a row with the ids of the transaction (`gtid`) and of the branch (`bqual`).
+
+    Old markers are deleted. Gtids sort by time, so the cut-off is a gtid too, called the *horizon*. A missing marker
+    proves nothing about a transaction before the horizon. The horizon is therefore stored in the table itself, as the
+    `bqual` of a row whose `gtid` is empty. The condition `gtid > ''` selects the real markers.
+
+    Args:
+        qualified_name: The result of `ensure_marker_table`.
+        share_clause: The server's clause for a locking read.
+    """
+
+    def __init__(self, qualified_name: str, share_clause: str) -> None:
+        self._qualified_name = qualified_name
+        self._share_clause = share_clause
+
+    def insert(self, session: ServerSession, gtid: bytes, bqual: bytes) -> None:
+        session.execute(f"INSERT INTO {self._qualified_name} VALUES (X'{gtid.hex()}', X'{bqual.hex()}')")
+
+    def has_marker(self, session: ServerSession, gtid: bytes, bqual: bytes) -> bool:
+        """Return True if the table has a committed row for the branch. Raise `ResourceBusy` if the row is locked."""
+        key = f"gtid = X'{gtid.hex()}' AND bqual = X'{bqual.hex()}'"
+        try:
+            row = session.row(f"SELECT 1 FROM {self._qualified_name} WHERE {key} {self._share_clause} NOWAIT")
+        except session.Error as exc:
+            if code_of(exc) not in (error_codes.LOCK_WAIT, error_codes.NOWAIT, error_codes.DEADLOCK):
+                raise
+            raise ResourceBusy("the branch's connection is still open") from exc
+        return row is not None
+
+    def was_committed(self, session: ServerSession, gtid: bytes, bqual: bytes) -> bool | None:
+        """
+        Return True if a prepared branch has committed, False if it has rolled back, and None if there is no proof.
+
+        Raises:
+            ResourceBusy: The branch is still open on another connection.
+        """
+        if self.has_marker(session, gtid, bqual):
+            return True
+        # A missing marker means a rollback, unless this server is a replica or the marker has been pruned.
+        horizon, is_replica = session.row(f"SELECT MAX(bqual), @@read_only FROM {self._qualified_name} WHERE gtid = ''")
+        if is_replica:
+            raise session.connection.OperationalError(
+                error_codes.READ_ONLY, "the server is read-only, so it may be a replica that lacks the branch"
+            )
+        may_have_been_pruned = horizon is not None and gtid < horizon
+        return None if may_have_been_pruned else False
+
+    def prune(self, session: ServerSession) -> None:
+        """Store a new horizon, `_MARKERS_KEPT_MS` before the newest marker, and then delete markers that precede it."""
+        oldest, newest = session.row(f"SELECT MIN(gtid), MAX(gtid) FROM {MARKER_TABLE} WHERE gtid > ''")
+        if newest is None:
+            return
+        horizon_ms = max(0, mint_ms_of(newest) - _MARKERS_KEPT_MS)
+        horizon = join_gtid(horizon_ms, session=0, counter=0)
+        if oldest >= horizon:
+            return
+        horizon_sql = f"X'{horizon.hex()}'"
+        session.execute(f"INSERT IGNORE INTO {MARKER_TABLE} VALUES ('', {horizon_sql})")
+        session.execute(f"DELETE FROM {MARKER_TABLE} WHERE gtid = '' AND bqual < {horizon_sql}")  # earlier horizons
+        # Without an exact limit, InnoDB would also lock the next row, which may belong to a prepared branch.
+        old_rows = f"FROM {MARKER_TABLE} WHERE gtid > '' AND gtid < {horizon_sql} ORDER BY gtid"
+        count = len(session.execute(f"SELECT 1 {old_rows} LIMIT {_PRUNED_MAX}"))
+        session.execute(f"DELETE {old_rows} LIMIT {count}")
+
+
+def ensure_marker_table(session: ServerSession, resource_name: str, database: str | None) -> str:
+    """Create the marker table if it is missing, check the user's privileges, and return its qualified name."""
+    if database is None:
+        raise ConfigError(
+            f"{resource_name!r} has no database selected, and needs one for the table {MARKER_TABLE}: "
+            "pass database=..., or has_markers=False"
+        )
+    # A branch's connection may have selected another database, but recovery looks for the marker in this one.
+    table = f"`{database.replace('`', '``')}`.{MARKER_TABLE}"
+    try:
+        session.row(f"SELECT 1 FROM {MARKER_TABLE} LIMIT 1")
+    except session.Error as exc:
+        # A user without privileges on the table is denied access whether or not it exists.
+        if code_of(exc) != error_codes.NO_SUCH_TABLE and code_of(exc) not in error_codes.DENIED:
+            raise
+        _create_table(session, resource_name, database, table)
+    _check_privileges(session, resource_name, table)
+    return table
+
+
+def _create_table(session: ServerSession, resource_name: str, database: str, table: str) -> None:
+    try:
+        session.execute(_CREATE_MARKER_TABLE.format(MARKER_TABLE))
+        session.row(f"SELECT 1 FROM {MARKER_TABLE} LIMIT 1")
+    except session.Error as denied:
+        create = _CREATE_MARKER_TABLE.format(f"{database}.{MARKER_TABLE}")
+        raise ConfigError(
+            f"{resource_name!r} needs the table {MARKER_TABLE} to tell how a branch ended, and cannot create it "
+            f"({message_of(denied)}). Run as administrator: {create}; {_marker_grant(session, table)}. "
+            "Or pass has_markers=False, and check every branch in doubt by hand"
+        ) from denied
+
+
+def _check_privileges(session: ServerSession, resource_name: str, table: str) -> None:
+    """Raise `ConfigError` if the user may not insert and delete markers. EXPLAIN tests that without writing."""
+    try:
+        session.execute(f"EXPLAIN INSERT INTO {table} VALUES ('', '')")
+        session.execute(f"EXPLAIN DELETE FROM {table} WHERE FALSE")
+    except session.Error as exc:
+        if code_of(exc) in error_codes.DENIED:
+            raise ConfigError(
+                f"{resource_name!r} cannot record how its branches end ({message_of(exc)}). If it only reads, pass "
+                f"has_markers=False. Otherwise, run as administrator: {_marker_grant(session, table)}"
+            ) from exc
+        # A read-only session writes nothing, so it inserts no markers.
+        if code_of(exc) != error_codes.READ_ONLY_SESSION:
+            raise
+
+
+def _marker_grant(session: ServerSession, table: str) -> str:
+    return f"GRANT SELECT, INSERT, DELETE ON {table} TO {account_of(session)}"
