@@ -55,7 +55,9 @@ from coordlib.ids.inspecting import IdInfo, inspect
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.ids.minter import Minter, NeedsWait, NeedsWindow
 from coordlib.machine import commands
-from coordlib.machine.ids import IdWindows, LeasedWindow, merge_ranges
+from coordlib.machine.id_replies import LeasedWindow
+from coordlib.machine.id_workers import merge_ranges
+from coordlib.machine.ids import IdWindows
 from coordlib.operations.request import FOREVER_MS, Join, OpGen, Pause, Request, wake_all
 from coordlib.system import nanosecond_clock
 from coordlib.wire.messages import RequestKind
@@ -101,7 +103,7 @@ class _Lease(NamedTuple):
 
 
 def _replicated_fields(layout: Layout) -> tuple[int, ...]:
-    """Return the part of `layout` that the cluster stores, in the order of `machine.ids.GeneratorLayout`."""
+    """Return the part of `layout` that the cluster stores, in the order of the machine's `GeneratorLayout`."""
     return (
         layout.time_bits,
         layout.sequence_bits,

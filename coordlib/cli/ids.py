@@ -36,7 +36,9 @@ from coordlib.ids import (
     to_base62,
     to_hex,
 )
-from coordlib.machine.ids import GeneratorLayout, GeneratorReport, GeneratorRow, IdWindows
+from coordlib.machine.id_arguments import GeneratorLayout
+from coordlib.machine.id_replies import GeneratorReport, GeneratorRow
+from coordlib.machine.ids import IdWindows
 from coordlib.node.loop import wall_ms
 
 __all__ = ["FORMS", "add_arguments", "run", "time_ms"]

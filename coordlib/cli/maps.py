@@ -13,7 +13,8 @@ from coordlib.cli.options import add_actions, add_list_options
 from coordlib.cli.output import show, show_error
 from coordlib.cli.values import parse_json, print_rows, read_argument, to_json
 from coordlib.errors import UsageError
-from coordlib.machine.maps import MapRow, Maps
+from coordlib.machine.map_replies import MapRow
+from coordlib.machine.maps import Maps
 
 __all__ = ["add_arguments", "run"]
 

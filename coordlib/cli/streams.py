@@ -14,7 +14,8 @@ from coordlib.cli.options import add_actions, add_list_options
 from coordlib.cli.output import show
 from coordlib.cli.values import parse_json, print_rows, read_argument, to_json
 from coordlib.errors import UsageError
-from coordlib.machine.streams import StreamRow, Streams
+from coordlib.machine.stream_replies import StreamRow
+from coordlib.machine.streams import Streams
 from coordlib.sharding import EVENTS_TAG, shard_of, tag_of
 
 __all__ = ["add_arguments", "run"]

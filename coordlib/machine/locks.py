@@ -34,36 +34,32 @@ The file has three parts: the types of the replies, the records of one acquisiti
 """
 
 from bisect import bisect_left, insort
-from collections import Counter, OrderedDict, deque
+from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from typing import Any, Final, Literal, NamedTuple, Self, TypeAlias
+from typing import Final
 
 from coordlib.cbor import decode, encode
 from coordlib.errors import StaleGrant, UsageError, invariant
-from coordlib.machine.commands import UINT_MAX, KeyRole, Name, Text, Uint, command, condition, query, write
+from coordlib.machine.commands import KeyRole, Name, Text, Uint, command, condition, query, write
 from coordlib.machine.consequences import LockBroken, LockGranted, LockWithdrawn
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import exceeded
+from coordlib.machine.lock_records import UNTIL_UNPINNED, AcquisitionRecord, LockState, Terms
+from coordlib.machine.lock_replies import (
+    AcquisitionState,
+    ContenderRow,
+    LockHolder,
+    LockObstacle,
+    LockReport,
+    LockRow,
+    PinningBranch,
+)
 from coordlib.machine.map_arguments import Bound
 from coordlib.machine.ranking import Ranking
 from coordlib.machine.table import BytesTable, Table
 
-__all__ = [
-    "DELAY_MS_MAX",
-    "NAMES_MAX",
-    "SHARED",
-    "AcquisitionState",
-    "ContenderRow",
-    "LockHolder",
-    "LockObstacle",
-    "LockReport",
-    "LockRow",
-    "LockState",
-    "Locks",
-    "PinningBranch",
-    "Terms",
-]
+__all__ = ["DELAY_MS_MAX", "NAMES_MAX", "SHARED", "Locks"]
 
 # A token has the number of grants so far in this many low bits. Its high bits are the *epoch*, which is raised when a
 # backup is restored, so that new tokens exceed those that the original cluster issued after the backup was taken.
@@ -75,8 +71,6 @@ NAMES_MAX: Final = 256  # per acquisition
 DELAY_MS_MAX: Final = 3_600_000
 _DELAYS_ENDED_MAX: Final = 256  # the number of elapsed lock delays that one `tidy` command removes
 
-_UNTIL_UNPINNED: Final = UINT_MAX  # the `until_ms` of an acquisition that has ended, but is still pinned
-
 _PINNED_PAIRS: Final = -1  # the field of a record in `Locks.pins` that lists the pinned acquisitions
 
 # The maximum numbers of rows in the replies to queries.
@@ -84,191 +78,7 @@ _CONTENDERS_SHOWN = 100
 _LOCKS_SHOWN = 1000
 
 
-class AcquisitionState:
-    """The states of an acquisition, as the strings that appear in replies."""
-
-    HELD = "held"
-    QUEUED = "queued"
-    NONE = "none"
-
-
-class Terms(NamedTuple):
-    """
-    The options with which a lock is requested. The defaults describe a plain exclusive lock.
-
-    Attributes:
-        permits: The maximum number of holders that the acquisition permits, including itself.
-        delay_ms: How long the acquisition continues to block others after its session expires. Source: Chubby §2.4
-            (lock-delay).
-    """
-
-    permits: int = 1
-    delay_ms: int = 0
-
-
 _PLAIN: Final = Terms()
-
-# --- replies: the fields are sent in this order, which must not change ------------------------------------
-
-_HolderState: TypeAlias = Literal["holding", "broken", "delayed", "finishing"]
-_ContenderState: TypeAlias = Literal[_HolderState, "waiting"]
-
-
-class LockHolder(NamedTuple):
-    """The oldest holder of a lock, in a `LockReport`."""
-
-    session: int
-    owner: str  # the name of the session's process, or "" if the session has ended
-    token: int
-    since_ms: int  # the cluster's elapsed time at the grant
-    state: _HolderState
-
-
-class LockReport(NamedTuple):
-    """The reply to `Locks.info`."""
-
-    holder: LockHolder | None
-    first_waiters: list[tuple[int, str]]  # session and owner
-    waiters: int  # the total number
-
-    @classmethod
-    def from_fields(cls, fields: Sequence[Any]) -> Self:
-        """Convert a decoded reply, ignoring any fields that a later version has appended."""
-        holder_fields, first_waiters, waiters, *_ = fields
-        holder = LockHolder(*holder_fields[: len(LockHolder._fields)]) if holder_fields else None
-        return cls(holder, [tuple(waiter) for waiter in first_waiters], waiters)
-
-
-class LockRow(NamedTuple):
-    """A held lock, in the replies to `Locks.listing` and `Locks.contended`. It repeats the fields of `LockHolder`."""
-
-    name: bytes
-    session: int
-    owner: str
-    token: int
-    since_ms: int
-    state: _HolderState
-    waiters: int  # the total number
-
-
-class ContenderRow(NamedTuple):
-    """A holder or a waiter, in the reply to `Locks.contenders`."""
-
-    owner: str
-    state: _ContenderState
-    token: int  # 0 for a waiter
-    held_ms: int  # 0 for a waiter
-
-    @classmethod
-    def from_fields(cls, fields: Sequence[Any]) -> Self:
-        """Convert a decoded row, ignoring any fields that a later version has appended."""
-        return cls(*fields[: len(cls._fields)])
-
-
-class LockObstacle(NamedTuple):
-    """The holder or waiter that would block a new acquisition, in the reply to `Locks.obstacle`."""
-
-    name: bytes  # of the lock
-    session: int
-    owner: str
-    state: _ContenderState
-    token: int  # 0 for a waiter
-
-
-class PinningBranch(NamedTuple):
-    """A prepared transaction branch that pins an acquisition, in the reply to `Locks.pinning`."""
-
-    gtid: bytes  # the id of the transaction
-    resource: str  # the name of the database or service
-    node: str  # where the branch was prepared
-    bqual: bytes  # identifies the branch within its transaction
-
-
-# --- replicated state -------------------------------------------------------------------------------------
-
-
-class AcquisitionRecord:
-    """A request for one or more locks, either waiting or granted. Only `Locks` may modify it."""
-
-    __slots__ = ("is_broken", "names", "pins", "sequence", "session", "since_ms", "terms", "token", "until_ms")
-
-    def __init__(self, session: int, sequence: int, names: list[bytes], terms: Terms) -> None:
-        self.session = session
-        self.sequence = sequence
-        # The names of its locks, sorted. Unlike a list, a tuple of bytes adds no work for the garbage collector.
-        self.names = tuple(names)
-        self.terms = terms
-        self.token = 0  # 0 while waiting
-        self.since_ms = 0  # the time of the grant
-        self.is_broken = False  # its process has been asked to stop relying on the lock and to release it
-        # This is 0 until the acquisition ends, so `if record.until_ms` means "if it has ended". After that, it is the
-        # time at which its lock delay elapses, or `_UNTIL_UNPINNED` if it only remains because it is pinned.
-        self.until_ms = 0
-        self.pins = 0  # the number of branches that pin it, derived from `Locks.pins`
-
-    @property
-    def state(self) -> _ContenderState:
-        """The state that listings show."""
-        return self.holder_state if self.token else "waiting"
-
-    @property
-    def holder_state(self) -> _HolderState:
-        """The state that listings show once the acquisition has been granted."""
-        if self.until_ms:
-            return "finishing" if self.until_ms == _UNTIL_UNPINNED else "delayed"
-        return "broken" if self.is_broken else "holding"
-
-
-# The queue that all locks share until their first waiter arrives. It always stays empty. Few locks ever have a waiter,
-# and a separate empty queue for each would slow garbage collection.
-_NO_WAITERS: Final[OrderedDict[AcquisitionRecord, None]] = OrderedDict()
-
-
-class LockState:
-    """The holders and waiters of one lock. Only `Locks` may modify it."""
-
-    __slots__ = ("holders", "permits", "waiters")
-
-    def __init__(self) -> None:
-        # Plain dicts are unsuitable, because finding their first item gets slower with every item removed before it.
-        self.holders: OrderedDict[int, AcquisitionRecord] = OrderedDict()  # by token, oldest first
-        self.waiters = _NO_WAITERS  # in order of arrival
-        self.permits: dict[int, int] = {}  # each value of `Terms.permits` among the holders -> how many have it
-
-    @property
-    def holder(self) -> AcquisitionRecord | None:
-        """The acquisition that has held the lock for longest, or None if there is no holder."""
-        return next(iter(self.holders.values()), None)
-
-    @property
-    def waiter(self) -> AcquisitionRecord | None:
-        """The acquisition at the front of the queue, or None if there is no waiter."""
-        return next(iter(self.waiters), None)
-
-    def has_room(self, permits: int) -> bool:
-        """Return True if the lock can take another holder without exceeding `permits` or any current holder's limit."""
-        return len(self.holders) < min([permits, *self.permits])
-
-    def add(self, acquisition: AcquisitionRecord) -> None:
-        """Add an acquisition to the holders if it has a token, and otherwise to the end of the queue."""
-        if acquisition.token:
-            permits = acquisition.terms.permits
-            self.holders[acquisition.token] = acquisition
-            self.permits[permits] = self.permits.get(permits, 0) + 1
-        else:
-            if not self.waiters:  # an empty queue may be the shared `_NO_WAITERS`, which must not be modified
-                self.waiters = OrderedDict()
-            self.waiters[acquisition] = None
-
-    def remove(self, acquisition: AcquisitionRecord) -> None:
-        if acquisition.token:
-            permits = acquisition.terms.permits
-            del self.holders[acquisition.token]
-            self.permits[permits] -= 1
-            if not self.permits[permits]:
-                del self.permits[permits]
-        else:
-            del self.waiters[acquisition]
 
 
 class _LockTable(Table[LockState]):
@@ -567,7 +377,7 @@ class Locks(Kind):
             return
         for acquisition in self._pinned_by(record):
             acquisition.pins -= 1
-            if acquisition.until_ms == _UNTIL_UNPINNED and self._end(acquisition):
+            if acquisition.until_ms == UNTIL_UNPINNED and self._end(acquisition):
                 self._pass_on(acquisition.names)
 
     def _pinned_by(self, record: bytes) -> list[AcquisitionRecord]:
@@ -736,7 +546,7 @@ class Locks(Kind):
                 acquisition.is_broken = is_broken
                 acquisition.until_ms = until_ms
                 of_session[sequence] = acquisition
-                if 0 < until_ms < _UNTIL_UNPINNED:  # it is in its lock delay
+                if 0 < until_ms < UNTIL_UNPINNED:  # it is in its lock delay
                     insort(self._delayed, (until_ms, session, sequence))
             acquisition.names += (key,)  # locks are loaded in order of name, so this stays sorted
             lock.add(acquisition)
@@ -769,7 +579,7 @@ class Locks(Kind):
         invariant(record.pins == pins, "count of pins is wrong")
         grant_number = record.token & ((1 << GRANTS_BITS) - 1)
         invariant(grant_number <= self.grants, "token %d was never given", record.token)
-        if record.until_ms == _UNTIL_UNPINNED:
+        if record.until_ms == UNTIL_UNPINNED:
             invariant(record.pins, "an acquisition of session %d waits for no branch", record.session)
         else:
             is_alive = self.context.is_alive(record.session)
@@ -850,10 +660,10 @@ class Locks(Kind):
         session = acquisition.session
         sequence = acquisition.sequence
         self._touch(acquisition)
-        if 0 < acquisition.until_ms < _UNTIL_UNPINNED:  # it is in its lock delay
+        if 0 < acquisition.until_ms < UNTIL_UNPINNED:  # it is in its lock delay
             del self._delayed[bisect_left(self._delayed, (acquisition.until_ms, session, sequence))]
         if acquisition.pins:
-            acquisition.until_ms = _UNTIL_UNPINNED
+            acquisition.until_ms = UNTIL_UNPINNED
             acquisition.is_broken = False  # it has ended, so stop asking its process to release it
             return False
         for name in acquisition.names:

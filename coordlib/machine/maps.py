@@ -28,7 +28,7 @@ transactions, queries, and the state (snapshots, statistics and shared helpers).
 import struct
 from collections.abc import Mapping, Sequence
 from itertools import islice
-from typing import Annotated, Any, Final, NamedTuple, Self, TypeAlias
+from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 from coordlib.cbor import MALFORMED, encode, read
 from coordlib.errors import KeyExists, QuotaExceeded, RevisionCompacted, UsageError, invariant
@@ -52,11 +52,12 @@ from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, RESERVED_MAPS, exceede
 from coordlib.machine.map_arguments import Bound, HistorySize, Key, Names, Pairs, Value
 from coordlib.machine.map_changes import MapChanges
 from coordlib.machine.map_histories import MapHistories
+from coordlib.machine.map_replies import KeyReport, MapRow, PlainChangeRow, ScanPage, VersionRow
 from coordlib.machine.outcome_ledger import Ledger
 from coordlib.machine.restore_gaps import Gaps
 from coordlib.machine.table import BytesTable, Table
 
-__all__ = ["VALUE_AT", "ChangeRow", "KeyReport", "MapRow", "Maps", "ScanPage", "VersionRow"]
+__all__ = ["VALUE_AT", "Maps"]
 
 _REVISIONS = struct.Struct(">QQQ")
 VALUE_AT = _REVISIONS.size  # where the value begins in a record
@@ -68,66 +69,6 @@ PAGE_BYTES_MAX = 1024 * 1024  # the size at which a query ends its reply, and le
 ENDED_MAX = 256  # the number of expired keys that one `tidy` removes
 _LOOKBACK_MAX = 10_000  # the number of changes that `range_is_at` may scan, which takes about 1 ms
 _CHANGE_BYTES = 32  # the size of a change in a reply, excluding its key and records
-
-
-class KeyReport(NamedTuple):
-    """The reply to `Maps.get_versioned`. If the key is absent, its revisions and version are 0."""
-
-    value: bytes | None  # None if the key is absent
-    create_revision: int
-    mod_revision: int
-    version: int
-    map_revision: int  # the revision of the map's last change, or 0 if the map is empty
-
-    @classmethod
-    def from_fields(cls, fields: Sequence[Any]) -> Self:
-        """Convert a decoded reply, ignoring any fields that a newer version has added."""
-        return cls(*fields[: len(cls._fields)])
-
-
-class MapRow(NamedTuple):
-    """One map in the reply to `Maps.listing`."""
-
-    name: bytes
-    key_count: int
-    size_bytes: int
-    revision: int  # of the map's last change
-
-    @classmethod
-    def from_fields(cls, fields: Sequence[Any]) -> Self:
-        """Convert a decoded row, ignoring any fields that a newer version has added."""
-        return cls(*fields[: len(cls._fields)])
-
-
-class ScanPage(NamedTuple):
-    """The reply to `Maps.scan`."""
-
-    revision: int  # the page shows the map as of this revision
-    has_more: bool  # another page follows
-    flat: list[bytes]  # [key, value, key, value, ...], or [key, key, ...] if only the keys were requested
-
-
-class VersionRow(NamedTuple):
-    """One value that a key has had, in the reply to `Maps.versions`."""
-
-    revision: int
-    date_ms: int | None  # None if the value is older than the history
-    value: bytes | None  # None if the key was deleted
-
-
-class ChangeRow(NamedTuple):
-    """One change in the reply to `Maps.changes`."""
-
-    map: bytes
-    revision: int
-    date_ms: int | None  # None only in the rows that a watch makes up when it reloads a map
-    key: bytes
-    new_record: bytes | None  # None if the key was deleted
-    old_record: bytes | None  # None if the key was absent
-
-
-_PlainChangeRow: TypeAlias = tuple[bytes, int, int, bytes, bytes | None, bytes | None]
-"""The fields of a `ChangeRow` as a plain tuple, which is faster to build. Members build one per change and watcher."""
 
 
 class _Expiring(NamedTuple):
@@ -786,7 +727,7 @@ class Maps(Kind):
         skip: Uint = 0,
         until: Uint | None = None,
         limit_bytes: Uint = 256 * 1024,
-    ) -> tuple[int, list[_PlainChangeRow]]:
+    ) -> tuple[int, list[PlainChangeRow]]:
         """
         Read one page of the changes to the named maps after revision `since`, in log order, for start <= key < stop.
 
@@ -809,7 +750,7 @@ class Maps(Kind):
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
         up_to = self.context.index if until is None else min(until, self.context.index)
         matches = self._changes.find(names, since, start, stop)
-        rows: list[_PlainChangeRow] = []
+        rows: list[PlainChangeRow] = []
         size = 0
         for name, change in islice(matches, min(skip, INT_RANGE[-1]), None):  # `islice` rejects a larger start
             revision, date_ms, key, new, old, _previous, _elapsed_ms = change

@@ -33,7 +33,7 @@ through one stream, `feed` follows all streams as events arrive, and `scan` page
 
 import struct
 from collections.abc import Sequence
-from typing import Annotated, Any, NamedTuple, Self, TypeAlias
+from typing import Annotated, Any, TypeAlias
 
 from coordlib.errors import RevisionCompacted, UsageError, VersionConflict, invariant
 from coordlib.machine.commands import (
@@ -45,7 +45,6 @@ from coordlib.machine.commands import (
     Topics,
     Uint,
     Word,
-    check_of,
     check_uint,
     command,
     condition,
@@ -57,158 +56,45 @@ from coordlib.machine.consequences import EventsAppended
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits
 from coordlib.machine.restore_gaps import Gaps, check_not_lost, with_gaps, without_gaps
+from coordlib.machine.stream_events import (
+    EVENT_HEADER,
+    EVENT_ID_BYTES,
+    VERSION_AND_SIZES,
+    EventFields,
+    Events,
+    category_of,
+    id_of,
+    matches_filter,
+)
+from coordlib.machine.stream_replies import (
+    AppendReceipt,
+    EventScan,
+    EventSpan,
+    StreamAppendReply,
+    StreamPage,
+    StreamRow,
+)
+from coordlib.machine.stream_trails import STRIDE, StreamPlace, levels_pointing_to, place_before
 from coordlib.machine.table import BytesTable
 
-__all__ = [
-    "ANY",
-    "EXISTS",
-    "NO_STREAM",
-    "AppendReceipt",
-    "EventScan",
-    "EventSpan",
-    "StoredEvent",
-    "StreamAppendReply",
-    "StreamPage",
-    "StreamRow",
-    "Streams",
-    "check_digest",
-    "fields_of",
-    "id_of",
-    "is_expected",
-    "version_query",
-]
+__all__ = ["ANY", "EXISTS", "NO_STREAM", "Streams", "check_digest", "is_expected", "version_query"]
 
 NO_STREAM = 0
 ANY = -1
 EXISTS = -2
 """The special expected versions, which require a stream to have no events, any number of events, or at least one."""
 
-STRIDE = 32  # each level of a trail skips this many times more versions than the level below
 PAGE_EVENTS_MAX = 128  # in one reply to `read`; each event costs two reads from disk, which take 0.2 ms if uncached
 SCAN_EVENTS_MAX = 1024  # examined by one `scan`
 PAGE_BYTES_MAX = 1024 * 1024
 APPEND_IDS_MAX = 50_000
 """The number of append ids that are remembered. They occupy about 20 MiB of the state."""
 
-_ID_BYTES = 16  # the size of the id of an event or an append
 _SLOT_BYTES = 4  # the size of a key of `Streams.slots`
 _TIMES_MAX = 1000  # samples in `Streams.times`
-_EVENT = struct.Struct(">QQQ16sHHIB")
-# Reads only the version, the size of the stream name and the length of the trail from an `_EVENT`.
-_VERSION_AND_SIZES = struct.Struct(">8xQ24xH6xB")
 _END_BYTES = 8 + 3 * 8  # the size that the limits assume for a stream's end: a version and a trail of three levels
 _RECEIPT = struct.Struct(">QQQ")  # the fields of an `AppendReceipt`
 _WORDS = {NO_STREAM: "no stream", EXISTS: "an existing stream"}  # how error messages describe these expectations
-
-
-class StoredEvent(NamedTuple):
-    """A stored event, decoded from the form in which queries return it."""
-
-    position: int
-    version: int
-    time_ms: int  # the date
-    id: bytes
-    stream: bytes
-    type: str
-    metadata: bytes
-    data: bytes
-
-    @classmethod
-    def unpack(cls, stored: bytes) -> Self:
-        return cls(*fields_of(stored))
-
-
-def fields_of(stored: bytes) -> tuple[int, int, int, bytes, bytes, str, bytes, bytes]:
-    """Decode a stored event into the fields of a `StoredEvent`, as a plain tuple, which is much faster to build."""
-    position, version, time_ms, id, stream_size, type_size, metadata_size, levels = _EVENT.unpack_from(stored)
-    stream_start = _EVENT.size + 8 * levels
-    type_start = stream_start + stream_size
-    metadata_start = type_start + type_size
-    data_start = metadata_start + metadata_size
-    stream = stored[stream_start:type_start]
-    type = stored[type_start:metadata_start].decode()
-    metadata = stored[metadata_start:data_start]
-    data = stored[data_start:]
-    return position, version, time_ms, id, stream, type, metadata, data
-
-
-class StreamAppendReply(NamedTuple):
-    """The reply to `Streams.append`."""
-
-    version: int  # of the last appended event
-    position: int  # of the same event
-    revision: int  # the log index of the command
-
-
-class AppendReceipt(NamedTuple):
-    """The record of an append that has an id, and the reply to `Streams.receipt`. All zeros if the id is unknown."""
-
-    digest: int  # of the append's events
-    version: int  # of its last event
-    position: int  # of the same event
-
-
-class StreamPage(NamedTuple):
-    """The reply to `Streams.read`."""
-
-    version: int  # the stream's version, or 0 if it has had no event since it was last deleted
-    deleted: int  # the version up to which the stream is deleted
-    revision: int  # the current log index
-    is_more: bool  # more events follow in the direction of reading
-    events: list[bytes]  # see `StoredEvent.unpack`
-
-    @classmethod
-    def from_fields(cls, fields: Sequence[Any]) -> Self:
-        """Convert a decoded reply, ignoring any fields that a newer member has added."""
-        return cls(*fields[: len(cls._fields)])
-
-
-class StreamRow(NamedTuple):
-    """One stream in the reply to `Streams.listing`."""
-
-    name: bytes
-    version: int
-    position: int  # of its last event
-
-    @classmethod
-    def from_fields(cls, fields: Sequence[Any]) -> Self:
-        """Convert a decoded row, ignoring any fields that a newer member has added."""
-        return cls(*fields[: len(cls._fields)])
-
-
-class EventSpan(NamedTuple):
-    """The reply to `Streams.span`."""
-
-    oldest: int  # the position of the oldest retained event
-    newest: int  # the position of the newest event, or 0 if there has been none
-    keep_events: int  # the retention limit by count, or 0 for none
-    keep_ms: int  # the retention limit by age, or 0 for none
-    gaps: Gaps  # the ranges of positions that restores have skipped
-
-    @classmethod
-    def from_fields(cls, fields: Sequence[Any]) -> Self:
-        """Convert a decoded reply, ignoring any fields that a newer member has added."""
-        return cls(*fields[: len(cls._fields)])
-
-
-class EventScan(NamedTuple):
-    """The reply to `Streams.scan`."""
-
-    revision: int  # the current log index
-    after: int  # the lower bound to pass for the next page
-    before: int  # the upper bound to pass for the next page
-    events: list[bytes]  # see `StoredEvent.unpack`
-
-
-class _Place(NamedTuple):
-    """A point in a stream: an event's version, and the trail that locates that event and earlier ones."""
-
-    version: int
-    trail: bytes  # a position of 8 bytes for each level, starting with level 0, which is the event itself
-
-    def position(self, level: int = 0) -> int:
-        """Return the position of the last event whose version is a multiple of `STRIDE` ** `level`."""
-        return int.from_bytes(self.trail[8 * level : 8 * level + 8])
 
 
 def _check_expected(value: Any, limits: Limits) -> None:
@@ -217,37 +103,6 @@ def _check_expected(value: Any, limits: Limits) -> None:
 
 
 Expected: TypeAlias = Annotated[int, _check_expected]
-Content: TypeAlias = Annotated[bytes, "value_size_bytes_max"]
-EventFields: TypeAlias = tuple[Identity, Word, Content, Content]
-"""An event to append: (id, type, data, metadata). It is a plain tuple, because an append can have thousands."""
-
-_check_each_event = check_of(Annotated[Sequence[EventFields], "append_events_max"])
-
-
-def _check_events(value: Any, limits: Limits) -> None:
-    """Validate a list of events, using a fast path for typical ones and `_check_each_event` for the rest."""
-    if type(value) is list and len(value) <= limits.append_events_max:
-        type_length_max = limits.name_size_bytes_max // 4  # a character takes at most 4 bytes in UTF-8
-        size_max = limits.value_size_bytes_max
-        for event in value:
-            if type(event) is not list or len(event) != 4:
-                break
-            id, type_name, data, metadata = event
-            if not (type(id) is type(data) is type(metadata) is bytes and type(type_name) is str):
-                break
-            if (
-                len(id) != _ID_BYTES
-                or not 0 < len(type_name) <= type_length_max
-                or len(data) + len(metadata) > size_max
-            ):
-                break
-        else:  # all events are typical
-            return
-    _check_each_event(value, limits)
-
-
-Events: TypeAlias = Annotated[Sequence[EventFields], _check_events]
-
 _IdempotentAppend: TypeAlias = tuple[bytes, int, bytes]
 """An append for which a receipt is kept: its id, its digest, and the id of its last event."""
 
@@ -443,7 +298,7 @@ class Streams(Kind):
             if not events:
                 raise malformed("no event to append")
             if admit_events is not None:
-                overhead = _EVENT.size + _END_BYTES + len(name)
+                overhead = EVENT_HEADER.size + _END_BYTES + len(name)
                 sizes = [overhead + len(type) + len(data) + len(metadata) for _id, type, data, metadata in events]
                 admit_events(sum(sizes))
             if name not in self.streams:
@@ -458,7 +313,7 @@ class Streams(Kind):
             raise malformed("an append ends with an event that is not there")
         if len(self.slots) >= APPEND_IDS_MAX:
             return 0  # each new receipt replaces an old one
-        key_size = _ID_BYTES + len(stream)
+        key_size = EVENT_ID_BYTES + len(stream)
         receipt_size = ENTRY_OVERHEAD_BYTES + key_size + _RECEIPT.size
         slot_size = ENTRY_OVERHEAD_BYTES + _SLOT_BYTES + key_size
         return len(appends) * (receipt_size + slot_size)
@@ -477,12 +332,12 @@ class Streams(Kind):
             for id, type, data, metadata in events:
                 version += 1
                 type_name = type.encode()
-                head = _EVENT.pack(
+                head = EVENT_HEADER.pack(
                     position + skipped, version, date_ms, id, len(name), len(type_name), len(metadata), len(trail) // 8
                 )
                 stored.append(b"".join((head, trail, name, type_name, metadata, data)))
                 # The lowest levels of the trail now point to this event. For most versions, that is only one level.
-                levels = 1 if version % STRIDE else _levels(version)
+                levels = 1 if version % STRIDE else levels_pointing_to(version)
                 trail = position.to_bytes(8) * levels + trail[8 * levels :]
                 position += 1
             self.streams.put(name, version.to_bytes(8) + trail)
@@ -491,7 +346,7 @@ class Streams(Kind):
             self.next = position
             if self.context.news is not None:  # wake the queries that wait for any of these topics
                 types = [("type", type) for _id, type, _data, _metadata in events]
-                for topic in ("events", ("stream", name), ("category", _category(name)), *types):
+                for topic in ("events", ("stream", name), ("category", category_of(name)), *types):
                     self.context.news[topic] = []
         self._drop_old()
 
@@ -665,14 +520,14 @@ class Streams(Kind):
         """Filter `events`, which start at `position`, by category and type, and remove those of deleted streams."""
         if category is not None or types:
             wanted = set(types)
-            events = [event for event in events if _is_wanted(event, category, wanted)]
+            events = [event for event in events if matches_filter(event, category, wanted)]
         if position > self.last_hidden:  # all of these events are newer than any that a deletion has hidden
             return events
         visible = []
         deleted: dict[bytes, int] = {}  # a cache of `_deleted_version`
         for event in events:
-            version, stream_size, levels = _VERSION_AND_SIZES.unpack_from(event)
-            stream_start = _EVENT.size + 8 * levels
+            version, stream_size, levels = VERSION_AND_SIZES.unpack_from(event)
+            stream_start = EVENT_HEADER.size + 8 * levels
             stream = event[stream_start : stream_start + stream_size]
             if stream not in deleted:
                 deleted[stream] = self._deleted_version(stream)
@@ -704,11 +559,11 @@ class Streams(Kind):
         """
         return max(self.first, self.context.events.first)
 
-    def _is_kept(self, place: _Place) -> bool:
+    def _is_kept(self, place: StreamPlace) -> bool:
         """Return True if the event at `place` has not been dropped."""
         return place.version > 0 and place.position() >= self._oldest
 
-    def _seek(self, place: _Place, version: int) -> _Place:
+    def _seek(self, place: StreamPlace, version: int) -> StreamPlace:
         """Follow the stream's trails back from `place` to `version`, stopping early if older events were dropped."""
         while place.version > version:
             # Each level points to the event with the version `target`. Reading that event gives its trail, which is the
@@ -716,15 +571,15 @@ class Streams(Kind):
             for level in reversed(range(len(place.trail) // 8)):
                 target = place.version - place.version % STRIDE**level
                 if target > version and place.position(level) >= self._oldest:
-                    place = _place_before(self._read_event(place.position(level)))
+                    place = place_before(self._read_event(place.position(level)))
                     break
             else:  # even the event at `place` has been dropped
                 break
         return place
 
     def _read_backwards(
-        self, place: _Place, after: int, limit_events: int, limit_bytes: int
-    ) -> tuple[list[bytes], _Place]:
+        self, place: StreamPlace, after: int, limit_events: int, limit_bytes: int
+    ) -> tuple[list[bytes], StreamPlace]:
         """
         Read a stream's events backwards from `place`, stopping at a limit or before reaching version `after`.
 
@@ -738,7 +593,7 @@ class Streams(Kind):
             if events and size > limit_bytes:
                 break
             events.append(event)
-            place = _place_before(event)
+            place = place_before(event)
         return events, place
 
     def _read_event(self, position: int) -> bytes:
@@ -764,7 +619,7 @@ class Streams(Kind):
             invariant(trail == sorted(trail, reverse=True), "the trail of %r goes forward", name)
             invariant(trail[-1] > 0 and trail[0] < self.next, "the trail of %r leads nowhere", name)
 
-    def _end(self, stream: bytes) -> _Place:
+    def _end(self, stream: bytes) -> StreamPlace:
         """
         Return the version and trail of a stream's last event.
 
@@ -772,8 +627,8 @@ class Streams(Kind):
         """
         record = self.streams.get(stream)
         if record is None:
-            return _Place(self._deleted_version(stream), b"")
-        return _Place(int.from_bytes(record[:8]), record[8:])
+            return StreamPlace(self._deleted_version(stream), b"")
+        return StreamPlace(int.from_bytes(record[:8]), record[8:])
 
     def _version(self, stream: bytes) -> int:
         """Return the version used for expected-version checks. It is 0 if the stream is absent or currently deleted."""
@@ -821,8 +676,8 @@ class Streams(Kind):
 
     def _note_receipt_change(self, key: bytes) -> None:
         """Let transactions that have read a receipt find out that it has been added or removed."""
-        append_id = key[:_ID_BYTES]
-        stream = key[_ID_BYTES:]
+        append_id = key[:EVENT_ID_BYTES]
+        stream = key[EVENT_ID_BYTES:]
         self.context.recent_changes.add(self.context.index, Streams.receipt.part(stream, append_id))
 
     def _note_time(self) -> None:
@@ -866,10 +721,6 @@ def version_query(stream: bytes) -> Part:
     return Streams.read.part(stream, UINT_MAX)
 
 
-def id_of(event: EventFields) -> bytes:
-    return event[0]
-
-
 def _changes_of(stream: bytes, events: Sequence[EventFields], digest: int) -> Changes:
     """Return the changes that a single append makes."""
     appends = []
@@ -908,29 +759,3 @@ def _check_version(version: int, expected: int) -> None:
             "changed: read the new events, and decide again",
             version=version,
         )
-
-
-def _levels(version: int) -> int:
-    """Return the number of trail levels that point to the event with this version."""
-    levels = 1
-    while version % STRIDE**levels == 0:
-        levels += 1
-    return levels
-
-
-def _place_before(event: bytes) -> _Place:
-    """Return the place in the stream that immediately precedes a stored event."""
-    version, _stream_size, levels = _VERSION_AND_SIZES.unpack_from(event)
-    return _Place(version - 1, event[_EVENT.size : _EVENT.size + 8 * levels])
-
-
-def _is_wanted(event: bytes, category: bytes | None, types: set[str]) -> bool:
-    # This runs for every event that a filtered query examines, so it does not build a `StoredEvent`.
-    _position, _version, _time_ms, _id, stream, type, _metadata, _data = fields_of(event)
-    if types and type not in types:
-        return False
-    return category is None or category == _category(stream)
-
-
-def _category(stream: bytes) -> bytes:
-    return stream.partition(b"-")[0]

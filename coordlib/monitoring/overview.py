@@ -29,10 +29,14 @@ from coordlib.errors import CoordError
 from coordlib.escaping import printable
 from coordlib.key_prefixes import prefix_of, split_key
 from coordlib.machine.commands import UINT_MAX
-from coordlib.machine.locks import ContenderRow, Locks
-from coordlib.machine.maps import MapRow, Maps, ScanPage
+from coordlib.machine.lock_replies import ContenderRow
+from coordlib.machine.locks import Locks
+from coordlib.machine.map_replies import MapRow, ScanPage
+from coordlib.machine.maps import Maps
 from coordlib.machine.services import ServiceRow, Services
-from coordlib.machine.streams import EventScan, StoredEvent, StreamRow, Streams
+from coordlib.machine.stream_events import StoredEvent
+from coordlib.machine.stream_replies import EventScan, StreamRow
+from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions, TxClock, TxPage
 from coordlib.monitoring.consumers import PARKED_COUNTED_MAX, GroupProgress, ReadGroups
 from coordlib.monitoring.health import (

@@ -32,8 +32,10 @@ from coordlib.eventual.log import KeyChange, Place
 from coordlib.eventual.strategies import STRATEGIES
 from coordlib.key_prefixes import name_in
 from coordlib.machine.counters import Counters
-from coordlib.machine.maps import MapRow, Maps
-from coordlib.machine.streams import EventSpan, StreamRow, Streams
+from coordlib.machine.map_replies import MapRow
+from coordlib.machine.maps import Maps
+from coordlib.machine.stream_replies import EventSpan, StreamRow
+from coordlib.machine.streams import Streams
 from coordlib.operations.request import OpGen, Request
 from coordlib.testing.isolation import PluginClient
 from coordlib.wire.messages import Piece, RequestKind

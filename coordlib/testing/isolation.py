@@ -28,8 +28,10 @@ from coordlib.api.maps.backends import ReplicatedMap
 from coordlib.config.table import variable_of
 from coordlib.errors import CommitTimeout
 from coordlib.key_prefixes import name_in
-from coordlib.machine.locks import LockRow, Locks
-from coordlib.machine.maps import MapRow, Maps
+from coordlib.machine.lock_replies import LockRow
+from coordlib.machine.locks import Locks
+from coordlib.machine.map_replies import MapRow
+from coordlib.machine.maps import Maps
 from coordlib.system import is_member_supported
 from coordlib.wire.messages import RequestKind
 

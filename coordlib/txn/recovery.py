@@ -41,7 +41,8 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from coordlib.errors import FatalError, UsageError
 from coordlib.machine import commands
-from coordlib.machine.locks import Locks, PinningBranch
+from coordlib.machine.lock_replies import PinningBranch
+from coordlib.machine.locks import Locks
 from coordlib.machine.transactions import Transactions, TxClock, TxPage, TxReport, TxStatus, TxVerdict
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import AllShards, Do, OpGen, Pause, Request

@@ -29,9 +29,12 @@ from coordlib.api.recipes.prefixes import Items
 from coordlib.errors import CoordError, RevisionCompacted
 from coordlib.key_prefixes import prefix_of, split_key
 from coordlib.machine.commands import UINT_MAX, decode_reply
-from coordlib.machine.maps import Maps, ScanPage
+from coordlib.machine.map_replies import ScanPage
+from coordlib.machine.maps import Maps
 from coordlib.machine.restore_gaps import without_gaps
-from coordlib.machine.streams import SCAN_EVENTS_MAX, EventScan, EventSpan, StoredEvent, Streams
+from coordlib.machine.stream_events import StoredEvent
+from coordlib.machine.stream_replies import EventScan, EventSpan
+from coordlib.machine.streams import SCAN_EVENTS_MAX, Streams
 from coordlib.monitoring.consumers import PARKED_COUNTED_MAX, Ask, GroupProgress, Lag
 from coordlib.node.loop import wall_ms
 from coordlib.operations.request import OpGen, Request, run

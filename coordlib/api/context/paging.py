@@ -7,7 +7,8 @@ from typing import Any, Final
 
 from coordlib.api.encoding.codec import Span
 from coordlib.errors import RevisionCompacted
-from coordlib.machine.maps import Maps, ScanPage
+from coordlib.machine.map_replies import ScanPage
+from coordlib.machine.maps import Maps
 from coordlib.operations.request import OpGen
 
 __all__ = ["scan_gen"]

@@ -26,7 +26,8 @@ from coordlib.api.base import Node
 from coordlib.errors import CoordError, NoQuorum
 from coordlib.machine import commands
 from coordlib.machine.commands import Part
-from coordlib.machine.locks import ContenderRow, Locks
+from coordlib.machine.lock_replies import ContenderRow
+from coordlib.machine.locks import Locks
 from coordlib.operations.request import GrantWait, OpGen, Request, Withdrawal
 from coordlib.wire.messages import RequestKind
 

@@ -34,7 +34,8 @@ from coordlib.api.routing import together
 from coordlib.errors import ForkedError, RemoteProtocolError, RevisionCompacted, TransactionAborted, UsageError
 from coordlib.machine.commands import Part
 from coordlib.machine.limits import Limits
-from coordlib.machine.maps import KeyReport, Maps
+from coordlib.machine.map_replies import KeyReport
+from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import NO_DEADLINE, Transactions
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import FOREVER_MS, Do, OpGen

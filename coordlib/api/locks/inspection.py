@@ -19,7 +19,8 @@ from coordlib.api.locks.acquisition import acquisitions_of
 from coordlib.api.locks.spec import LockSpec, wait_ms
 from coordlib.errors import CommitTimeout, CoordError, DefiniteError, LockTimeout
 from coordlib.machine import commands
-from coordlib.machine.locks import ContenderRow, LockObstacle, LockReport, Locks
+from coordlib.machine.lock_replies import ContenderRow, LockObstacle, LockReport
+from coordlib.machine.locks import Locks
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request
 from coordlib.wire.messages import RequestKind
 

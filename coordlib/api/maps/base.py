@@ -30,7 +30,8 @@ from coordlib.api.routing import shard_for
 from coordlib.config.model import milliseconds
 from coordlib.errors import KeyMissing, RevisionCompacted, UsageError
 from coordlib.machine.commands import INT_RANGE, UINT_MAX
-from coordlib.machine.maps import Maps, VersionRow
+from coordlib.machine.map_replies import VersionRow
+from coordlib.machine.maps import Maps
 from coordlib.operations.instruments import OperationName
 from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind

@@ -18,7 +18,8 @@ from coordlib.api.encoding.codec import Span, decode_key
 from coordlib.api.feeds.feed import Feed
 from coordlib.errors import FlavourError, RevisionCompacted, UsageError, WaitTimeout
 from coordlib.machine.history import split_page
-from coordlib.machine.maps import VALUE_AT, ChangeRow, Maps
+from coordlib.machine.map_replies import ChangeRow
+from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind

@@ -43,7 +43,8 @@ from coordlib.errors import (
 )
 from coordlib.frameworks import like_a_request
 from coordlib.machine import commands
-from coordlib.machine.maps import VALUE_AT, ChangeRow
+from coordlib.machine.map_replies import ChangeRow
+from coordlib.machine.maps import VALUE_AT
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.aio import asyncio
 from coordlib.operations.request import FOREVER_MS, Do, OpGen, OrderedQuery, Pause

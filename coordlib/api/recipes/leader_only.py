@@ -22,7 +22,8 @@ from coordlib.api.recipes.elections import LOCK_PREFIX, AsyncElection, Campaign,
 from coordlib.api.routing import shard_for
 from coordlib.config.model import plain_name
 from coordlib.errors import UsageError
-from coordlib.machine.locks import LockReport, Locks
+from coordlib.machine.lock_replies import LockReport
+from coordlib.machine.locks import Locks
 from coordlib.operations.request import OpGen, Pause
 from coordlib.wire.messages import RequestKind
 

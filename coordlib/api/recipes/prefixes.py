@@ -32,7 +32,8 @@ from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded, RevisionCompact
 from coordlib.key_prefixes import prefix_of
 from coordlib.machine.commands import Guard, Part
 from coordlib.machine.locks import Locks
-from coordlib.machine.maps import VALUE_AT, ChangeRow, Maps, ScanPage
+from coordlib.machine.map_replies import ChangeRow, ScanPage
+from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.transactions import Transactions, TxDecision, TxStatus
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request, Withdrawal
 from coordlib.wire.messages import RequestKind

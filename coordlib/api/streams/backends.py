@@ -36,23 +36,9 @@ from coordlib.errors import LockLost, QuotaExceeded, RevisionCompacted, UsageErr
 from coordlib.machine import commands
 from coordlib.machine.commands import UINT_MAX, Part
 from coordlib.machine.restore_gaps import check_not_lost, without_gaps
-from coordlib.machine.streams import (
-    ANY,
-    EXISTS,
-    NO_STREAM,
-    AppendReceipt,
-    EventFields,
-    EventSpan,
-    StoredEvent,
-    StreamAppendReply,
-    StreamPage,
-    Streams,
-    check_digest,
-    fields_of,
-    id_of,
-    is_expected,
-    version_query,
-)
+from coordlib.machine.stream_events import EventFields, StoredEvent, fields_of, id_of
+from coordlib.machine.stream_replies import AppendReceipt, EventSpan, StreamAppendReply, StreamPage
+from coordlib.machine.streams import ANY, EXISTS, NO_STREAM, Streams, check_digest, is_expected, version_query
 from coordlib.operations.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
 

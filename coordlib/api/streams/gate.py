@@ -29,7 +29,8 @@ from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.feeds.feed import RETRY_SECONDS, Feed
 from coordlib.api.streams.backends import TRANSACTION
 from coordlib.errors import Overloaded
-from coordlib.machine.streams import EventFields, StoredEvent, Streams
+from coordlib.machine.stream_events import EventFields, StoredEvent
+from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import GTID_BYTES, Transactions, TxPage
 from coordlib.operations.request import OpGen, Pause
 from coordlib.txn.exports import LISTENERS

@@ -40,6 +40,7 @@ from coordlib.config.model import milliseconds, plain_name
 from coordlib.errors import RevisionCompacted, UsageError
 from coordlib.machine import streams as machine
 from coordlib.machine.commands import UINT_MAX
+from coordlib.machine.stream_replies import EventScan
 from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind
 
@@ -380,7 +381,7 @@ class ReadingAll(_Reading):
             # The shard only reports its own part of the position, but the application needs all parts to resume.
             raise widen_error(error, with_part(self._position, index, self._after), index) from None
 
-        scan = machine.EventScan(*fields)
+        scan = EventScan(*fields)
         self._revision = scan.revision
         self._after = scan.after
         self._before = scan.before

@@ -30,7 +30,9 @@ from coordlib.api.streams.gate import Gate
 from coordlib.api.streams.stream import Event, Readers, encode_category
 from coordlib.errors import NoQuorum, UsageError
 from coordlib.machine.commands import decode_reply
-from coordlib.machine.streams import EventSpan, StoredEvent, Streams
+from coordlib.machine.stream_events import StoredEvent
+from coordlib.machine.stream_replies import EventSpan
+from coordlib.machine.streams import Streams
 from coordlib.operations.request import FOREVER_MS, AllShards, OpGen, OrderedQuery
 from coordlib.txn.gtid import text_of
 from coordlib.wire.messages import WAIT_MS, RequestKind

@@ -14,7 +14,8 @@ from itertools import count
 from typing import Any, Final, Literal, NamedTuple
 
 from coordlib.errors import RemoteProtocolError
-from coordlib.machine.locks import ContenderRow, LockRow, Locks
+from coordlib.machine.lock_replies import ContenderRow, LockRow
+from coordlib.machine.locks import Locks
 from coordlib.operations.request import OpGen
 
 __all__ = ["LockSummary", "contention_order", "name_before", "summaries_gen"]

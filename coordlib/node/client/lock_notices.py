@@ -15,7 +15,7 @@ from typing import Final
 from coordlib import cbor
 from coordlib.errors import CoordError
 from coordlib.machine import commands
-from coordlib.machine.locks import AcquisitionState
+from coordlib.machine.lock_replies import AcquisitionState
 from coordlib.operations.request import Request, SessionView
 from coordlib.wire.messages import RequestKind
 

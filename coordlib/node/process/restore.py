@@ -29,7 +29,8 @@ from coordlib import cbor
 from coordlib.errors import UsageError
 from coordlib.machine import commands
 from coordlib.machine.consequences import EventsAppended
-from coordlib.machine.ids import DEFAULT_EPOCH_MS, SKIP_MS_MAX, IdWindows
+from coordlib.machine.id_arguments import DEFAULT_EPOCH_MS
+from coordlib.machine.ids import SKIP_MS_MAX, IdWindows
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import Machine
 from coordlib.machine.maps import Maps

@@ -13,7 +13,8 @@ import coordlib
 from coordlib.api.ids import FIRST_WINDOW_MS, WINDOW_MS_MAX
 from coordlib.ids.layout import COORDLIB_EPOCH_MS, DEFAULT, DISCORD, JS53, SONYFLAKE, TWITTER, Layout
 from coordlib.machine import commands
-from coordlib.machine.ids import DEFAULT_EPOCH_MS, IdWindows
+from coordlib.machine.id_arguments import DEFAULT_EPOCH_MS
+from coordlib.machine.ids import IdWindows
 from coordlib.machine.limits import Limits
 from coordlib.node.loop import monotonic_ms
 from coordlib.operations.request import OpGen, Request

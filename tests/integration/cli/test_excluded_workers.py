@@ -17,7 +17,8 @@ from coordlib import Cluster
 from coordlib.api.base import ask_gen
 from coordlib.errors import ConditionFailed
 from coordlib.ids import DEFAULT, inspect
-from coordlib.machine.ids import IdWindows, _Generator, _Worker
+from coordlib.machine.id_workers import GeneratorState, WorkerRecord
+from coordlib.machine.ids import IdWindows
 from coordlib.wire.messages import RequestKind
 from tests.support.command_line import CommandLine, Members, start_members
 from tests.support.harnesses.machine import LAYOUT
@@ -39,14 +40,14 @@ def fault_of_0_4_0() -> Iterator[None]:
     """Index excluded workers when they are returned, and choose the next worker by counting the index."""
     put = IdWindows._put
 
-    def put_and_index(ids: IdWindows, generator: _Generator, key: bytes, worker: int, held: _Worker) -> None:
+    def put_and_index(ids: IdWindows, generator: GeneratorState, key: bytes, worker: int, held: WorkerRecord) -> None:
         put(ids, generator, key, worker, held)
         generator.free_at[worker] = held.free_at
 
-    def count_workers(generator: _Generator) -> int:
+    def count_workers(generator: GeneratorState) -> int:
         return generator.exclusion.allowed_worker(len(generator.free_at))
 
-    with patch.object(IdWindows, "_put", put_and_index), patch.object(_Generator, "unused_worker", count_workers):
+    with patch.object(IdWindows, "_put", put_and_index), patch.object(GeneratorState, "unused_worker", count_workers):
         yield
 
 

@@ -15,7 +15,7 @@ MUTANTS = (
         TWINS,
         [
             Edit(
-                "coordlib.machine.ids:_Generator.set_free_at",
+                "coordlib.machine.id_workers:GeneratorState.set_free_at",
                 "if self.exclusion.has_worker(worker):",
                 "if self.exclusion.has_worker(worker) and not _mutant_hit():",
             ),

@@ -53,8 +53,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.machine.ids:IdWindows.load",
-                "            held = _decoded(record)\n",
-                "            held = _decoded(record)\n"
+                "            held = decode_worker(record)\n",
+                "            held = decode_worker(record)\n"
                 "            _mutant_hit()\n"
                 "            windows = [(begin, begin, owner) for begin, _, owner in held.windows]\n"
                 "            self.workers.put(key, encode(tuple(held._replace(windows=windows))))\n",

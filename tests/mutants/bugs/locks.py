@@ -53,7 +53,7 @@ MUTANTS = (
         scenario("locks-first-come-first-served"),
         [
             Edit(
-                "coordlib.machine.locks:LockState.add",
+                "coordlib.machine.lock_records:LockState.add",
                 "self.waiters[acquisition] = None",
                 "self.waiters[acquisition] = None; self.waiters.move_to_end(acquisition, last=_mutant_hit(False))",
             )
@@ -89,7 +89,7 @@ MUTANTS = (
         Seeds(2),
         [
             Edit(
-                "coordlib.machine.locks:LockState.has_room",
+                "coordlib.machine.lock_records:LockState.has_room",
                 "len(self.holders) < min([permits, *self.permits])",
                 "len(self.holders) < (limit := min([permits, *self.permits])) "
                 "or (len(self.holders) == limit > 1 and _mutant_hit())",
@@ -102,7 +102,7 @@ MUTANTS = (
         Seeds(0),
         [
             Edit(
-                "coordlib.machine.locks:LockState.has_room",
+                "coordlib.machine.lock_records:LockState.has_room",
                 "min([permits, *self.permits])",
                 "(_mutant_hit() and permits)",
             )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from coordlib.machine.locks import Terms
+from coordlib.machine.lock_records import Terms
 
 __all__ = ["Claim", "LockModel"]
 

@@ -16,7 +16,8 @@ from coordlib.machine import commands
 from coordlib.machine.consequences import Applied, LockGranted, SessionEnded, SessionOpened
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.limits import Limits
-from coordlib.machine.locks import Locks, Terms
+from coordlib.machine.lock_records import Terms
+from coordlib.machine.locks import Locks
 from coordlib.machine.machine import Machine
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.services import Services

@@ -15,7 +15,8 @@ from coordlib.cbor import encode
 from coordlib.machine.commands import CONDITIONS, WRITES, Declared, Part, decode_reply
 from coordlib.machine.consequences import Applied, LockGranted
 from coordlib.machine.counters import Counters
-from coordlib.machine.ids import GeneratorLayout, IdWindows
+from coordlib.machine.id_arguments import GeneratorLayout
+from coordlib.machine.ids import IdWindows
 from coordlib.machine.locks import SHARED, Locks
 from coordlib.machine.map_changes import NAME_SEPARATOR
 from coordlib.machine.maps import Maps

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from coordlib.machine.limits import Limits
-from coordlib.machine.streams import ANY, StoredEvent, Streams
+from coordlib.machine.stream_events import StoredEvent
+from coordlib.machine.streams import ANY, Streams
 from coordlib.storage.base import EventStorage
 from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.wire.messages import RequestKind

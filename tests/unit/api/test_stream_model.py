@@ -28,7 +28,8 @@ from coordlib.errors import (
     VersionConflict,
 )
 from coordlib.machine.machine import Machine
-from coordlib.machine.streams import StoredEvent, Streams
+from coordlib.machine.stream_events import StoredEvent
+from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.process.restore import skip_ahead
 from coordlib.operations.request import OpGen, Request

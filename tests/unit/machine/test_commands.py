@@ -19,7 +19,8 @@ from coordlib.machine.ids import IdWindows
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import KINDS, Machine
-from coordlib.machine.maps import ChangeRow, Maps
+from coordlib.machine.map_replies import ChangeRow
+from coordlib.machine.maps import Maps
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.snapshots import Block

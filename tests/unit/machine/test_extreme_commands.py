@@ -28,14 +28,16 @@ from coordlib.machine.commands import (
     check_of,
 )
 from coordlib.machine.counters import Counters
-from coordlib.machine.ids import DEFAULT_EPOCH_MS, GeneratorLayout, IdWindows, LayoutFields
+from coordlib.machine.id_arguments import DEFAULT_EPOCH_MS, GeneratorLayout, LayoutFields
+from coordlib.machine.ids import IdWindows
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
-from coordlib.machine.streams import ANY, StoredEvent, Streams
+from coordlib.machine.stream_events import StoredEvent
+from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import LEAD_MS_MAX, Transactions, TxStatus
 from coordlib.node.process.restore import skip_ahead
 from coordlib.txn.gtid import BranchName, GtidMinter, join_gtid

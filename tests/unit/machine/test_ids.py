@@ -14,7 +14,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from coordlib.errors import ConditionFailed, IdOverflow, NotHolder, QuotaExceeded, UsageError
-from coordlib.machine.ids import DEFAULT_EPOCH_MS, HISTORY_MAX, SKIP_MS_MAX, IdWindows
+from coordlib.machine.id_arguments import DEFAULT_EPOCH_MS
+from coordlib.machine.id_workers import WINDOWS_KEPT_MAX
+from coordlib.machine.ids import SKIP_MS_MAX, IdWindows
 from coordlib.machine.limits import Limits
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.sessions import Sessions
@@ -403,11 +405,13 @@ def test_an_impossible_exclusion_does_not_create_the_generator(
 def test_the_owner_of_a_worker_is_remembered_for_its_last_windows() -> None:
     driver, _ = ready()
     one = (41, 12, 0, 1, 1, 1)
-    for number in range(HISTORY_MAX + 2):
+    for number in range(WINDOWS_KEPT_MAX + 2):
         lease(driver, driver.open(f"node-{number}"), 100, one)
         driver.now_ms += 150
-    found = [driver.ask(IdWindows.owner.encode(NAME, 0, 1000 + 150 * number))[0] for number in range(HISTORY_MAX + 2)]
-    assert found == [None, None, *[f"node-{number}" for number in range(2, HISTORY_MAX + 2)]]
+    found = [
+        driver.ask(IdWindows.owner.encode(NAME, 0, 1000 + 150 * number))[0] for number in range(WINDOWS_KEPT_MAX + 2)
+    ]
+    assert found == [None, None, *[f"node-{number}" for number in range(2, WINDOWS_KEPT_MAX + 2)]]
     assert driver.ask(IdWindows.owner.encode(NAME, 0, 2350 + 99)) == ["node-9"]
     assert driver.ask(IdWindows.owner.encode(NAME, 0, 2350 + 100)) == [None]
     assert driver.ask(IdWindows.owner.encode(NAME, 1, 2350)) == [None]

@@ -9,10 +9,12 @@ from __future__ import annotations
 from typing import Final
 
 from coordlib.api.admin.admin import pieces_gen, transfer_gen
-from coordlib.machine.ids import DEFAULT_EPOCH_MS, SKIP_MS_MAX, IdWindows
+from coordlib.machine.id_arguments import DEFAULT_EPOCH_MS
+from coordlib.machine.ids import SKIP_MS_MAX, IdWindows
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import Machine
-from coordlib.machine.streams import StoredEvent, Streams
+from coordlib.machine.stream_events import StoredEvent
+from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.process.restore import load_backup, skip_ahead
 from coordlib.storage.memory import MemoryEvents

@@ -18,7 +18,7 @@ from coordlib.api.locks.inspection import LockInfo, info_gen
 from coordlib.api.locks.spec import lock_spec
 from coordlib.errors import LockLost, LockTimeout, SessionExpired
 from coordlib.machine import commands
-from coordlib.machine.locks import AcquisitionState
+from coordlib.machine.lock_replies import AcquisitionState
 from coordlib.operations.request import Expiry, OpGen, Request, SessionState, SessionView
 from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv

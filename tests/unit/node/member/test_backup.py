@@ -16,7 +16,8 @@ from coordlib.config.model import Tuning
 from coordlib.errors import ConditionFailed, FatalError, StorageCorrupt, UsageError
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import Machine
-from coordlib.machine.streams import StoredEvent, Streams
+from coordlib.machine.stream_events import StoredEvent
+from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.cluster_ids import replaces, successor_of
 from coordlib.node.member.backup import IDLE_MS_MAX, OPEN_MAX

@@ -11,7 +11,8 @@ from coordlib.cbor import encode
 from coordlib.config.model import Tuning
 from coordlib.errors import CoordError, EventDamaged, QuotaExceeded
 from coordlib.machine.counters import Counters
-from coordlib.machine.streams import ANY, StoredEvent, Streams
+from coordlib.machine.stream_events import StoredEvent
+from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.actions import SendEvents
 from coordlib.node.member.disk_space import RESERVE_BYTES
