@@ -37,7 +37,7 @@ class GeneratorLayout(NamedTuple):
         return 1 << self.worker_bits
 
     @property
-    def units(self) -> int:
+    def units_max(self) -> int:
         """The number of time units that the layout can represent without setting bit 63 of an id."""
         return 1 << min(self.time_bits, 63 - self.sequence_bits - self.worker_bits)
 
@@ -46,9 +46,9 @@ class GeneratorLayout(NamedTuple):
         elapsed_ms = now_ms - self.epoch_ms
         return max(0, -(-elapsed_ms // self.unit_ms))  # a division that rounds up
 
-    def window(self, window_ms: int) -> int:
-        """Convert a window length from milliseconds to time units, with a minimum of one unit."""
-        return max(1, window_ms // self.unit_ms)
+    def units_in(self, duration_ms: int) -> int:
+        """Convert a duration from milliseconds to time units, with a minimum of one unit."""
+        return max(1, duration_ms // self.unit_ms)
 
     def __str__(self) -> str:
         place = "lowest" if self.worker_is_lowest else "in the middle"

@@ -21,13 +21,16 @@ class WorkerRecord(NamedTuple):
     """
     The latest lease and recent time windows of one worker number.
 
+    A window can begin later than the date, for example after a restore. Each lease therefore has its own clock, which
+    is the date plus `offset`, so that a renewal still grants a full window.
+
     The fields are stored in snapshots, so their order must not change.
     """
 
     lease: int  # the number of the worker's latest lease
     offset: int  # the number of units by which the lease's clock is ahead of the date
     is_returned: bool  # True if the holder has given the lease up with `IdWindows.return_`
-    windows: list[tuple[int, int, str]]  # up to WINDOWS_KEPT_MAX of (from, until, owner); the last is current
+    windows: list[tuple[int, int, str]]  # up to WINDOWS_KEPT_MAX of (begin, until, owner); the last is current
 
     @property
     def until(self) -> int:
@@ -48,7 +51,7 @@ def decode_worker(record: bytes) -> WorkerRecord:
 
 class IdExclusion(NamedTuple):
     """
-    The ids that a generator must not mint.
+    The ids that a generator must not mint, because another system has minted them or still uses their workers.
 
     The fields are stored in snapshots, so their order must not change.
     """
@@ -97,6 +100,7 @@ class GeneratorState:
     __slots__ = ("exclusion", "free_at", "heap", "layout")
 
     def __init__(self, layout: GeneratorLayout, exclusion: Sequence[Any] = ()) -> None:
+        """Create the state of a generator without workers. `exclusion` has the fields of an `IdExclusion`."""
         self.layout = layout
         self.exclusion = IdExclusion(*exclusion)
         # Worker -> the date, in time units, at which it becomes free.
@@ -119,9 +123,9 @@ class GeneratorState:
             if len(self.heap) > 2 * len(self.free_at) + _HEAP_SLACK:  # most entries are duplicates by now
                 self._rebuild_heap()
         else:
-            # Renewed workers tend to be near the top of the heap. Correct a few entries now to keep `first_free` fast.
+            # Renewed workers tend to be near the top of the heap. Correct a few entries to keep `earliest_free` fast.
             for _ in range(2):
-                self._correct_first()
+                self._correct_top_entry()
 
     def exclude(self, exclusion: IdExclusion) -> None:
         self.exclusion = exclusion
@@ -133,9 +137,6 @@ class GeneratorState:
         self.free_at = dict.fromkeys(self.free_at, 0)
         self._rebuild_heap()
 
-    def _rebuild_heap(self) -> None:
-        self.heap = sorted([(unit, worker) for worker, unit in self.free_at.items()])
-
     def unused_worker(self) -> int:
         """Return a worker that is neither used nor excluded, which must exist."""
         position = len(self.free_at)
@@ -145,13 +146,16 @@ class GeneratorState:
             position -= 1
         return self.exclusion.allowed_worker(position)
 
-    def first_free(self) -> _NextFree | None:
+    def earliest_free(self) -> _NextFree | None:
         """Return the worker with the earliest free time, or None if no worker has been used."""
-        while self._correct_first():
+        while self._correct_top_entry():
             pass
         return _NextFree(*self.heap[0]) if self.heap else None
 
-    def _correct_first(self) -> bool:
+    def _rebuild_heap(self) -> None:
+        self.heap = sorted([(unit, worker) for worker, unit in self.free_at.items()])
+
+    def _correct_top_entry(self) -> bool:
         """Update the top heap entry to its worker's actual free time, and return True if it was out of date."""
         if self.heap:
             unit, worker = self.heap[0]

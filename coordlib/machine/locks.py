@@ -4,33 +4,21 @@ The replicated state of all kinds of lock: their holders, their waiters, and the
 An *acquisition* is one `acquire` or `claim` command. It is identified by the client's *session* and the command's
 *sequence* (its number within that session). An acquisition either holds its locks or is waiting for them. Two
 acquisitions from the same session exclude each other like any others. A lock exists only while it has a holder or a
-waiter.
+waiter. `lock_records` has the records of an acquisition and of a lock.
 
 A single rule implements every kind of lock. Each acquisition states how many holders it permits, including itself: 1
 for a lock or a writer, n for a semaphore, and `SHARED` for a reader. It is granted when it is the first waiter for each
 of its locks, and both it and all current holders permit one more holder. All queues are in log order, so waiters never
 block each other in a cycle.
 
-Invariants: a lock never has more holders than any of them permits. An acquisition holds either all of its locks or
-none. Tokens strictly increase across all grants of all locks, even across snapshots or when a lock is deleted and
-recreated, because they come from a single replicated counter. Locks are granted only to live sessions (etcd #11456). A
-release names its acquisition, so a delayed release never frees a different one (etcd #22082).
+Invariants:
 
-An acquisition *ends* when it is released or its session ends. In two cases, it still blocks others after that:
-
-* It asked for a *lock delay*, and its session expired. Its process may still be running, so the lock stays blocked for
-  the duration of the delay. Listings show this as "delayed".
-* It is *pinned*. A transaction can name locks as its *guards*, which must be held for it to commit. Its work in each
-  database is a *branch*, and a prepared branch pins the guards until the database has carried out the decision.
-  Otherwise the next holder would read stale rows. Listings show this as "finishing".
-
-Another client can *break* a lock, which notifies the holders that they must stop relying on it. `revoke` then waits for
-them to release the lock, whereas `seize` takes it away at once.
-
-Acquisition timeouts are not replicated. Instead, the caller withdraws an acquisition that takes too long.
-Likewise, a lock's `ttl` is enforced by the holder's own process, in `node.client.lock_expiries`.
-
-The file has three parts: the types of the replies, the records of one acquisition and of one lock, and `Locks`.
+* A lock never has more holders than any of them permits.
+* An acquisition holds either all of its locks or none.
+* Tokens strictly increase across all grants of all locks, even across snapshots or when a lock is deleted and
+  recreated, because they come from a single replicated counter.
+* Locks are granted only to live sessions (etcd #11456).
+* A release names its acquisition, so a delayed release never frees a different one (etcd #22082).
 """
 
 from bisect import bisect_left, insort
@@ -45,7 +33,7 @@ from coordlib.machine.commands import KeyRole, Name, Text, Uint, command, condit
 from coordlib.machine.consequences import LockBroken, LockGranted, LockWithdrawn
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import exceeded
-from coordlib.machine.lock_records import UNTIL_UNPINNED, AcquisitionRecord, LockState, Terms
+from coordlib.machine.lock_records import NO_TOKEN, UNTIL_UNPINNED, AcquisitionRecord, LockState, Terms
 from coordlib.machine.lock_replies import (
     AcquisitionState,
     ContenderRow,
@@ -69,16 +57,15 @@ GRANTS_BITS = 48  # enough for 8.9 years at a million grants per second
 SHARED: Final = (1 << 32) - 1  # the permits of a reader, which are practically unlimited
 NAMES_MAX: Final = 256  # per acquisition
 DELAY_MS_MAX: Final = 3_600_000
-_DELAYS_ENDED_MAX: Final = 256  # the number of elapsed lock delays that one `tidy` command removes
+_TIDY_DELAYS_MAX: Final = 256  # the number of elapsed lock delays that one `tidy` command removes
 
-_PINNED_PAIRS: Final = -1  # the field of a record in `Locks.pins` that lists the pinned acquisitions
+_PINNED_ACQUISITIONS_FIELD: Final = -1  # the last field of a record in `Locks.pins`
 
 # The maximum numbers of rows in the replies to queries.
 _CONTENDERS_SHOWN = 100
 _LOCKS_SHOWN = 1000
 
-
-_PLAIN: Final = Terms()
+_EXCLUSIVE: Final = Terms()
 
 
 class _LockTable(Table[LockState]):
@@ -89,7 +76,7 @@ class _LockTable(Table[LockState]):
     KEYS_MAX = 128
 
 
-def _freeze(lock: LockState) -> bytes:
+def _encode_lock(lock: LockState) -> bytes:
     """Encode a lock for a snapshot. `Locks.load` decodes it."""
     everyone = [*lock.holders.values(), *lock.waiters]
     rows = [
@@ -105,13 +92,23 @@ def _pinning_branch(record: bytes) -> PinningBranch:
     return PinningBranch(*branch)
 
 
+def _check_terms(names: Sequence[bytes], terms: Terms) -> None:
+    has_duplicates = len(set(names)) != len(names)
+    if has_duplicates or not 1 <= len(names) <= NAMES_MAX:
+        raise UsageError(f"an acquisition needs 1 to {NAMES_MAX} different locks")
+    if not (1 <= terms.permits <= SHARED and terms.delay_ms <= DELAY_MS_MAX):
+        raise UsageError("the permits or the delay of an acquisition are out of range")
+
+
 class Locks(Kind):
     """
     The replicated state of all locks that have a holder or a waiter.
 
-    The sections are: commands, the methods that other kinds of state call for guards, conditions and writes for
-    transactions, queries, loading and checking the state, and the steps that several commands share. The most important
-    of those steps are `_end`, which removes an acquisition, and `_pass_on`, which grants a lock to its next waiters.
+    The two central steps are `_grant_or_queue`, which handles a new acquisition, and `_grant_to_waiters`, which passes
+    locks on after an acquisition has been removed.
+
+    Acquisition timeouts are not replicated. Instead, the caller withdraws an acquisition that takes too long. Likewise,
+    a lock's `ttl` is enforced by the holder's own process, in `node.client.lock_expiries`.
     """
 
     FIELDS = ("epoch", "grants", "seized")
@@ -120,7 +117,7 @@ class Locks(Kind):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         # Stored in snapshots.
-        self.table = _LockTable(context, _freeze)  # name -> `LockState`
+        self.table = _LockTable(context, _encode_lock)  # name -> `LockState`
         # Maps a transaction's id plus a branch's id to a CBOR array. That has the fields of a `PinningBranch`, and then
         # a list with the [session, sequence] of each acquisition that the branch pins.
         self.pins = BytesTable(context)
@@ -133,14 +130,14 @@ class Locks(Kind):
         self._by_session: dict[int, dict[int, AcquisitionRecord]] = {}  # session -> sequence -> acquisition
         self._delayed: list[tuple[int, int, int]] = []  # (until_ms, session, sequence) of each lock delay, sorted
         self._contended = Ranking()  # the locks that have waiters, those with the most first
-        self.acquisitions = 0  # their number, in which an acquisition counts once for each of its locks
+        self.acquisition_count = 0  # an acquisition counts once for each of its locks
 
         # The other kinds of state reach the locks through the context.
         context.check_guard = self.check_guard
         context.pin = self.pin
         context.unpin = self.unpin
 
-    # --- commands -----------------------------------------------------------------------------------------
+    # --- acquiring and releasing --------------------------------------------------------------------------
 
     @command(16, KeyRole.CLIENT)
     def acquire(self, lock: Name, wait: bool = True) -> tuple[bool, int, int]:
@@ -151,11 +148,11 @@ class Locks(Kind):
         fencing token (0 if it was not granted), and its place in the queue (1 for the first waiter, or 0 if it was not
         queued).
         """
-        return self._enter([lock], wait, _PLAIN)
+        return self._grant_or_queue([lock], wait, _EXCLUSIVE)
 
     @acquire.before_append
     def _check_acquire(self, lock: bytes, wait: bool) -> None:
-        self._admit([lock], wait, _PLAIN)
+        self._check_limits_and_availability([lock], wait, _EXCLUSIVE)
 
     @command(19, KeyRole.CLIENT)
     def claim(
@@ -164,14 +161,14 @@ class Locks(Kind):
         """Acquire several locks atomically with the given `Terms`. The reply is the same as for `acquire`."""
         terms = Terms(permits, delay_ms)
         _check_terms(locks, terms)
-        return self._enter(sorted(locks), wait, terms)
+        return self._grant_or_queue(sorted(locks), wait, terms)
 
     @claim.before_append
     def _check_claim(self, locks: list[bytes], wait: bool, *terms: int) -> None:
         _check_terms(locks, Terms(*terms))
-        self._admit(locks, wait, Terms(*terms))
+        self._check_limits_and_availability(locks, wait, Terms(*terms))
 
-    def _admit(self, names: list[bytes], wait: bool, terms: Terms) -> bool:
+    def _check_limits_and_availability(self, names: list[bytes], wait: bool, terms: Terms) -> bool:
         """Check an acquisition against the limits, and return True if it could be granted immediately."""
         limits = self.context.limits
         session = self.context.session
@@ -188,23 +185,23 @@ class Locks(Kind):
                 return False  # the acquisition will be refused, so it uses no quota
             if longest_queue >= limits.lock_waiters_max:
                 raise exceeded("lock_waiters_max", limits.lock_waiters_max, longest_queue + 1)
-        if self.acquisitions + len(names) > limits.acquisitions_max:
-            raise exceeded("acquisitions_max", limits.acquisitions_max, self.acquisitions + len(names))
+        if self.acquisition_count + len(names) > limits.acquisitions_max:
+            raise exceeded("acquisitions_max", limits.acquisitions_max, self.acquisition_count + len(names))
         of_session = self._by_session.get(session)
         if of_session is not None and len(of_session) >= limits.session_acquisitions_max:
             raise exceeded("session_acquisitions_max", limits.session_acquisitions_max, len(of_session) + 1)
         return is_free
 
-    def _enter(self, names: list[bytes], wait: bool, terms: Terms) -> tuple[bool, int, int]:
+    def _grant_or_queue(self, names: list[bytes], wait: bool, terms: Terms) -> tuple[bool, int, int]:
         """Grant the locks or queue the caller. Return whether they were granted, the token and the queue position."""
-        is_free = self._admit(names, wait, terms)
+        is_free = self._check_limits_and_availability(names, wait, terms)
         if not (is_free or wait):
-            return False, 0, 0
+            return False, NO_TOKEN, 0
         session = self.context.session
         sequence = self.context.sequence
         new = AcquisitionRecord(session, sequence, names, terms)
         self._by_session.setdefault(session, {})[sequence] = new
-        self.acquisitions += len(names)
+        self.acquisition_count += len(names)
         if is_free:
             self._give_token(new)
         place = 0  # with several locks, the place in the longest queue
@@ -218,7 +215,7 @@ class Locks(Kind):
             lock.add(new)
             if not is_free:
                 place = max(place, len(lock.waiters))
-                self._rank(name)
+                self._update_contended(name)
         return is_free, new.token, place
 
     @command(17, KeyRole.CLIENT)
@@ -235,13 +232,16 @@ class Locks(Kind):
 
     def _release(self, lock: bytes, acquisition: int) -> str:
         state = AcquisitionState.NONE
-        record = self._find(lock, self.context.session, acquisition)
-        if record is not None and not record.until_ms:
-            state = AcquisitionState.HELD if record.token else AcquisitionState.QUEUED
-            if not record.token:  # the acquisition is queued, so tell any caller that is waiting for the grant
+        record = self._find_acquisition(lock, self.context.session, acquisition)
+        if record is not None and not record.has_ended:
+            if record.token == NO_TOKEN:
+                state = AcquisitionState.QUEUED
+                # Tell any caller that is waiting for the grant.
                 self.context.consequences.append(LockWithdrawn(record.session, record.sequence))
-            if self._end(record):
-                self._pass_on(record.names)
+            else:
+                state = AcquisitionState.HELD
+            if self._remove_unless_pinned(record):
+                self._grant_to_waiters(record.names)
         elif self.seized:
             # If the lock was seized, this release confirms that its former holder knows.
             released = (self.context.session, acquisition)
@@ -256,6 +256,11 @@ class Locks(Kind):
             self.context.withdraw(acquisition)
         return state
 
+    # --- breaking and expiry ------------------------------------------------------------------------------
+    #
+    # Another client can *break* a lock, which notifies the holders that they must stop relying on it. `revoke` then
+    # waits for them to release the lock, whereas `seize` takes it away at once.
+
     @command(22, KeyRole.CLIENT)
     def seize(self, lock: Name) -> tuple[bool, int]:
         """
@@ -266,12 +271,12 @@ class Locks(Kind):
         holder's token.
         """
         holders = self._holders(lock)
-        self.seized += [[holder.session, holder.sequence, holder.token] for holder in holders if not holder.until_ms]
+        self.seized += [[holder.session, holder.sequence, holder.token] for holder in holders if not holder.has_ended]
         for holder in holders:
-            self._break(holder)
-            holder.pins = 0  # otherwise `_end` would keep the holder until its branches have finished
+            self._mark_broken(holder)
+            holder.pin_count = 0  # so that it is removed without waiting for its transactions
         self._evict(holders)
-        return (True, holders[0].token) if holders else (False, 0)
+        return (True, holders[0].token) if holders else (False, NO_TOKEN)
 
     @command(20, KeyRole.CLIENT)
     def revoke(self, lock: Name) -> tuple[int]:
@@ -285,17 +290,29 @@ class Locks(Kind):
         """
         holders = self._holders(lock)
         for holder in holders:
-            self._break(holder)
-        self._evict([holder for holder in holders if holder.until_ms])  # these have ended, so they will not release
-        newest_token = holders[-1].token if holders else 0
+            self._mark_broken(holder)
+        self._evict([holder for holder in holders if holder.has_ended])  # these can no longer release it
+        newest_token = holders[-1].token if holders else NO_TOKEN
         return (newest_token,)
+
+    def _mark_broken(self, holder: AcquisitionRecord) -> None:
+        self._save_for_snapshots(holder)
+        holder.is_broken = True
+        self.context.consequences.append(LockBroken(holder.session, holder.sequence, holder.token))
+
+    def unconfirmed_breaks(self, session: int) -> list[LockBroken]:
+        """Return a notice for each revoked or seized lock that `session` has not released, for the leader to resend."""
+        records = self._by_session.get(session, {}).values()
+        revoked = [LockBroken(session, record.sequence, record.token) for record in records if record.is_broken]
+        seized = [LockBroken(session, sequence, token) for holder, sequence, token in self.seized if holder == session]
+        return revoked + seized
 
     @command(21, KeyRole.MEMBER, is_internal=True)
     def tidy(self) -> tuple[()]:
         """Remove the acquisitions whose lock delay has elapsed."""
         due = [
             self._by_session[session][sequence]
-            for until_ms, session, sequence in self._delayed[:_DELAYS_ENDED_MAX]
+            for until_ms, session, sequence in self._delayed[:_TIDY_DELAYS_MAX]
             if until_ms <= self.context.now_ms
         ]
         self._evict(due)
@@ -317,16 +334,129 @@ class Locks(Kind):
         for session in sessions:
             has_expired = session != self.context.session  # otherwise the session is closing itself
             for sequence, record in sorted(self._by_session.get(session, {}).items()):
-                is_holding = record.token and not record.until_ms
+                is_holding = record.token != NO_TOKEN and not record.has_ended
                 if has_expired and is_holding and record.terms.delay_ms:
-                    self._touch(record)
+                    self._save_for_snapshots(record)
+                    record.has_ended = True
                     record.until_ms = self.context.now_ms + record.terms.delay_ms
                     insort(self._delayed, (record.until_ms, session, sequence))
                 else:
                     ended.append(record)
         self._evict(ended)
 
-    # --- for commands of other kinds ----------------------------------------------------------------------
+    # --- steps that several commands share ----------------------------------------------------------------
+
+    def _evict(self, acquisitions: list[AcquisitionRecord]) -> None:
+        """End all the given acquisitions on behalf of their owners, then grant the freed locks to the next waiters."""
+        names: set[bytes] = set()
+        for acquisition in acquisitions:
+            self._remove_unless_pinned(acquisition)
+            self.context.consequences.append(LockWithdrawn(acquisition.session, acquisition.sequence))
+            names.update(acquisition.names)
+        self._grant_to_waiters(sorted(names))
+
+    def _remove_unless_pinned(self, acquisition: AcquisitionRecord) -> bool:
+        """
+        Remove an acquisition from its locks, and return True if it was removed.
+
+        A pinned acquisition is only marked as ended, and `unpin` removes it later. After a removal, the caller must
+        call `_grant_to_waiters`.
+        """
+        session = acquisition.session
+        sequence = acquisition.sequence
+        self._save_for_snapshots(acquisition)
+        if acquisition.has_ended and acquisition.is_delayed:  # the first test saves a call on every release
+            del self._delayed[bisect_left(self._delayed, (acquisition.until_ms, session, sequence))]
+        if acquisition.pin_count:
+            acquisition.has_ended = True
+            acquisition.until_ms = UNTIL_UNPINNED
+            acquisition.is_broken = False  # it has ended, so stop asking its process to release it
+            return False
+        for name in acquisition.names:
+            self._existing_lock(name).remove(acquisition)
+            if acquisition.token == NO_TOKEN:
+                self._update_contended(name)
+        of_session = self._by_session[session]
+        del of_session[sequence]
+        if not of_session:
+            del self._by_session[session]
+        self.acquisition_count -= len(acquisition.names)
+        return True
+
+    def _grant_to_waiters(self, names: Iterable[bytes]) -> None:
+        """Grant the named locks to any waiters that are now eligible, and delete locks without holders or waiters."""
+        context = self.context
+        todo = deque(names)
+        while todo:
+            name = todo.popleft()
+            lock = self.table.get(name)
+            if lock is None:
+                continue
+            waiter = lock.first_waiter
+            if waiter is None:
+                if not lock.holders:
+                    self.table.delete(name)
+            elif not context.is_alive(waiter.session):
+                # Waiters are removed when their session ends, so this is only a second line of defence (etcd #11456).
+                self._evict([waiter])
+            elif self._can_be_granted(waiter):
+                self._save_for_snapshots(waiter)
+                self._give_token(waiter)
+                for granted_name in waiter.names:
+                    granted = self._existing_lock(granted_name)
+                    del granted.waiters[waiter]
+                    granted.add(waiter)
+                    self._update_contended(granted_name)
+                context.consequences.append(LockGranted(waiter.session, waiter.sequence, name, waiter.token))
+                todo += waiter.names  # the next waiters may fit as well
+
+    def _can_be_granted(self, waiter: AcquisitionRecord) -> bool:
+        """Return True if `waiter` is first in the queue of each of its locks, and they all have room for it."""
+        for name in waiter.names:
+            lock = self._existing_lock(name)
+            if lock.first_waiter is not waiter or not lock.has_room(waiter.terms.permits):
+                return False
+        return True
+
+    def _give_token(self, acquisition: AcquisitionRecord) -> None:
+        acquisition.token = (self.epoch << GRANTS_BITS) | (self.grants + 1)
+        acquisition.since_ms = self.context.now_ms
+        self.grants += 1
+        if self.grants >= 1 << GRANTS_BITS:
+            invariant(False, "all tokens are used up: restore with a new epoch")
+
+    def _existing_lock(self, name: bytes) -> LockState:
+        lock = self.table.get(name)
+        assert lock is not None  # the caller has an acquisition of this lock
+        return lock
+
+    def _holders(self, name: bytes) -> list[AcquisitionRecord]:
+        lock = self.table.get(name)
+        return [] if lock is None else list(lock.holders.values())
+
+    def _find_acquisition(self, name: bytes, session: int, sequence: int) -> AcquisitionRecord | None:
+        record = self._by_session.get(session, {}).get(sequence)
+        if record is None or name not in record.names:
+            return None
+        return record
+
+    def _save_for_snapshots(self, acquisition: AcquisitionRecord) -> None:
+        """Let any snapshot in progress save the locks of `acquisition`. Call this before modifying them."""
+        if self.table.views:
+            for name in acquisition.names:
+                self.table.touch(name)
+
+    def _update_contended(self, name: bytes) -> None:
+        """Update `_contended` after the queue of a lock has changed."""
+        waiters = len(self._existing_lock(name).waiters)
+        score = -waiters if waiters else None  # negated, so that the longest queue comes first
+        self._contended.set(name, score)
+
+    # --- guards and pins, which other kinds use through the context ---------------------------------------
+    #
+    # A command or a transaction can name locks as its *guards*, which must be held for it to take effect. A
+    # transaction's work in each database is a *branch*. A prepared branch *pins* the guards until the database has
+    # carried out the decision, because the next holder would otherwise read stale rows.
 
     def check_guard(self, lock: bytes, token: int) -> AcquisitionRecord:
         """
@@ -338,9 +468,9 @@ class Locks(Kind):
         state = self.table.get(lock)
         holder = None
         if state is not None:
-            holder = state.holders.get(token) or state.holder  # the error names the oldest holder's token
-        if holder is None or holder.until_ms or holder.token != token:
-            present = 0 if holder is None or holder.until_ms else holder.token
+            holder = state.holders.get(token) or state.oldest_holder  # the error names the oldest holder's token
+        if holder is None or holder.has_ended or holder.token != token:
+            present = NO_TOKEN if holder is None or holder.has_ended else holder.token
             raise StaleGrant(
                 f"token {token} was refused, because the lock's current token is {present or None}",
                 lock=lock,
@@ -364,11 +494,11 @@ class Locks(Kind):
             before = self.pins.get(gtid + branch)
             pairs = pinned
             if before is not None:
-                earlier_pairs = decode(before)[_PINNED_PAIRS]
+                earlier_pairs = decode(before)[_PINNED_ACQUISITIONS_FIELD]
                 pairs = earlier_pairs + pinned
             self.pins.put(gtid + branch, encode((gtid, resource, node, branch, pairs)))
         for holder in holders:
-            holder.pins += len(branches)
+            holder.pin_count += len(branches)
 
     def unpin(self, gtid: bytes, branch: bytes) -> None:
         """Record that a transaction branch has finished, and grant any locks that were blocked only by that branch."""
@@ -376,9 +506,9 @@ class Locks(Kind):
         if record is None:
             return
         for acquisition in self._pinned_by(record):
-            acquisition.pins -= 1
-            if acquisition.until_ms == UNTIL_UNPINNED and self._end(acquisition):
-                self._pass_on(acquisition.names)
+            acquisition.pin_count -= 1
+            if acquisition.until_ms == UNTIL_UNPINNED and self._remove_unless_pinned(acquisition):
+                self._grant_to_waiters(acquisition.names)
 
     def _pinned_by(self, record: bytes) -> list[AcquisitionRecord]:
         """
@@ -386,7 +516,7 @@ class Locks(Kind):
 
         Acquisitions that `seize` has removed are omitted.
         """
-        pairs = decode(record)[_PINNED_PAIRS]
+        pairs = decode(record)[_PINNED_ACQUISITIONS_FIELD]
         pinned = [self._by_session.get(session, {}).get(sequence) for session, sequence in pairs]
         return [acquisition for acquisition in pinned if acquisition is not None]
 
@@ -421,18 +551,18 @@ class Locks(Kind):
 
         If this is run as a waiting query, the reply is delayed until the acquisition is no longer queued.
         """
-        record = self._find(lock, session, sequence)
-        if record is None or record.until_ms:
-            return AcquisitionState.NONE, 0, 0
-        if record.token:
+        record = self._find_acquisition(lock, session, sequence)
+        if record is None or record.has_ended:
+            return AcquisitionState.NONE, NO_TOKEN, 0
+        if record.token != NO_TOKEN:
             return AcquisitionState.HELD, record.token, 0
-        place = list(self._lock(lock).waiters).index(record) + 1
-        return AcquisitionState.QUEUED, 0, place
+        place = list(self._existing_lock(lock).waiters).index(record) + 1
+        return AcquisitionState.QUEUED, NO_TOKEN, place
 
     @acquisition.waits_while
     def _is_queued(self, lock: bytes, session: int, sequence: int) -> bool:
-        record = self._find(lock, session, sequence)
-        return record is not None and not record.token
+        record = self._find_acquisition(lock, session, sequence)
+        return record is not None and record.token == NO_TOKEN
 
     @query(16, KeyRole.READ_ONLY)
     def info(self, lock: Name) -> LockReport:
@@ -442,7 +572,7 @@ class Locks(Kind):
             (waiter.session, self.context.owner_of(waiter.session))
             for waiter in islice(state.waiters, _CONTENDERS_SHOWN)
         ]
-        holder = None if state.holder is None else self._describe_holder(state.holder)
+        holder = None if state.oldest_holder is None else self._describe_holder(state.oldest_holder)
         return LockReport(holder, first_waiters, len(state.waiters))
 
     @query(17, KeyRole.READ_ONLY)
@@ -454,8 +584,8 @@ class Locks(Kind):
         for name, lock in self.table.items(start):
             if len(rows) == limit:
                 return rows, True
-            if lock.holder is not None:
-                rows.append(LockRow(name, *self._describe_holder(lock.holder), len(lock.waiters)))
+            if lock.oldest_holder is not None:
+                rows.append(LockRow(name, *self._describe_holder(lock.oldest_holder), len(lock.waiters)))
         return rows, False
 
     @query(23, KeyRole.READ_ONLY)
@@ -468,9 +598,9 @@ class Locks(Kind):
         names = (name for _, name in self._contended.entries if name.startswith(prefix))
         rows = []
         for name in islice(names, _LOCKS_SHOWN):
-            lock = self._lock(name)
-            if lock.holder is not None:
-                rows.append(LockRow(name, *self._describe_holder(lock.holder), len(lock.waiters)))
+            lock = self._existing_lock(name)
+            if lock.oldest_holder is not None:
+                rows.append(LockRow(name, *self._describe_holder(lock.oldest_holder), len(lock.waiters)))
         return (rows,)
 
     @query(19, KeyRole.READ_ONLY)
@@ -484,7 +614,7 @@ class Locks(Kind):
             for holder in islice(state.holders.values(), _CONTENDERS_SHOWN)
         ]
         waiters = [
-            ContenderRow(context.owner_of(waiter.session), "waiting", token=0, held_ms=0)
+            ContenderRow(context.owner_of(waiter.session), "waiting", token=NO_TOKEN, held_ms=0)
             for waiter in islice(state.waiters, _CONTENDERS_SHOWN)
         ]
         return (holders + waiters,)
@@ -498,7 +628,7 @@ class Locks(Kind):
         """
         for name in locks:
             lock = self.table.get(name) or LockState()
-            blocker = lock.waiter if lock.has_room(permits) else lock.holder
+            blocker = lock.first_waiter if lock.has_room(permits) else lock.oldest_holder
             if blocker is not None:
                 owner = self.context.owner_of(blocker.session)
                 return (LockObstacle(name, blocker.session, owner, blocker.state, blocker.token),)
@@ -516,24 +646,17 @@ class Locks(Kind):
         matching = (branch for branch in branches if branch.resource in wanted)
         return (list(islice(matching, _LOCKS_SHOWN)),)
 
-    def unconfirmed_breaks(self, session: int) -> list[LockBroken]:
-        """Return a notice for each revoked or seized lock that `session` has not released, for the leader to resend."""
-        records = self._by_session.get(session, {}).values()
-        revoked = [LockBroken(session, record.sequence, record.token) for record in records if record.is_broken]
-        seized = [LockBroken(session, sequence, token) for holder, sequence, token in self.seized if holder == session]
-        return revoked + seized
-
     def _describe_holder(self, holder: AcquisitionRecord) -> LockHolder:
         owner = self.context.owner_of(holder.session)
         return LockHolder(holder.session, owner, holder.token, holder.since_ms, holder.holder_state)
 
-    # --- state --------------------------------------------------------------------------------------------
+    # --- snapshots, statistics and invariants -------------------------------------------------------------
 
     def load(self, table: str, key: bytes, record: bytes) -> None:
         if table == "pins":
             super().load(table, key, record)
             for pinned in self._pinned_by(record):
-                pinned.pins += 1
+                pinned.pin_count += 1
             return
         lock = LockState()
         for session, sequence, token, since_ms, is_broken, until_ms, *terms in decode(record):
@@ -544,28 +667,33 @@ class Locks(Kind):
                 acquisition.token = token
                 acquisition.since_ms = since_ms
                 acquisition.is_broken = is_broken
+                acquisition.has_ended = until_ms != 0  # a snapshot does not store the flag
                 acquisition.until_ms = until_ms
                 of_session[sequence] = acquisition
-                if 0 < until_ms < UNTIL_UNPINNED:  # it is in its lock delay
+                if acquisition.is_delayed:
                     insort(self._delayed, (until_ms, session, sequence))
             acquisition.names += (key,)  # locks are loaded in order of name, so this stays sorted
             lock.add(acquisition)
-            self.acquisitions += 1
+            self.acquisition_count += 1
         self.table.put(key, lock)
-        self._rank(key)
+        self._update_contended(key)
 
     def usage(self) -> dict[str, int]:
-        return {"acquisitions_max": self.acquisitions}
+        return {"acquisitions_max": self.acquisition_count}
 
     def counters(self) -> dict[str, int]:
-        return {"locks": len(self.table), "acquisitions": self.acquisitions, "grants": self.grants}
+        return {"locks": len(self.table), "acquisitions": self.acquisition_count, "grants": self.grants}
 
     def check_invariants(self) -> None:
         names_of: dict[AcquisitionRecord, list[bytes]] = {}
         for name, lock in self.table.items():
             invariant(bool(lock.holders or lock.waiters), "lock %r has no holder or waiter", name)
-            invariant(sum(lock.permits.values()) == len(lock.holders), "permits of lock %r", name)
-            invariant(lock.waiter is None or not self._can_be_granted(lock.waiter), "lock %r was not passed on", name)
+            invariant(sum(lock.holders_by_permits.values()) == len(lock.holders), "permits of lock %r", name)
+            invariant(
+                lock.first_waiter is None or not self._can_be_granted(lock.first_waiter),
+                "lock %r was not passed on",
+                name,
+            )
             for acquisition in (*lock.holders.values(), *lock.waiters):
                 names_of.setdefault(acquisition, []).append(name)
         pins: Counter[AcquisitionRecord] = Counter()
@@ -576,15 +704,14 @@ class Locks(Kind):
         self._check_indexes(names_of)
 
     def _check_acquisition(self, record: AcquisitionRecord, pins: int) -> None:
-        invariant(record.pins == pins, "count of pins is wrong")
+        invariant(record.pin_count == pins, "count of pins is wrong")
         grant_number = record.token & ((1 << GRANTS_BITS) - 1)
         invariant(grant_number <= self.grants, "token %d was never given", record.token)
         if record.until_ms == UNTIL_UNPINNED:
-            invariant(record.pins, "an acquisition of session %d waits for no branch", record.session)
+            invariant(record.pin_count, "an acquisition of session %d waits for no branch", record.session)
         else:
             is_alive = self.context.is_alive(record.session)
-            has_ended = bool(record.until_ms)
-            invariant(is_alive != has_ended, "session %d has ended, its acquisition has not", record.session)
+            invariant(is_alive != record.has_ended, "session %d has ended, its acquisition has not", record.session)
 
     def _check_indexes(self, names_of: dict[AcquisitionRecord, list[bytes]]) -> None:
         """Compare the derived state with `names_of`, which has the locks of each acquisition in the table."""
@@ -593,130 +720,10 @@ class Locks(Kind):
             for record in of_session.values():
                 indexed[record] = list(record.names)
         invariant(names_of == indexed, "index by session differs from the table")
-        invariant(self.acquisitions == sum(map(len, names_of.values())), "count of acquisitions is wrong")
+        invariant(self.acquisition_count == sum(map(len, names_of.values())), "count of acquisitions is wrong")
         delayed = [
             (record.until_ms, record.session, record.sequence) for record in names_of if record.state == "delayed"
         ]
         invariant(sorted(delayed) == self._delayed, "index of delays differs from the table")
         contended = sorted([(-len(lock.waiters), name) for name, lock in self.table.items() if lock.waiters])
         invariant(contended == self._contended.entries, "index of contended locks differs from the table")
-
-    # --- steps that several commands share ----------------------------------------------------------------
-
-    def _lock(self, name: bytes) -> LockState:
-        lock = self.table.get(name)
-        assert lock is not None  # the caller has an acquisition of this lock
-        return lock
-
-    def _holders(self, name: bytes) -> list[AcquisitionRecord]:
-        lock = self.table.get(name)
-        return [] if lock is None else list(lock.holders.values())
-
-    def _find(self, name: bytes, session: int, sequence: int) -> AcquisitionRecord | None:
-        record = self._by_session.get(session, {}).get(sequence)
-        if record is None or name not in record.names:
-            return None
-        return record
-
-    def _touch(self, acquisition: AcquisitionRecord) -> None:
-        """Let any snapshot in progress save the locks of `acquisition`. Call this before modifying them."""
-        if self.table.views:
-            for name in acquisition.names:
-                self.table.touch(name)
-
-    def _rank(self, name: bytes) -> None:
-        """Update the index of contended locks after the queue of a lock has changed."""
-        waiters = len(self._lock(name).waiters)
-        score = -waiters if waiters else None  # negated, so that the longest queue comes first
-        self._contended.set(name, score)
-
-    def _can_be_granted(self, waiter: AcquisitionRecord) -> bool:
-        """Return True if `waiter` is first in the queue of each of its locks, and they all have room for it."""
-        for name in waiter.names:
-            lock = self._lock(name)
-            if lock.waiter is not waiter or not lock.has_room(waiter.terms.permits):
-                return False
-        return True
-
-    def _give_token(self, acquisition: AcquisitionRecord) -> None:
-        acquisition.token = (self.epoch << GRANTS_BITS) | (self.grants + 1)
-        acquisition.since_ms = self.context.now_ms
-        self.grants += 1
-        if self.grants >= 1 << GRANTS_BITS:
-            invariant(False, "all tokens are used up: restore with a new epoch")
-
-    def _break(self, holder: AcquisitionRecord) -> None:
-        self._touch(holder)
-        holder.is_broken = True
-        self.context.consequences.append(LockBroken(holder.session, holder.sequence, holder.token))
-
-    def _end(self, acquisition: AcquisitionRecord) -> bool:
-        """
-        Remove an acquisition from its locks, and return True if it was removed.
-
-        A pinned acquisition is only marked as ended, and `unpin` removes it later. After a removal, the caller must
-        call `_pass_on` to grant the locks to the next waiters.
-        """
-        session = acquisition.session
-        sequence = acquisition.sequence
-        self._touch(acquisition)
-        if 0 < acquisition.until_ms < UNTIL_UNPINNED:  # it is in its lock delay
-            del self._delayed[bisect_left(self._delayed, (acquisition.until_ms, session, sequence))]
-        if acquisition.pins:
-            acquisition.until_ms = UNTIL_UNPINNED
-            acquisition.is_broken = False  # it has ended, so stop asking its process to release it
-            return False
-        for name in acquisition.names:
-            self._lock(name).remove(acquisition)
-            if not acquisition.token:
-                self._rank(name)
-        of_session = self._by_session[session]
-        del of_session[sequence]
-        if not of_session:
-            del self._by_session[session]
-        self.acquisitions -= len(acquisition.names)
-        return True
-
-    def _evict(self, acquisitions: list[AcquisitionRecord]) -> None:
-        """End all the given acquisitions on behalf of their owners, then grant the freed locks to the next waiters."""
-        names: set[bytes] = set()
-        for acquisition in acquisitions:
-            self._end(acquisition)
-            self.context.consequences.append(LockWithdrawn(acquisition.session, acquisition.sequence))
-            names.update(acquisition.names)
-        self._pass_on(sorted(names))
-
-    def _pass_on(self, names: Iterable[bytes]) -> None:
-        """Grant the named locks to any waiters that are now eligible, and delete locks without holders or waiters."""
-        context = self.context
-        todo = deque(names)
-        while todo:
-            name = todo.popleft()
-            lock = self.table.get(name)
-            if lock is None:
-                continue
-            waiter = lock.waiter
-            if waiter is None:
-                if not lock.holders:
-                    self.table.delete(name)
-            elif not context.is_alive(waiter.session):
-                # Waiters are removed when their session ends, so this is only a second line of defence (etcd #11456).
-                self._evict([waiter])
-            elif self._can_be_granted(waiter):
-                self._touch(waiter)
-                self._give_token(waiter)
-                for granted_name in waiter.names:
-                    granted = self._lock(granted_name)
-                    del granted.waiters[waiter]
-                    granted.add(waiter)
-                    self._rank(granted_name)
-                context.consequences.append(LockGranted(waiter.session, waiter.sequence, name, waiter.token))
-                todo += waiter.names  # the next waiters may fit as well
-
-
-def _check_terms(names: Sequence[bytes], terms: Terms) -> None:
-    has_duplicates = len(set(names)) != len(names)
-    if has_duplicates or not 1 <= len(names) <= NAMES_MAX:
-        raise UsageError(f"an acquisition needs 1 to {NAMES_MAX} different locks")
-    if not (1 <= terms.permits <= SHARED and terms.delay_ms <= DELAY_MS_MAX):
-        raise UsageError("the permits or the delay of an acquisition are out of range")

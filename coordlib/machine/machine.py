@@ -12,13 +12,6 @@ clock that never goes backwards, so the result of an entry depends only on the e
 A command is fully validated before it is appended (`check`), and again before it changes anything (`apply`). An invalid
 command produces an error reply, which is the same on every member. It never raises an exception, because an entry that
 did so would stop every member on every restart.
-
-A client sends commands within its *session*. Each has a number, its *sequence*, and says that the replies to all
-sequences below `acknowledged` have arrived. Until then a reply is stored, so that a retry is answered without being
-executed again. That makes error messages part of the persistent state too.
-
-`Machine` has five groups of methods: checking a command before it is appended, applying the log, reading, housekeeping,
-and writing and restoring snapshots.
 """
 
 from __future__ import annotations
@@ -97,8 +90,10 @@ CURSOR_IDLE_MS_MAX: Final = 30_000
 _DECODED_MAX: Final = 4096
 _DECODED_SIZE_BYTES_MAX: Final = 512
 
+_SUCCESS: Final = 0  # the first item of every reply that is not an error
 
-def _new_state(limits: Limits, reclaimer: Reclaimer) -> Context:
+
+def _new_context(limits: Limits, reclaimer: Reclaimer) -> Context:
     context = Context(limits, reclaimer)
     context.kinds = {kind: kind(context) for kind in KINDS}
     return context
@@ -144,17 +139,17 @@ class Machine:
         self.admit_events: Callable[[int], None] | None = None
         self._reclaimer = Reclaimer()  # frees discarded data gradually, see `free_slice`
         # A cache of recently checked commands, so that a leader decodes each distinct command only once.
-        self._decoded: dict[bytes, tuple[Command[...], list[Any], Guard]] = {}
+        self._decoded_commands: dict[bytes, tuple[Command[...], list[Any], Guard]] = {}
         # Statistics for `counters`.
-        self._duplicates = 0  # repeated requests that were answered with a stored reply
-        self._errors = 0  # commands that were answered with an error
-        self._snapshots = 0  # snapshots that are currently open
+        self._duplicate_count = 0  # repeated requests that were answered with a stored reply
+        self._error_count = 0  # commands that were answered with an error
+        self._open_snapshot_count = 0
         # This member's own settings, which `_install` passes to each new state.
         self._scan_items_max = scan_items_max
         self._scans_max = scans_max
         self._events = events
         self._contacts = contacts
-        self._install(_new_state(limits or Limits(), self._reclaimer))
+        self._install(_new_context(limits or Limits(), self._reclaimer))
         self.kind(MemberRegistry).found(initial_members)
 
     def _install(self, context: Context) -> None:
@@ -166,7 +161,7 @@ class Machine:
         if self._events is not None:
             context.events = self._events
         self._context = context
-        self._decoded.clear()  # those commands were validated against the limits of the previous state
+        self._decoded_commands.clear()  # those commands were validated against the limits of the previous state
         self.sessions = self.kind(Sessions)
         self.lookup = self.sessions.lookup
 
@@ -223,16 +218,17 @@ class Machine:
             Overloaded: The session has too many unanswered requests.
             SessionExpired, StaleRequest: The request would not be executed.
         """
-        decoded = self._decoded.get(command)
+        decoded = self._decoded_commands.get(command)
         if decoded is None:
             try:
                 decoded = decode_command(command, self.limits)
             except UnknownCommand as error:
                 raise RemoteProtocolError(error.message, **error.details) from error
-            if len(self._decoded) >= _DECODED_MAX:
-                self._decoded.clear()
+            if len(self._decoded_commands) >= _DECODED_MAX:
+                self._decoded_commands.clear()
             if len(command) <= _DECODED_SIZE_BYTES_MAX:
-                self._decoded[command] = decoded
+                self._decoded_commands[command] = decoded
+
         declared, args, _guard = decoded
         if declared.is_internal:
             raise UsageError("this command is the cluster's own; it cannot be sent")
@@ -240,6 +236,8 @@ class Machine:
             raise RemoteProtocolError(f"command {declared.number} in session {session}")
         if session:
             self.sessions.check(session, sequence, acknowledged, pending)
+
+        # Run the command's own `before_append` check, if it has one.
         if declared.check is not None:
             context = self._context
             context.session = session
@@ -260,6 +258,10 @@ class Machine:
         return False
 
     # --- applying -----------------------------------------------------------------------------------------
+    #
+    # A client sends commands within its *session*. Each has a number, its *sequence*, and says that the replies to all
+    # sequences below `acknowledged` have arrived. Until then a reply is stored, so that a retry is answered without
+    # being executed again. That makes error messages part of the persistent state too.
 
     def apply(self, index: int, data: bytes) -> Applied:
         """
@@ -275,7 +277,7 @@ class Machine:
 
         # Decode the command. If it is invalid, keep the error in `refusal` and raise it where the command would be
         # executed, because the session must store it like any other reply.
-        decoded = self._decoded.get(command)
+        decoded = self._decoded_commands.get(command)
         refusal: CoordError | None = None
         try:
             declared, args, guard = decoded or decode_command(command, self.limits, is_logged=True)
@@ -307,10 +309,10 @@ class Machine:
                 return Applied(session, sequence, encode_error(error), tuple(context.consequences))
             else:
                 if reply is not None:
-                    self._duplicates += 1
+                    self._duplicate_count += 1
                     return Applied(session, sequence, reply, ())
 
-        # Execute the command, and store its reply in the session. A leading 0 marks the reply as a success.
+        # Execute the command, and store its reply in the session.
         try:
             if refusal is not None:
                 raise refusal
@@ -319,11 +321,11 @@ class Machine:
                 raise RemoteProtocolError(f"command {declared.number} in session {session}")
             if guard is not None:  # a lock and a fencing token: the command fails unless that grant is still held
                 context.check_guard(*guard)
-            reply = encode((0, *declared.function(context.kinds[declared.kind], *args)))
+            reply = encode((_SUCCESS, *declared.function(context.kinds[declared.kind], *args)))
         except FatalError:
             raise
         except CoordError as error:
-            self._errors += 1
+            self._error_count += 1
             reply = encode_error(error)
         except Exception as error:
             # Any other exception is fatal, because the command may have been partly applied.
@@ -338,11 +340,14 @@ class Machine:
         self.applied_index = index
         self._context.index = index
 
-    # --- reading ------------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------
     #
     # `query` answers at once. Some queries can instead wait until there is something to report, such as a change to a
-    # watched key. For those, the node calls `wait_condition`. If the query must wait, the node asks for its `topics`,
-    # and tests it again with `is_pending` when `news` shows that one of those topics has changed.
+    # watched key, and are *pending* until then. The node runs those in three steps:
+    #
+    # 1. It calls `query_unless_pending`.
+    # 2. If the query is pending, the node asks for its `topics`, which are the changes that can wake it.
+    # 3. When `news` shows that one of those topics has changed, the node tests the query again with `is_pending`.
 
     def query(
         self, query: bytes, leader_clock: Callable[[], int] | None = None, quiet: MachineProgress = BEGINNING
@@ -365,8 +370,8 @@ class Machine:
             return encode_error(error)
         return self._answer(declared, args)
 
-    def wait_condition(self, query: bytes, quiet: MachineProgress = BEGINNING) -> bytes | None:
-        """Return the reply to a waiting query, or None if the caller must keep waiting."""
+    def query_unless_pending(self, query: bytes, quiet: MachineProgress = BEGINNING) -> bytes | None:
+        """Return the same reply as `query`, or None if the query is pending and the caller must keep waiting."""
         context = self._context
         context.leader_clock = None
         context.quiet = quiet
@@ -380,7 +385,7 @@ class Machine:
         return self._answer(declared, args)
 
     def is_pending(self, query: bytes, quiet: MachineProgress) -> bool:
-        """Return True if `wait_condition` would return None, without building a reply otherwise."""
+        """Return True if `query_unless_pending` would return None, without building a reply otherwise."""
         context = self._context
         context.leader_clock = None
         context.quiet = quiet
@@ -393,7 +398,7 @@ class Machine:
     def _answer(self, declared: Query[...], args: list[Any]) -> bytes:
         """Run a decoded query, and return its encoded reply, or b"" if this member cannot answer it yet."""
         try:
-            return encode((0, *declared.function(self._context.kinds[declared.kind], *args)))
+            return encode((_SUCCESS, *declared.function(self._context.kinds[declared.kind], *args)))
         except EventUnavailable:
             return b""
         except FatalError:
@@ -410,7 +415,7 @@ class Machine:
         """
         Return the changes that can wake a waiting query, such as writes to a range of keys (see `Topics`).
 
-        Call this only after `wait_condition` has returned None for the query.
+        Call this only after `query_unless_pending` has returned None for the query.
         """
         declared, args = decode_query(query, self.limits)
         if declared.topics is None:
@@ -430,6 +435,8 @@ class Machine:
     def news(self, news: dict[object, list[bytes]] | None) -> None:
         self._context.news = news
 
+    # --- members and statistics ---------------------------------------------------------------------------
+
     def members(self) -> list[tuple[str, str, bytes]]:
         """Return (node, endpoint, disk id) for every member, sorted by node."""
         return self.kind(MemberRegistry).all()
@@ -440,9 +447,9 @@ class Machine:
         counters = {
             "applied_index": self.applied_index,
             "state_bytes": self._context.size_bytes,
-            "duplicates": self._duplicates,
-            "errors": self._errors,
-            "snapshots_open": self._snapshots,
+            "duplicates": self._duplicate_count,
+            "errors": self._error_count,
+            "snapshots_open": self._open_snapshot_count,
             "garbage_leaves": len(self._reclaimer),
         }
         for kind in self._context.kinds.values():
@@ -488,15 +495,15 @@ class Machine:
         header = pack_block(Block.HEADER, self.applied_index, self.elapsed_ms, self.date_offset_ms, list(self.limits))
         kinds: list[KindView] = []
         for kind in self._context.kinds.values():
-            fields = {name: getattr(kind, name) for name in kind.FIELDS}
+            all_fields = {name: getattr(kind, name) for name in kind.FIELDS}
             # Omit the optional fields that are empty, so that versions that do not know them can read the snapshot.
-            fields = {name: value for name, value in fields.items() if value or name not in kind.OPTIONAL_FIELDS}
+            fields = {name: value for name, value in all_fields.items() if value or name not in kind.OPTIONAL_FIELDS}
             tables = [(name, table.view()) for name, table in kind.tables().items()]
             kinds.append((pack_block(Block.KIND, type(kind).__name__, fields), tables))
-        self._snapshots += 1
+        self._open_snapshot_count += 1
 
         def close() -> None:
-            self._snapshots -= 1
+            self._open_snapshot_count -= 1
             for _, tables in kinds:
                 for _, view in tables:
                     view.close()
@@ -512,7 +519,7 @@ class Machine:
         restore = _Restore(self._reclaimer)
 
         def finish() -> None:
-            if not restore.context.kinds:
+            if not restore.has_header:
                 raise RemoteProtocolError("the snapshot has no header")
             self.close_cursors()
             replaced = self._context
@@ -523,7 +530,9 @@ class Machine:
                         table.clear()  # so that the reclaimer frees it incrementally
             self.applied_index = restore.context.index
 
-        return SnapshotSink(restore.load, finish, restore.events)
+        return SnapshotSink(restore.load, finish, restore.event_range)
+
+    # --- verification -------------------------------------------------------------------------------------
 
     def digest(self) -> bytes:
         """Return a hash of the entire state, for checking that two machines have identical states. This is slow."""
@@ -551,7 +560,7 @@ class Machine:
         invariant(size == self._context.size_bytes, "size of the state")
 
 
-def _unknown(name: str) -> UnknownSnapshot:
+def _unknown_snapshot_error(name: str) -> UnknownSnapshot:
     return UnknownSnapshot(
         f"the snapshot has {name!r}, which this version does not know: upgrade coordlib on this node"
     )
@@ -565,7 +574,11 @@ class _Restore:
         self._kind: Kind | None = None  # the kind to which the next tables belong
         self.context = Context(Limits(), reclaimer)  # a placeholder without kinds, until the header is loaded
 
-    def events(self) -> tuple[int, int]:
+    @property
+    def has_header(self) -> bool:
+        return bool(self.context.kinds)
+
+    def event_range(self) -> tuple[int, int]:
         """Return the positions of the oldest event and of the next event in the state that has been loaded so far."""
         streams = self.context.kinds.get(Streams)
         if not isinstance(streams, Streams):
@@ -574,7 +587,7 @@ class _Restore:
 
     def load(self, block: Block, fields: list[Any]) -> None:
         """Load one decoded snapshot block into the new state."""
-        expects_header = not self.context.kinds
+        expects_header = not self.has_header
         if (block is Block.HEADER) != expects_header:
             raise RemoteProtocolError("a snapshot begins with its header, and has only one")
         if block is Block.HEADER:
@@ -586,7 +599,7 @@ class _Restore:
 
     def _load_header_block(self, fields: list[Any]) -> None:
         index, now_ms, date_offset_ms, limits = fields
-        self.context = _new_state(Limits(*limits), self._reclaimer)
+        self.context = _new_context(Limits(*limits), self._reclaimer)
         self.context.index = index
         self.context.now_ms = now_ms
         self.context.date_offset_ms = date_offset_ms
@@ -596,10 +609,10 @@ class _Restore:
         kinds_by_name = {kind.__name__: instance for kind, instance in self.context.kinds.items()}
         self._kind = kinds_by_name.get(name)
         if self._kind is None:
-            raise _unknown(name)
+            raise _unknown_snapshot_error(name)
         for field in values:
             if field not in self._kind.FIELDS:
-                raise _unknown(f"{name}.{field}")
+                raise _unknown_snapshot_error(f"{name}.{field}")
             setattr(self._kind, field, values[field])
 
     def _load_table_block(self, fields: list[Any]) -> None:

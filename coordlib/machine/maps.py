@@ -4,25 +4,13 @@ The replicated state behind `cluster.map()`: named maps from bytes to bytes, and
 Each method of a Python mapping corresponds to a single command, and is therefore atomic. The *revision* of a change is
 the log index of its command. A command's reply ends with the revision at which its effect can be read.
 
-A map stores a *record* for each key, which consists of three numbers (``>QQQ``) followed by the value. The numbers are
-the revision that created the key, the revision that last modified it (its *mod revision*), and its version, which
-counts the writes since it was created. Values are compared as bytes.
-
-A map exists only while it has a key. Three things are kept beside the maps:
+A map stores a *record* for each key, which is a header with the key's revisions, followed by the value. Values are
+compared as bytes. A map exists only while it has a key. Three things are kept beside the maps:
 
 * A map's *history* lists its recent changes, and can outlive the map (`map_histories`). It serves watches
   (`map_changes`), reads at past revisions, and the check that a range that a transaction has read is unchanged.
-* A key may have an *expiry*: a deadline, or a session whose end deletes the key (`expiry`). Deadlines are in the
-  cluster's elapsed time, and the leader logs `tidy` when one has passed.
-* A *cursor* keeps a map as it was at one revision while a client reads it page by page (`cursor`). To read a past
-  revision, a cursor *rewinds* a copy of the map by undoing the changes in its history.
-
-Commands and transactions write in the same way. They collect their writes as `Changes`, which `growth` checks against
-the limits and `change` then applies. A method marked `before_append` lets the leader reject a command that would exceed
-a limit before it reaches the log.
-
-The file has the types of the replies, and then `Maps`, whose sections are: commands, conditions and writes for
-transactions, queries, and the state (snapshots, statistics and shared helpers).
+* A key may have an *expiry*: a deadline, or a session whose end deletes the key (`expiry`).
+* A *cursor* keeps a map as it was at one revision while a client reads it page by page (`cursor`).
 """
 
 import struct
@@ -32,18 +20,7 @@ from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 from coordlib.cbor import MALFORMED, encode, read
 from coordlib.errors import KeyExists, QuotaExceeded, RevisionCompacted, UsageError, invariant
-from coordlib.machine.commands import (
-    INT_RANGE,
-    Int,
-    KeyRole,
-    Name,
-    Topics,
-    Uint,
-    command,
-    condition,
-    query,
-    write,
-)
+from coordlib.machine.commands import INT_RANGE, Int, KeyRole, Name, Topics, Uint, command, condition, query, write
 from coordlib.machine.cursor import MapCursors
 from coordlib.machine.expiry import EXPIRY_BYTES, ExpiryEntry, ExpiryIndex
 from coordlib.machine.history import History
@@ -59,34 +36,39 @@ from coordlib.machine.table import BytesTable, Table
 
 __all__ = ["VALUE_AT", "Maps"]
 
-_REVISIONS = struct.Struct(">QQQ")
-VALUE_AT = _REVISIONS.size  # where the value begins in a record
-_MOD_REVISION: Final = 1  # its position among the three numbers at the start of a record
-_pack_revisions = _REVISIONS.pack
-_revisions_of = _REVISIONS.unpack_from
+# The header of a record has three numbers: the revision that created the key, the revision that last modified it (its
+# *mod revision*), and its version, which counts the writes since it was created.
+_HEADER = struct.Struct(">QQQ")
+VALUE_AT = _HEADER.size  # where the value begins in a record
+_MOD_REVISION: Final = 1  # the index of that number in the header
+_pack_header = _HEADER.pack
+_header_of = _HEADER.unpack_from
 
 PAGE_BYTES_MAX = 1024 * 1024  # the size at which a query ends its reply, and leaves the rest for another page
-ENDED_MAX = 256  # the number of expired keys that one `tidy` removes
+TIDY_KEYS_MAX = 256  # the number of expired keys that one `tidy` removes
 _LOOKBACK_MAX = 10_000  # the number of changes that `range_is_at` may scan, which takes about 1 ms
 _CHANGE_BYTES = 32  # the size of a change in a reply, excluding its key and records
 
+_NO_SESSION: Final = 0  # in an expiry: the key does not depend on a session
+_NO_DEADLINE: Final = 0  # in an expiry: the key has no ttl
 
-class _Expiring(NamedTuple):
+
+class _ValueWithExpiry(NamedTuple):
     """A value to be written that expires after a ttl or when a session ends, whichever comes first."""
 
     value: bytes
     ttl_ms: int | None
-    session: int = 0  # 0 if the key does not depend on a session
+    session: int = _NO_SESSION
     keeps_expiry: bool = False  # if true, the key's existing deadline or session takes precedence
 
 
-def _with_ttl(value: bytes | None, ttl_ms: int | None) -> bytes | _Expiring | None:
+def _with_ttl(value: bytes | None, ttl_ms: int | None) -> bytes | _ValueWithExpiry | None:
     if value is None or ttl_ms is None:
         return value
-    return _Expiring(value, ttl_ms)
+    return _ValueWithExpiry(value, ttl_ms)
 
 
-Changes: TypeAlias = dict[bytes, Mapping[bytes, bytes | _Expiring | None]]
+Changes: TypeAlias = dict[bytes, Mapping[bytes, bytes | _ValueWithExpiry | None]]
 """The values to write, by map and key. A value of None deletes the key."""
 
 
@@ -105,14 +87,14 @@ class Maps(Kind):
         # This maps the name of each such map to the key at which the next batch starts.
         self.cleared: dict[bytes, bytes] = {}
         self._cursors = MapCursors(context, self.maps, self.histories)
-        self._changes = MapChanges(context, self.histories, self._was_unchanged)
+        self._watches = MapChanges(context, self.histories, self._was_unchanged_before_history)
 
     # --- commands -----------------------------------------------------------------------------------------
 
     @command(32, KeyRole.CLIENT)
     def put(self, name: Name, key: Key, value: Value) -> tuple[int]:
         """Set `key` to `value`, and reply with the revision."""
-        return self._apply({name: {key: value}})
+        return self._check_and_change({name: {key: value}})
 
     @command(33, KeyRole.CLIENT)
     def insert(self, name: Name, key: Key, value: Value) -> tuple[int]:
@@ -125,7 +107,7 @@ class Maps(Kind):
         present = self._record(name, key)
         if present is not None:
             raise _key_exists_error(present)
-        return self._apply({name: {key: value}})
+        return self._check_and_change({name: {key: value}})
 
     @command(34, KeyRole.CLIENT)
     def setdefault(self, name: Name, key: Key, value: Value, ttl_ms: Uint | None = None) -> tuple[bytes, bool, int]:
@@ -133,18 +115,18 @@ class Maps(Kind):
         present = self._record(name, key)
         if present is not None:
             return present[VALUE_AT:], False, self.context.index
-        (revision,) = self._apply({name: {key: _with_ttl(value, ttl_ms)}})
+        (revision,) = self._check_and_change({name: {key: _with_ttl(value, ttl_ms)}})
         return value, True, revision
 
     @command(35, KeyRole.CLIENT)
     def delete(self, name: Name, key: Key) -> tuple[bool, int]:
         """Delete `key`, and reply with whether it existed and the revision."""
-        return self._remove(name, key) is not None, self.context.index
+        return self._remove_key(name, key) is not None, self.context.index
 
     @command(36, KeyRole.CLIENT)
     def pop(self, name: Name, key: Key) -> tuple[bytes | None, int]:
         """Delete `key`, and reply with its former value (None if it was absent) and the revision."""
-        return self._remove(name, key), self.context.index
+        return self._remove_key(name, key), self.context.index
 
     @command(37, KeyRole.CLIENT)
     def popitem(self, name: Name) -> tuple[bytes | None, bytes | None, int]:
@@ -157,12 +139,12 @@ class Maps(Kind):
         if table is None:
             return None, None, self.context.index
         key, _ = next(table.items())  # a map exists while it has a key
-        return key, self._remove(name, key), self.context.index
+        return key, self._remove_key(name, key), self.context.index
 
     @command(38, KeyRole.CLIENT)
     def update(self, name: Name, pairs: Pairs, ttl_ms: Uint | None = None) -> tuple[int]:
         """Set several keys atomically, and reply with the revision."""
-        return self._apply({name: {key: _with_ttl(value, ttl_ms) for key, value in pairs.items()}})
+        return self._check_and_change({name: {key: _with_ttl(value, ttl_ms) for key, value in pairs.items()}})
 
     @command(39, KeyRole.CLIENT)
     def clear(self, name: Name) -> tuple[int, int]:
@@ -179,7 +161,7 @@ class Maps(Kind):
         count = len(table)
         if count <= self.context.limits.update_pairs_max:
             for key in [key for key, _ in table.items()]:
-                self._remove(name, key)
+                self._remove_key(name, key)
         else:
             del self.maps[name], self.revisions[name]
             table.clear()
@@ -189,7 +171,7 @@ class Maps(Kind):
             # The deleted keys are not recorded one by one, so transactions can no longer be told exactly what has
             # changed, and every watch on this map must be woken.
             self.context.recent_changes.reset(index)
-            self._changes.announce(name, key=None)
+            self._watches.announce(name, key=None)
         return count, index
 
     @command(40, KeyRole.CLIENT)
@@ -205,31 +187,8 @@ class Maps(Kind):
         current = None if record is None else record[VALUE_AT:]
         if current != expected:
             return False, current, self.context.index
-        (revision,) = self._apply({name: {key: _with_ttl(new, ttl_ms)}})
+        (revision,) = self._check_and_change({name: {key: _with_ttl(new, ttl_ms)}})
         return True, None, revision
-
-    @command(41, KeyRole.CLIENT)
-    def keep_history(self, name: Name, changes_max: Uint | None, age_ms_max: Uint | None) -> tuple[int]:
-        """
-        Set a map's history limits, which persist even while it is empty.
-
-        None selects the default. Reply with the revision.
-
-        Raises:
-            QuotaExceeded: Too many maps already have keys or settings (`maps_max`).
-        """
-        self.histories.configure(name, changes_max, age_ms_max)
-        return (self.context.index,)
-
-    @keep_history.before_append
-    def _check_keep_history(self, name: bytes, changes_max: int | None, age_ms_max: int | None) -> None:
-        self.histories.check_may_configure(name)
-
-    @command(45, KeyRole.MEMBER)
-    def limit_history(self, size_bytes: HistorySize) -> tuple[()]:
-        """Set `history_size_bytes_max`. If the histories exceed the new limit, `tidy` shrinks them gradually."""
-        self.context.limits = self.context.limits._replace(history_size_bytes_max=size_bytes)
-        return ()
 
     @command(43, KeyRole.CLIENT)
     def put_expiring(
@@ -247,34 +206,14 @@ class Maps(Kind):
             QuotaExceeded: `session_keys_max` or another limit would be exceeded.
             KeyExists: `is_new` is true and the key already exists.
         """
-        present = self._record(name, key) if is_new else None
-        if present is not None:
-            raise _key_exists_error(present)
+        if is_new:
+            present = self._record(name, key)
+            if present is not None:
+                raise _key_exists_error(present)
         self._check_put_expiring(name, key, value, ttl_ms, ends_with_session)
-        session = self.context.session if ends_with_session else 0
-        self.change({name: {key: _Expiring(value, ttl_ms, session)}})
+        session = self.context.session if ends_with_session else _NO_SESSION
+        self.change({name: {key: _ValueWithExpiry(value, ttl_ms, session)}})
         return (self.context.index,)
-
-    @put_expiring.before_append
-    def _check_put_expiring(
-        self, name: bytes, key: bytes, value: bytes, ttl_ms: int | None, ends_with_session: bool, is_new: bool = False
-    ) -> None:
-        context = self.context
-        if is_new and self._record(name, key) is not None:
-            # The command adds nothing, so no limit applies. Let it reach the log, where it fails with `KeyExists` and
-            # that reply is stored for retries.
-            return
-        expiry = self.expiries.get(name, key)
-        is_ours_already = expiry is not None and expiry.session == context.session
-        if ends_with_session and not is_ours_already:
-            count = self.expiries.count_of(context.session) + 1
-            maximum = context.limits.session_keys_max
-            if name in RESERVED_MAPS:
-                maximum *= 2  # so that the application's keys cannot use up the allowance of coordlib's primitives
-            if count > maximum:
-                raise exceeded("session_keys_max", maximum, count)
-        session = context.session if ends_with_session else 0
-        context.check_room(self.growth({name: {key: _Expiring(value, ttl_ms, session)}}))
 
     @command(44, KeyRole.CLIENT)
     def add(self, name: Name, key: Key, amount: Int, ttl_ms: Uint | None = None) -> tuple[int, int]:
@@ -287,15 +226,11 @@ class Maps(Kind):
             UsageError: The existing value is not an integer.
             QuotaExceeded: The new value does not fit in 64 bits.
         """
-        value = self._sum(name, key, amount)
-        (revision,) = self._apply({name: {key: _Expiring(encode(value), ttl_ms, keeps_expiry=True)}})
+        value = self._value_after_adding(name, key, amount)
+        (revision,) = self._check_and_change({name: {key: _ValueWithExpiry(encode(value), ttl_ms, keeps_expiry=True)}})
         return value, revision
 
-    @add.before_append
-    def _check_add(self, name: bytes, key: bytes, amount: int, ttl_ms: int | None) -> None:
-        self._check_put(name, key, encode(self._sum(name, key, amount)), ttl_ms)
-
-    def _sum(self, name: bytes, key: bytes, amount: int) -> int:
+    def _value_after_adding(self, name: bytes, key: bytes, amount: int) -> int:
         """Return the value that `add` would store, or raise its errors."""
         record = self._record(name, key)
         value: Any = 0
@@ -317,60 +252,28 @@ class Maps(Kind):
             )
         return total
 
-    def end_sessions(self, sessions: list[int]) -> None:
-        for session in sessions:
-            for name, key in self.expiries.of_session(session):
-                self._expire(name, key)
-
-    def _expiry(self, name: bytes, key: bytes) -> ExpiryEntry | None:
+    @command(41, KeyRole.CLIENT)
+    def keep_history(self, name: Name, changes_max: Uint | None, age_ms_max: Uint | None) -> tuple[int]:
         """
-        Return a key's expiry, or None if it has none.
+        Set a map's history limits, which persist even while it is empty.
 
-        After `clear` on a large map, the index still has the expiries of the deleted keys, and such a key may since
-        have been written again. An entry therefore counts only if it was made at the key's current mod revision.
+        None selects the default. Reply with the revision.
+
+        Raises:
+            QuotaExceeded: Too many maps already have keys or settings (`maps_max`).
         """
-        expiry = self.expiries.get(name, key)
-        record = self._record(name, key)
-        if expiry is None or record is None or _revisions_of(record)[_MOD_REVISION] != expiry.revision:
-            return None
-        return expiry
+        self.histories.configure(name, changes_max, age_ms_max)
+        return (self.context.index,)
 
-    def _expire(self, name: bytes, key: bytes) -> None:
-        """Remove an expired key, together with its entry in the expiry index."""
-        if self._expiry(name, key) is not None:
-            self._remove(name, key)
-        self.expiries.discard(name, key)
-
-    @command(42, KeyRole.MEMBER, is_internal=True)
-    def tidy(self) -> tuple[()]:
-        """
-        Remove one batch of expired keys and old history, which takes a few ms.
-
-        `due_ms` shows whether more work remains.
-        """
-        now_ms = self.context.now_ms
-        for name, key in self.expiries.due(now_ms, ENDED_MAX):
-            self._expire(name, key)
-        if self.cleared:
-            self._drop_obsolete_expiries(min(self.cleared))
-        self.histories.tidy()
+    @command(45, KeyRole.MEMBER)
+    def limit_history(self, size_bytes: HistorySize) -> tuple[()]:
+        """Set `history_size_bytes_max`. If the histories exceed the new limit, `tidy` shrinks them gradually."""
+        self.context.limits = self.context.limits._replace(history_size_bytes_max=size_bytes)
         return ()
 
-    def _drop_obsolete_expiries(self, name: bytes) -> None:
-        """Remove one batch of the obsolete expiries that `clear` left behind for the map `name`."""
-        keys = self.expiries.keys_of(name, self.cleared.pop(name), ENDED_MAX)
-        for key in keys:
-            if self._expiry(name, key) is None:
-                self.expiries.discard(name, key)
-        if len(keys) == ENDED_MAX:  # the batch was full, so the next one continues just after its last key
-            self.cleared[name] = keys[-1] + b"\0"
-
-    def due_ms(self) -> int | None:
-        """Return the elapsed time at which `tidy` next needs to run, or None if nothing is pending."""
-        times = [self.expiries.first_ms(), self.histories.due_ms()]
-        if self.cleared:
-            times.append(self.context.now_ms)
-        return min([time for time in times if time is not None], default=None)
+    # --- checks before a command is appended --------------------------------------------------------------
+    #
+    # These let the leader reject a command that would exceed a limit before it reaches the log.
 
     @put.before_append
     def _check_put(self, name: bytes, key: bytes, value: bytes, ttl_ms: int | None = None) -> None:
@@ -396,6 +299,35 @@ class Maps(Kind):
         if new is not None and current == expected:
             self._check_put(name, key, new, ttl_ms)
 
+    @put_expiring.before_append
+    def _check_put_expiring(
+        self, name: bytes, key: bytes, value: bytes, ttl_ms: int | None, ends_with_session: bool, is_new: bool = False
+    ) -> None:
+        context = self.context
+        if is_new and self._record(name, key) is not None:
+            # The command adds nothing, so no limit applies. Let it reach the log, where it fails with `KeyExists` and
+            # that reply is stored for retries.
+            return
+        expiry = self.expiries.get(name, key)
+        is_ours_already = expiry is not None and expiry.session == context.session
+        if ends_with_session and not is_ours_already:
+            count = self.expiries.count_of(context.session) + 1
+            maximum = context.limits.session_keys_max
+            if name in RESERVED_MAPS:
+                maximum *= 2  # so that the application's keys cannot use up the allowance of coordlib's primitives
+            if count > maximum:
+                raise exceeded("session_keys_max", maximum, count)
+        session = context.session if ends_with_session else _NO_SESSION
+        context.check_room(self.growth({name: {key: _ValueWithExpiry(value, ttl_ms, session)}}))
+
+    @add.before_append
+    def _check_add(self, name: bytes, key: bytes, amount: int, ttl_ms: int | None) -> None:
+        self._check_put(name, key, encode(self._value_after_adding(name, key, amount)), ttl_ms)
+
+    @keep_history.before_append
+    def _check_keep_history(self, name: bytes, changes_max: int | None, age_ms_max: int | None) -> None:
+        self.histories.check_may_configure(name)
+
     # --- in transactions ----------------------------------------------------------------------------------
     #
     # A commit tests its conditions to check that what the transaction has read is still true. If they hold, each of its
@@ -405,7 +337,7 @@ class Maps(Kind):
     def key_is_at(self, name: Name, key: Key, revision: Uint) -> bool:
         """Return True if the key was last changed at `revision`. A revision of 0 matches an absent key."""
         record = self._record(name, key)
-        mod_revision = 0 if record is None else _revisions_of(record)[_MOD_REVISION]
+        mod_revision = 0 if record is None else _header_of(record)[_MOD_REVISION]
         return mod_revision == revision
 
     @condition(1)
@@ -447,12 +379,23 @@ class Maps(Kind):
 
         The ttl starts at the commit, and `keeps_expiry` preserves an existing expiry.
         """
-        changes.setdefault(name, {})[key] = _Expiring(value, ttl_ms, keeps_expiry=keeps_expiry)
+        changes.setdefault(name, {})[key] = _ValueWithExpiry(value, ttl_ms, keeps_expiry=keeps_expiry)
 
     @write(1)
     def delete_key(self, changes: dict[bytes, dict[bytes, Any]], name: Name, key: Key) -> None:
         """Delete a key within a transaction, if it exists."""
         changes.setdefault(name, {})[key] = None
+
+    # --- writing ------------------------------------------------------------------------------------------
+    #
+    # Commands and transactions write in the same way. They collect their writes as `Changes`, which `growth` checks
+    # against the limits and `change` then applies.
+
+    def _check_and_change(self, changes: Changes) -> tuple[int]:
+        """Check `changes` against the limits and apply them. Return a reply that contains the revision."""
+        self.context.check_room(self.growth(changes))
+        self.change(changes)
+        return (self.context.index,)
 
     def growth(self, changes: Changes) -> int:
         """
@@ -474,8 +417,8 @@ class Maps(Kind):
             records_bytes = 0
             expiries_bytes = 0
             for key, value in values.items():
-                if isinstance(value, _Expiring):
-                    expires = value.ttl_ms is not None or value.session != 0
+                if isinstance(value, _ValueWithExpiry):
+                    expires = value.ttl_ms is not None or value.session != _NO_SESSION
                     if expires and self.expiries.get(name, key) is None:
                         expiries_bytes += ENTRY_OVERHEAD_BYTES + len(name) + len(key) + EXPIRY_BYTES
                     value = value.value
@@ -527,10 +470,10 @@ class Maps(Kind):
         for name, values in changes.items():
             for key, value in values.items():
                 if value is None:
-                    self._remove(name, key)
+                    self._remove_key(name, key)
                     continue
                 expiry = None
-                if isinstance(value, _Expiring):
+                if isinstance(value, _ValueWithExpiry):
                     expiry = self._new_expiry(name, key, value)
                     value = value.value
                 table = self.maps.get(name)
@@ -541,8 +484,8 @@ class Maps(Kind):
                     created = index
                     version = 0
                 else:
-                    created, _mod_revision, version = _revisions_of(old)
-                new = _pack_revisions(created, index, version + 1) + value
+                    created, _mod_revision, version = _header_of(old)
+                new = _pack_header(created, index, version + 1) + value
                 table.put(key, new)
                 if expiry is not None:
                     self.expiries.set(name, key, expiry)
@@ -551,22 +494,98 @@ class Maps(Kind):
                 self.revisions[name] = index
                 # Report the write to transactions, which identify a key by the query that reads it, and to watches.
                 self.context.recent_changes.add(index, (Maps.get_versioned.number, name, key))
-                self._changes.announce(name, key)
+                self._watches.announce(name, key)
                 self.histories.add(name, key, new, old)
 
-    def _new_expiry(self, name: bytes, key: bytes, new: _Expiring) -> ExpiryEntry | None:
+    def _remove_key(self, name: bytes, key: bytes) -> bytes | None:
+        """Remove a key and return its value, or None if it was absent."""
+        table = self.maps.get(name)
+        record = None if table is None else table.delete(key)
+        if table is None or record is None:
+            return None
+        if len(self.expiries):
+            self.expiries.discard(name, key)
+        self.revisions[name] = self.context.index
+        self.context.recent_changes.add(self.context.index, (Maps.get_versioned.number, name, key))
+        self._watches.announce(name, key)
+        self.histories.add(name, key, None, record)
+        if not len(table):
+            del self.maps[name], self.revisions[name]
+        return record[VALUE_AT:]
+
+    # --- expiry and clean-up ------------------------------------------------------------------------------
+    #
+    # Deadlines are in the cluster's elapsed time, and the leader logs `tidy` when one has passed.
+
+    @command(42, KeyRole.MEMBER, is_internal=True)
+    def tidy(self) -> tuple[()]:
+        """
+        Remove one batch of expired keys and old history, which takes a few ms.
+
+        `due_ms` shows whether more work remains.
+        """
+        now_ms = self.context.now_ms
+        for name, key in self.expiries.due(now_ms, TIDY_KEYS_MAX):
+            self._expire(name, key)
+        if self.cleared:
+            self._drop_obsolete_expiries(min(self.cleared))
+        self.histories.tidy()
+        return ()
+
+    def _drop_obsolete_expiries(self, name: bytes) -> None:
+        """Remove one batch of the obsolete expiries that `clear` left behind for the map `name`."""
+        keys = self.expiries.keys_of(name, self.cleared.pop(name), TIDY_KEYS_MAX)
+        for key in keys:
+            if self._current_expiry(name, key) is None:
+                self.expiries.discard(name, key)
+        if len(keys) == TIDY_KEYS_MAX:  # the batch was full, so the next one continues just after its last key
+            self.cleared[name] = keys[-1] + b"\0"
+
+    def due_ms(self) -> int | None:
+        """Return the elapsed time at which `tidy` next needs to run, or None if nothing is pending."""
+        times = [self.expiries.first_ms(), self.histories.due_ms()]
+        if self.cleared:
+            times.append(self.context.now_ms)
+        return min([time for time in times if time is not None], default=None)
+
+    def end_sessions(self, sessions: list[int]) -> None:
+        for session in sessions:
+            for name, key in self.expiries.of_session(session):
+                self._expire(name, key)
+
+    def _expire(self, name: bytes, key: bytes) -> None:
+        """Remove an expired key, together with its entry in the expiry index."""
+        if self._current_expiry(name, key) is not None:
+            self._remove_key(name, key)
+        self.expiries.discard(name, key)
+
+    def _current_expiry(self, name: bytes, key: bytes) -> ExpiryEntry | None:
+        """
+        Return a key's expiry, or None if it has none.
+
+        After `clear` on a large map, the index still has the expiries of the deleted keys, and such a key may since
+        have been written again. An entry therefore counts only if it was made at the key's current mod revision.
+        """
+        expiry = self.expiries.get(name, key)
+        record = self._record(name, key)
+        if expiry is None or record is None or _header_of(record)[_MOD_REVISION] != expiry.revision:
+            return None
+        return expiry
+
+    def _new_expiry(self, name: bytes, key: bytes, new: _ValueWithExpiry) -> ExpiryEntry | None:
         """Return the expiry that `key` will have once `new` is written, or None if the key will be permanent."""
-        deadline_ms = 0 if new.ttl_ms is None else self.context.now_ms + new.ttl_ms
+        deadline_ms = _NO_DEADLINE if new.ttl_ms is None else self.context.now_ms + new.ttl_ms
         session = new.session
-        kept = self._expiry(name, key) if new.keeps_expiry else None
+        kept = self._current_expiry(name, key) if new.keeps_expiry else None
         if kept is not None:
-            deadline_ms = kept.deadline_ms or deadline_ms
             session = kept.session
-        if not deadline_ms and not session:
+            if kept.deadline_ms != _NO_DEADLINE:
+                deadline_ms = kept.deadline_ms
+        if deadline_ms == _NO_DEADLINE and session == _NO_SESSION:
             return None
         return ExpiryEntry(self.context.index, deadline_ms, session)
 
-    # --- queries ------------------------------------------------------------------------------------------
+    # --- queries about the current keys -------------------------------------------------------------------
 
     @query(1, KeyRole.READ_ONLY)
     def get(self, name: Name, key: Key) -> tuple[bytes | None]:
@@ -582,7 +601,7 @@ class Maps(Kind):
 
         The list ends early if the page is full.
         """
-        values = [None if record is None else record[VALUE_AT:] for record in self._page_of(name, keys)]
+        values = [None if record is None else record[VALUE_AT:] for record in self._records_for_page(name, keys)]
         return (values,)
 
     @query(13, KeyRole.READ_ONLY)
@@ -591,12 +610,12 @@ class Maps(Kind):
     ) -> tuple[list[tuple[bytes | None, int]], int]:
         """Reply like `get_many`, but with [value, mod revision] rows, and then with the map's revision."""
         rows: list[tuple[bytes | None, int]] = [
-            (None, 0) if record is None else (record[VALUE_AT:], _revisions_of(record)[_MOD_REVISION])
-            for record in self._page_of(name, keys)
+            (None, 0) if record is None else (record[VALUE_AT:], _header_of(record)[_MOD_REVISION])
+            for record in self._records_for_page(name, keys)
         ]
         return rows, self.revisions.get(name, 0)
 
-    def _page_of(self, name: bytes, keys: Sequence[bytes]) -> list[bytes | None]:
+    def _records_for_page(self, name: bytes, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the records of as many of the first `keys` as fit in a page."""
         records: list[bytes | None] = []
         size = 0
@@ -615,7 +634,7 @@ class Maps(Kind):
         revision = self.revisions.get(name, 0)
         if record is None:
             return KeyReport(value=None, create_revision=0, mod_revision=0, version=0, map_revision=revision)
-        create_revision, mod_revision, version = _revisions_of(record)
+        create_revision, mod_revision, version = _header_of(record)
         return KeyReport(record[VALUE_AT:], create_revision, mod_revision, version, revision)
 
     @query(3, KeyRole.READ_ONLY)
@@ -627,12 +646,12 @@ class Maps(Kind):
     def ttl(self, name: Name, key: Key, expected: Value | None = None) -> tuple[bool, int | None]:
         """Reply whether the key exists (with the `expected` value, if given), and its remaining ttl in ms or None."""
         record = self._record(name, key)
-        expiry = self._expiry(name, key)
+        expiry = self._current_expiry(name, key)
         if record is None:
             return False, None
         if expected is not None and record[VALUE_AT:] != expected:
             return False, None
-        if expiry is None or not expiry.deadline_ms:
+        if expiry is None or expiry.deadline_ms == _NO_DEADLINE:
             return True, None
         return True, max(0, expiry.deadline_ms - self.context.present_ms())
 
@@ -652,6 +671,23 @@ class Maps(Kind):
             rows.append(MapRow(name, len(table), table.size_bytes, self.revisions[name]))
         return rows, len(names) > limit
 
+    def peek(self, name: bytes, key: bytes) -> bytes | None:
+        """
+        Return a key's record, or None if it is absent. The value starts at `VALUE_AT`. Any thread may call this.
+
+        This lets application threads read the local copy of a map directly. The node's thread clears
+        `context.is_readable` while it changes a client's copy, so the result is valid only if that flag is true
+        afterwards. Otherwise, the caller must send a regular query.
+        """
+        table = self.maps.get(name)
+        return None if table is None else table.get(key)
+
+    def _record(self, name: bytes, key: bytes) -> bytes | None:
+        table = self.maps.get(name)
+        return None if table is None else table.get(key)
+
+    # --- queries that use cursors -------------------------------------------------------------------------
+
     @query(5, KeyRole.READ_ONLY)
     def scan(
         self,
@@ -668,8 +704,9 @@ class Maps(Kind):
         Read one page of the items with start <= key < stop, in key order.
 
         The first request gives either no revision or a past one. Later requests give the revision from the first reply,
-        and start after the last key received. Rewinding the map to a past revision can take several requests, each of
-        which gets an empty page that says that more follow.
+        and start after the last key received. To read a past revision, a cursor *rewinds* a copy of the map by undoing
+        the changes in its history. That can take several requests, each of which gets an empty page that says that more
+        follow.
 
         Args:
             limit: The maximum number of items. Once it is reached, the reply reports that no more pages follow.
@@ -717,6 +754,8 @@ class Maps(Kind):
     def close_cursors(self, unused_since_ms: int | None = None) -> None:
         self._cursors.close(unused_since_ms)
 
+    # --- queries about the history ------------------------------------------------------------------------
+
     @query(7, KeyRole.READ_ONLY)
     def changes(
         self,
@@ -749,7 +788,7 @@ class Maps(Kind):
         """
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
         up_to = self.context.index if until is None else min(until, self.context.index)
-        matches = self._changes.find(names, since, start, stop)
+        matches = self._watches.find(names, since, start, stop)
         rows: list[PlainChangeRow] = []
         size = 0
         for name, change in islice(matches, min(skip, INT_RANGE[-1]), None):  # `islice` rejects a larger start
@@ -768,15 +807,15 @@ class Maps(Kind):
         if until is not None:
             return False
         try:
-            return next(self._changes.find(names, since, start, stop), None) is None
+            return next(self._watches.find(names, since, start, stop), None) is None
         except RevisionCompacted:
             return False  # stop waiting, so that `changes` reports the error
 
     @changes.waits_for
-    def _topics(self, names: bytes, since: int, start: bytes, stop: bytes | None, *_: object) -> Topics:
-        return self._changes.topics(names, start, stop)
+    def _changes_topics(self, names: bytes, since: int, start: bytes, stop: bytes | None, *_: object) -> Topics:
+        return self._watches.topics(names, start, stop)
 
-    def _was_unchanged(self, name: bytes, key: bytes, since: int) -> bool:
+    def _was_unchanged_before_history(self, name: bytes, key: bytes, since: int) -> bool:
         """Return True if `key` is known to be unchanged from revision `since` to the start of the retained history."""
         history = self.histories.readable(name)
         if history is None:
@@ -784,7 +823,7 @@ class Maps(Kind):
         # Look at the key as it was at the start of the history. If it was absent then, it may have been deleted after
         # `since`, and nothing shows whether it was.
         _revision, _date_ms, record = next(history.versions(key, self._record(name, key), history.oldest))
-        return record is not None and _revisions_of(record)[_MOD_REVISION] <= since
+        return record is not None and _header_of(record)[_MOD_REVISION] <= since
 
     @query(8, KeyRole.READ_ONLY)
     def versions(
@@ -813,7 +852,7 @@ class Maps(Kind):
             if revision is None:  # the state of the key before the history begins
                 if record is None:
                     break
-                revision = _revisions_of(record)[_MOD_REVISION]
+                revision = _header_of(record)[_MOD_REVISION]
             if len(rows) >= limit or size > PAGE_BYTES_MAX:
                 return rows, True
             value = None if record is None else record[VALUE_AT:]
@@ -821,7 +860,7 @@ class Maps(Kind):
             size += _CHANGE_BYTES + len(record or b"")
         return rows, False
 
-    # --- state --------------------------------------------------------------------------------------------
+    # --- snapshots, statistics and invariants -------------------------------------------------------------
 
     # `forgotten` and `gaps` belong to `MapHistories`. A snapshot reads and sets the attributes in `FIELDS` on this
     # class, so these properties forward them.
@@ -860,7 +899,7 @@ class Maps(Kind):
             (name,) = table
             self.histories.load(name, key, record, self._record(name, key))
             return
-        _revisions_of(record)  # raises if it is too short
+        _header_of(record)  # raises if it is too short
         if table not in self.maps:
             self.maps[table] = BytesTable(self.context)
         self.maps[table].put(key, record)
@@ -890,44 +929,7 @@ class Maps(Kind):
         self.expiries.check_invariants()
         self.histories.check_invariants()
 
-    def _apply(self, changes: Changes) -> tuple[int]:
-        """Check `changes` against the limits and apply them. Return a reply that contains the revision."""
-        self.context.check_room(self.growth(changes))
-        self.change(changes)
-        return (self.context.index,)
-
-    def peek(self, name: bytes, key: bytes) -> bytes | None:
-        """
-        Return a key's record, or None if it is absent. The value starts at `VALUE_AT`. Any thread may call this.
-
-        This lets application threads read the local copy of a map directly. The node's thread clears
-        `context.is_readable` while it changes a client's copy, so the result is valid only if that flag is true
-        afterwards. Otherwise, the caller must send a regular query.
-        """
-        table = self.maps.get(name)
-        return None if table is None else table.get(key)
-
-    def _record(self, name: bytes, key: bytes) -> bytes | None:
-        table = self.maps.get(name)
-        return None if table is None else table.get(key)
-
-    def _remove(self, name: bytes, key: bytes) -> bytes | None:
-        """Remove a key and return its value, or None if it was absent."""
-        table = self.maps.get(name)
-        record = None if table is None else table.delete(key)
-        if table is None or record is None:
-            return None
-        if len(self.expiries):
-            self.expiries.discard(name, key)
-        self.revisions[name] = self.context.index
-        self.context.recent_changes.add(self.context.index, (Maps.get_versioned.number, name, key))
-        self._changes.announce(name, key)
-        self.histories.add(name, key, None, record)
-        if not len(table):
-            del self.maps[name], self.revisions[name]
-        return record[VALUE_AT:]
-
 
 def _key_exists_error(record: bytes) -> KeyExists:
-    revision = _revisions_of(record)[_MOD_REVISION]
+    revision = _header_of(record)[_MOD_REVISION]
     return KeyExists(f"the key has been there since revision {revision}", revision=revision)

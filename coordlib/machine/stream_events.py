@@ -4,11 +4,7 @@ import struct
 from collections.abc import Sequence
 from typing import Annotated, Any, NamedTuple, Self, TypeAlias
 
-from coordlib.machine.commands import (
-    Identity,
-    Word,
-    check_of,
-)
+from coordlib.machine.commands import Identity, Word, check_of
 from coordlib.machine.limits import Limits
 
 __all__ = [
@@ -24,7 +20,7 @@ __all__ = [
     "matches_filter",
 ]
 
-# --- events to append ---------------------------------------------------------------------------------------
+# --- events to append -------------------------------------------------------------------------------------
 
 EVENT_ID_BYTES = 16  # the size of the id of an event or an append
 
@@ -64,7 +60,7 @@ def id_of(event: EventFields) -> bytes:
     return event[0]
 
 
-# --- stored events ------------------------------------------------------------------------------------------
+# --- stored events ----------------------------------------------------------------------------------------
 
 # A stored event begins with its position, version, date in ms and id, the sizes of its stream's name, its type and its
 # metadata, and the number of levels in its trail. The header is followed by the trail (8 bytes per level, see
@@ -106,6 +102,7 @@ def fields_of(stored: bytes) -> tuple[int, int, int, bytes, bytes, str, bytes, b
 
 
 def matches_filter(event: bytes, category: bytes | None, types: set[str]) -> bool:
+    """Return True if a stored event has the `category` and one of the `types`. None or an empty set matches any."""
     # This runs for every event that a filtered query examines, so it does not build a `StoredEvent`.
     _position, _version, _time_ms, _id, stream, type, _metadata, _data = fields_of(event)
     if types and type not in types:
@@ -114,4 +111,5 @@ def matches_filter(event: bytes, category: bytes | None, types: set[str]) -> boo
 
 
 def category_of(stream: bytes) -> bytes:
+    """Return the part of a stream's name before the first "-", such as "order" for "order-17"."""
     return stream.partition(b"-")[0]

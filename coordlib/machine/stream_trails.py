@@ -11,10 +11,7 @@ it. Reading an event therefore leads to earlier ones. The positions in a trail a
 
 from typing import NamedTuple
 
-from coordlib.machine.stream_events import (
-    EVENT_HEADER,
-    VERSION_AND_SIZES,
-)
+from coordlib.machine.stream_events import EVENT_HEADER, VERSION_AND_SIZES
 
 __all__ = ["STRIDE", "StreamPlace", "levels_pointing_to", "place_before"]
 

@@ -2,33 +2,15 @@
 The replicated state of append-only event streams, and the commands and queries that append and read their events.
 
 Each event has a *version*, which numbers the events of its own stream, and a *position*, which numbers the events of
-all streams. Both start at 1 and are never reset, even when a stream is deleted or old events are dropped. A stream's
-*category* is the part of its name before the first "-", such as "order" for "order-17".
+all streams. Both start at 1 and are never reset, even when a stream is deleted or old events are dropped.
 
 The events themselves are not part of the state. A command emits them as a consequence (`EventsAppended`), and the
-member stores them in files, from which queries read them (`Context.events`). Memory therefore holds only the end of
-each stream, meaning its version and its *trail*. For a deleted stream it holds the last version, and queries hide all
-events up to that version.
+member stores them in files, from which queries read them (`Context.events`). For each stream, memory therefore holds
+only its version and its *trail*, which leads to its events (`stream_trails`). For a deleted stream it holds the last
+version, and queries hide all events up to that version.
 
-A trail is a backward skip list. It holds the position of the last event, then that of the last event whose version is a
-multiple of 32, then of 1024, and so on. These are its *levels*. For example, at version 1100 the trail has the
-positions of versions 1100, 1088 and 1024. Each stored event carries the trail that the stream had just before it, so
-any version can be found in a few reads without an index of all events.
-
-An append can be made idempotent. It then has an id, which is the id of its first event, and a *digest*, which is a hash
-of its events. The state keeps a *receipt* for it, so that a repetition gets the original result and appends nothing.
-
-When a backup is restored, the positions that the original cluster may have used since are skipped. That leaves a *gap*
-in the positions that applications see. The state, the trails and the files number the events consecutively instead, so
-positions are converted with `without_gaps` when they arrive in arguments, and with `with_gaps` when they leave in
-replies. The position field of a stored event is the exception: it has the number that applications see.
-
-On disk, a stored event is ``>QQQ16sHHIB`` (position, version, date in ms, id, sizes of stream, type and metadata,
-length of the trail), followed by the trail (8 bytes per level), stream, type, metadata and data. The end of a stream is
-``>Q`` (version) followed by a trail.
-
-The file has the types of replies and arguments, and then `Streams`. Three of its queries return events: `read` pages
-through one stream, `feed` follows all streams as events arrive, and `scan` pages through a range of all streams.
+Three queries return events: `read` pages through one stream, `feed` follows all streams as events arrive, and `scan`
+pages through a range of all streams.
 """
 
 import struct
@@ -92,7 +74,8 @@ APPEND_IDS_MAX = 50_000
 
 _SLOT_BYTES = 4  # the size of a key of `Streams.slots`
 _TIMES_MAX = 1000  # samples in `Streams.times`
-_END_BYTES = 8 + 3 * 8  # the size that the limits assume for a stream's end: a version and a trail of three levels
+_STREAM_RECORD_BYTES = 8 + 3 * 8  # what the limits assume for a stream: a version and a trail of three levels
+_NO_DIGEST = 0  # the digest of an append that is not idempotent, and of a receipt that was not found
 _RECEIPT = struct.Struct(">QQQ")  # the fields of an `AppendReceipt`
 _WORDS = {NO_STREAM: "no stream", EXISTS: "an existing stream"}  # how error messages describe these expectations
 
@@ -112,7 +95,13 @@ Changes: TypeAlias = dict[bytes, tuple[list[EventFields], list[_IdempotentAppend
 
 class Streams(Kind):
     """
-    The replicated state of all event streams: the end of each stream, and the range of events that is retained.
+    The replicated state of all event streams: the version and trail of each, and the range of events that is retained.
+
+    When a backup is restored, the positions that the original cluster may have used since are skipped. That leaves a
+    *gap* in the positions that applications see. The state, the trails and the files number the events consecutively
+    instead, so positions are converted with `without_gaps` when they arrive in arguments, and with `with_gaps` when
+    they leave in replies. Stored events and receipts are the exception: their position is the one that applications
+    see.
 
     Attributes:
         first: The position of the oldest retained event, without gaps.
@@ -131,7 +120,7 @@ class Streams(Kind):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        # Maps each name to the stream's version and trail. A deleted stream is absent until it gets a new event.
+        # Maps each name to a version of 8 bytes and a trail. A deleted stream is absent until it gets a new event.
         self.streams = BytesTable(context)
         self.deleted = BytesTable(context)  # name -> its version at the last delete
         self.receipts = BytesTable(context)  # an append's id followed by the stream's name -> `_RECEIPT`
@@ -161,13 +150,13 @@ class Streams(Kind):
     # --- commands -----------------------------------------------------------------------------------------
 
     @command(88, KeyRole.CLIENT)
-    def append(self, stream: Name, expected: Expected, events: Events, digest: Uint = 0) -> StreamAppendReply:
+    def append(self, stream: Name, expected: Expected, events: Events, digest: Uint = _NO_DIGEST) -> StreamAppendReply:
         """
         Append events to a stream.
 
         Args:
             expected: The version that the stream must have, or one of `NO_STREAM`, `EXISTS` and `ANY`.
-            digest: A digest of the events, which makes the append idempotent, or 0 for an ordinary append. The first
+            digest: A hash of the events, which makes the append idempotent, or 0 for an ordinary append. The first
                 event's id serves as the idempotency key. If that id is already known, nothing is appended, and the
                 reply contains the original version and position.
 
@@ -177,15 +166,15 @@ class Streams(Kind):
         """
         changes = _changes_of(stream, events, digest)
         growth = self.growth(changes)  # this also rejects an empty list, so `events[0]` exists
-        if digest:
-            earlier = self._receipt(stream, id_of(events[0]))
-            if earlier.digest:  # the id is known, so this append is a repetition
+        if digest != _NO_DIGEST:
+            earlier = self._find_receipt(stream, id_of(events[0]))
+            if earlier.digest != _NO_DIGEST:  # this append is a repetition
                 check_digest(earlier.digest, digest)
                 return StreamAppendReply(earlier.version, earlier.position, self.context.index)
-        _check_version(self._version(stream), expected)
+        _check_version(self._visible_version(stream), expected)
         self.context.check_room(growth)
         self.change(changes)
-        return StreamAppendReply(self._version(stream), self.newest, self.context.index)
+        return StreamAppendReply(self._visible_version(stream), self.newest, self.context.index)
 
     @append.before_append
     def _check_append(self, stream: bytes, expected: int, events: Events, digest: int) -> None:
@@ -201,10 +190,10 @@ class Streams(Kind):
         Raises:
             VersionConflict: The stream is not at the expected version.
         """
-        version = self._version(stream)
+        version = self._visible_version(stream)
         _check_version(version, expected)
         if version:
-            self.last_hidden = max(self.last_hidden, self._end(stream).position())
+            self.last_hidden = max(self.last_hidden, self._last_place(stream).position())
             self.streams.delete(stream)
             self.deleted.put(stream, version.to_bytes(8))
             self.context.recent_changes.add(self.context.index, version_query(stream))
@@ -220,7 +209,7 @@ class Streams(Kind):
         """
         self.keep_events = events
         self.keep_ms = age_ms
-        self._drop_old()
+        self._apply_retention()
         return (with_gaps(self.gaps, self.first),)
 
     @command(91, KeyRole.MEMBER, is_internal=True)
@@ -232,8 +221,8 @@ class Streams(Kind):
         leader logs this command instead.
         """
         if self.next not in self.times:  # replacing that sample would make the existing events seem younger
-            self._note_time()
-        self._drop_old()
+            self._sample_time()
+        self._apply_retention()
         return ()
 
     @command(92, KeyRole.MEMBER, is_internal=True)
@@ -259,7 +248,7 @@ class Streams(Kind):
         The second test detects a stream that has received events and been deleted since the transaction read it. Such
         a stream matches `NO_STREAM` both before and after.
         """
-        return is_expected(self._version(stream), expected) and self._deleted_version(stream) == deleted
+        return is_expected(self._visible_version(stream), expected) and self._deleted_version(stream) == deleted
 
     @condition(9)
     def has_receipt(self, stream: Name, id: Identity, digest: Uint) -> bool:
@@ -268,7 +257,7 @@ class Streams(Kind):
 
         An unknown append has the digest 0.
         """
-        return self._receipt(stream, id).digest == digest
+        return self._find_receipt(stream, id).digest == digest
 
     @write(8)
     def append_events(self, changes: Changes, stream: Name, events: Events) -> None:
@@ -298,42 +287,40 @@ class Streams(Kind):
             if not events:
                 raise malformed("no event to append")
             if admit_events is not None:
-                overhead = EVENT_HEADER.size + _END_BYTES + len(name)
+                overhead = EVENT_HEADER.size + _STREAM_RECORD_BYTES + len(name)
                 sizes = [overhead + len(type) + len(data) + len(metadata) for _id, type, data, metadata in events]
                 admit_events(sum(sizes))
             if name not in self.streams:
-                size += ENTRY_OVERHEAD_BYTES + len(name) + _END_BYTES
+                size += ENTRY_OVERHEAD_BYTES + len(name) + _STREAM_RECORD_BYTES
             if appends:
                 size += self._growth_of_receipts(name, events, appends)
         return size
 
-    def _growth_of_receipts(self, stream: bytes, events: list[EventFields], appends: list[_IdempotentAppend]) -> int:
-        last_ids = {last_id for _id, _digest, last_id in appends}
-        if not last_ids <= {id for id, _type, _data, _metadata in events}:
-            raise malformed("an append ends with an event that is not there")
-        if len(self.slots) >= APPEND_IDS_MAX:
-            return 0  # each new receipt replaces an old one
-        key_size = EVENT_ID_BYTES + len(stream)
-        receipt_size = ENTRY_OVERHEAD_BYTES + key_size + _RECEIPT.size
-        slot_size = ENTRY_OVERHEAD_BYTES + _SLOT_BYTES + key_size
-        return len(appends) * (receipt_size + slot_size)
-
     def change(self, changes: Changes) -> None:
         """Append the events in `changes` to their streams, and then apply the retention limits."""
         date_ms = self.context.date_ms
-        self._note_time()
-        skipped = with_gaps(self.gaps, self.next) - self.next  # the total size of the gaps
+        self._sample_time()
+        gaps_size = with_gaps(self.gaps, self.next) - self.next
         for name, (events, appends) in changes.items():
-            version, trail = self._end(name)
+            version, trail = self._last_place(name)
             position = self.next
             if appends:
-                self._keep_receipts(name, events, appends, first_version=version + 1, first_position=position + skipped)
+                self._store_receipts(
+                    name, events, appends, first_version=version + 1, first_position=position + gaps_size
+                )
             stored = []
             for id, type, data, metadata in events:
                 version += 1
                 type_name = type.encode()
                 head = EVENT_HEADER.pack(
-                    position + skipped, version, date_ms, id, len(name), len(type_name), len(metadata), len(trail) // 8
+                    position + gaps_size,
+                    version,
+                    date_ms,
+                    id,
+                    len(name),
+                    len(type_name),
+                    len(metadata),
+                    len(trail) // 8,
                 )
                 stored.append(b"".join((head, trail, name, type_name, metadata, data)))
                 # The lowest levels of the trail now point to this event. For most versions, that is only one level.
@@ -348,9 +335,9 @@ class Streams(Kind):
                 types = [("type", type) for _id, type, _data, _metadata in events]
                 for topic in ("events", ("stream", name), ("category", category_of(name)), *types):
                     self.context.news[topic] = []
-        self._drop_old()
+        self._apply_retention()
 
-    # --- queries ------------------------------------------------------------------------------------------
+    # --- reading one stream -------------------------------------------------------------------------------
 
     @query(88, KeyRole.READ_ONLY)
     def read(
@@ -371,32 +358,31 @@ class Streams(Kind):
         Raises:
             RevisionCompacted: The first event of the page has been dropped.
         """
-        end = self._end(stream)
+        end = self._last_place(stream)
         deleted = self._deleted_version(stream)
         version = end.version if end.trail else 0  # a deleted stream has no trail, and is reported as version 0
         revision = self.context.index
         limit_events = max(1, min(limit_events, PAGE_EVENTS_MAX))
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
         after = max(after, deleted)
-        last = min(end.version, before - 1)
-        # Trails only point backwards, so every page is read from its last version, `stop`, back towards `after`. A
-        # forward page must begin right after `after`. If `limit_bytes` stops the read before it gets there, try again
-        # with a lower `stop`.
-        stop = last if is_backward else min(last, after + limit_events)
-        while after < stop:
-            events, rest = self._read_backwards(self._seek(end, stop), after, limit_events, limit_bytes)
+        range_last = min(end.version, before - 1)
+        # Trails only point backwards, so every page is read from its last version back towards `after`. A forward page
+        # must begin right after `after`. If `limit_bytes` ends the read before it gets there, try a shorter page.
+        page_last = range_last if is_backward else min(range_last, after + limit_events)
+        while after < page_last:
+            events, rest = self._read_backwards(self._seek(end, page_last), after, limit_events, limit_bytes)
             if is_backward and events:
                 return StreamPage(version, deleted, revision, is_more=rest.version > after, events=events)
             if rest.version == after:  # the forward page is complete
-                return StreamPage(version, deleted, revision, is_more=stop < last, events=events[::-1])
-            if not self._is_kept(rest):
+                return StreamPage(version, deleted, revision, is_more=page_last < range_last, events=events[::-1])
+            if not self._is_readable(rest):
                 raise RevisionCompacted(
                     f"the events of {stream.decode(errors='replace')!r} before version "
                     f"{rest.version + 1} are no longer kept",
                     revision=after,
                     oldest=rest.version + 1,
                 )
-            stop = after + len(events)  # at most this many will fit
+            page_last = after + len(events)  # at most this many will fit
         return StreamPage(version, deleted, revision, is_more=False, events=[])
 
     @read.waits_for
@@ -407,7 +393,70 @@ class Streams(Kind):
     def _is_read_pending(
         self, stream: bytes, after: int, before: int, is_backward: bool, limit_events: int, limit_bytes: int
     ) -> bool:
-        return after >= self._version(stream)
+        return after >= self._visible_version(stream)
+
+    def _is_readable(self, place: StreamPlace) -> bool:
+        """Return True if the event at `place` has not been dropped."""
+        return place.version > 0 and place.position() >= self._first_readable
+
+    def _seek(self, place: StreamPlace, version: int) -> StreamPlace:
+        """Follow the stream's trails back from `place` to `version`, stopping early if older events were dropped."""
+        while place.version > version:
+            # Each level points to the event with the version `target`. Reading that event gives its trail, which is the
+            # place `target - 1`. Take the longest jump that neither passes `version` nor needs a dropped event.
+            for level in reversed(range(len(place.trail) // 8)):
+                target = place.version - place.version % STRIDE**level
+                if target > version and place.position(level) >= self._first_readable:
+                    place = place_before(self._read_event(place.position(level)))
+                    break
+            else:  # even the event at `place` has been dropped
+                break
+        return place
+
+    def _read_backwards(
+        self, place: StreamPlace, after: int, limit_events: int, limit_bytes: int
+    ) -> tuple[list[bytes], StreamPlace]:
+        """
+        Read a stream's events backwards from `place`, stopping at a limit or before reaching version `after`.
+
+        Return the events, newest first, and the point from which to continue reading.
+        """
+        events: list[bytes] = []
+        size = 0
+        while place.version > after and self._is_readable(place) and len(events) < limit_events:
+            event = self._read_event(place.position())
+            size += len(event)
+            if events and size > limit_bytes:
+                break
+            events.append(event)
+            place = place_before(event)
+        return events, place
+
+    def _read_event(self, position: int) -> bytes:
+        """Return the stored event at `position`. A read always returns its first event, whatever the size limit."""
+        return self.context.events.read(position, 1, 0)[0]
+
+    def _last_place(self, stream: bytes) -> StreamPlace:
+        """
+        Return the version and trail of a stream's last event.
+
+        If the stream is absent or deleted, the trail is empty, and the version is the last deleted one or 0.
+        """
+        record = self.streams.get(stream)
+        if record is None:
+            return StreamPlace(self._deleted_version(stream), b"")
+        return StreamPlace(int.from_bytes(record[:8]), record[8:])
+
+    def _visible_version(self, stream: bytes) -> int:
+        """Return the version used for expected-version checks. It is 0 if the stream is absent or currently deleted."""
+        record = self.streams.get(stream)
+        return 0 if record is None else int.from_bytes(record[:8])
+
+    def _deleted_version(self, stream: bytes) -> int:
+        """Return the version up to which `stream` has been deleted, or 0 if it has never been deleted."""
+        return int.from_bytes(self.deleted.get(stream) or b"")
+
+    # --- reading all streams ------------------------------------------------------------------------------
 
     @query(89, KeyRole.READ_ONLY)
     def feed(
@@ -437,7 +486,7 @@ class Streams(Kind):
         """
         # If this query has been waiting, the events up to `quiet` are known not to match it.
         after = max(after, self.context.quiet.position)
-        position = self._first_after(after, is_whole)
+        position = self._first_readable_after(after, is_whole)
         if position >= self.next:
             return after, []
         events = self.context.events.read(position, self.next - position, min(limit_bytes, PAGE_BYTES_MAX))
@@ -455,26 +504,9 @@ class Streams(Kind):
         self, after: int, category: bytes | None, types: Sequence[str], limit_bytes: int, is_whole: bool
     ) -> bool:
         try:
-            return self._first_after(after, is_whole) >= self.next
+            return self._first_readable_after(after, is_whole) >= self.next
         except RevisionCompacted:
             return False  # stop waiting, so that `feed` reports the error
-
-    @query(90, KeyRole.READ_ONLY)
-    def listing(self, after: Name | None = None, limit: Uint = 1000) -> tuple[list[StreamRow], bool]:
-        """List streams by name. Reply with their rows, and whether more follow."""
-        limit = max(1, min(limit, self.context.scan_items_max))
-        rows: list[StreamRow] = []
-        for name, _ in self.streams.items(b"" if after is None else after + b"\0"):
-            if len(rows) == limit:
-                return rows, True
-            end = self._end(name)
-            rows.append(StreamRow(name, end.version, with_gaps(self.gaps, end.position())))
-        return rows, False
-
-    @query(91, KeyRole.READ_ONLY)
-    def span(self) -> EventSpan:
-        """Describe the range of retained events."""
-        return EventSpan(with_gaps(self.gaps, self.first), self.newest, self.keep_events, self.keep_ms, self.gaps)
 
     @query(92, KeyRole.READ_ONLY)
     def scan(
@@ -487,13 +519,13 @@ class Streams(Kind):
             count: The maximum number of events to examine.
         """
         gaps = self.gaps
-        first = self._first_after(after)
+        first = self._first_readable_after(after)
         stop = min(without_gaps(gaps, before), self.next)
         if first >= stop:  # the range is exhausted, which `before=0` tells the caller
             return EventScan(self.context.index, after, before=0, events=[])
         count = min(max(1, count), SCAN_EVENTS_MAX, stop - first)
         if is_backward:
-            position, events = self._read_up_to(stop, count)
+            position, events = self._read_ending_before(stop, count)
             wanted = self._filter(position, events, category, types)
             return EventScan(self.context.index, after, before=with_gaps(gaps, position), events=wanted[::-1])
         events = self.context.events.read(first, count, PAGE_BYTES_MAX)
@@ -501,12 +533,7 @@ class Streams(Kind):
         last_examined = with_gaps(gaps, first + len(events) - 1)
         return EventScan(self.context.index, after=last_examined, before=with_gaps(gaps, stop), events=wanted)
 
-    @query(93, KeyRole.READ_ONLY)
-    def receipt(self, stream: Name, id: Identity) -> AppendReceipt:
-        """Look up an earlier append by its id."""
-        return self._receipt(stream, id)
-
-    def _read_up_to(self, stop: int, count: int) -> tuple[int, list[bytes]]:
+    def _read_ending_before(self, stop: int, count: int) -> tuple[int, list[bytes]]:
         """Read at most `count` events that end just before `stop`. Return the first one's position, and the events."""
         position = stop - count
         events = self.context.events.read(position, count, PAGE_BYTES_MAX)
@@ -535,10 +562,10 @@ class Streams(Kind):
                 visible.append(event)
         return visible
 
-    def _first_after(self, after: int, is_whole: bool = False) -> int:
+    def _first_readable_after(self, after: int, is_whole: bool = False) -> int:
         """Return the position, without gaps, of the first readable event after `after`. See `feed` for the errors."""
         check_not_lost(self.gaps, "position", after)
-        first = self._oldest
+        first = self._first_readable
         following = without_gaps(self.gaps, after) + 1
         # An `after` of 0 asks for whatever is still retained, so dropped events are only an error then if `is_whole`.
         if following < first and (after or is_whole):
@@ -548,10 +575,8 @@ class Streams(Kind):
             )
         return max(following, first)
 
-    # --- reading a stream ---------------------------------------------------------------------------------
-
     @property
-    def _oldest(self) -> int:
+    def _first_readable(self) -> int:
         """
         The position of the oldest readable event, without gaps.
 
@@ -559,91 +584,49 @@ class Streams(Kind):
         """
         return max(self.first, self.context.events.first)
 
-    def _is_kept(self, place: StreamPlace) -> bool:
-        """Return True if the event at `place` has not been dropped."""
-        return place.version > 0 and place.position() >= self._oldest
+    @query(90, KeyRole.READ_ONLY)
+    def listing(self, after: Name | None = None, limit: Uint = 1000) -> tuple[list[StreamRow], bool]:
+        """List streams by name. Reply with their rows, and whether more follow."""
+        limit = max(1, min(limit, self.context.scan_items_max))
+        rows: list[StreamRow] = []
+        for name, _ in self.streams.items(b"" if after is None else after + b"\0"):
+            if len(rows) == limit:
+                return rows, True
+            end = self._last_place(name)
+            rows.append(StreamRow(name, end.version, with_gaps(self.gaps, end.position())))
+        return rows, False
 
-    def _seek(self, place: StreamPlace, version: int) -> StreamPlace:
-        """Follow the stream's trails back from `place` to `version`, stopping early if older events were dropped."""
-        while place.version > version:
-            # Each level points to the event with the version `target`. Reading that event gives its trail, which is the
-            # place `target - 1`. Take the longest jump that neither passes `version` nor needs a dropped event.
-            for level in reversed(range(len(place.trail) // 8)):
-                target = place.version - place.version % STRIDE**level
-                if target > version and place.position(level) >= self._oldest:
-                    place = place_before(self._read_event(place.position(level)))
-                    break
-            else:  # even the event at `place` has been dropped
-                break
-        return place
+    @query(91, KeyRole.READ_ONLY)
+    def span(self) -> EventSpan:
+        """Describe the range of retained events."""
+        return EventSpan(with_gaps(self.gaps, self.first), self.newest, self.keep_events, self.keep_ms, self.gaps)
 
-    def _read_backwards(
-        self, place: StreamPlace, after: int, limit_events: int, limit_bytes: int
-    ) -> tuple[list[bytes], StreamPlace]:
-        """
-        Read a stream's events backwards from `place`, stopping at a limit or before reaching version `after`.
+    # --- receipts -----------------------------------------------------------------------------------------
+    #
+    # An idempotent append has an id, which is the id of its first event, and a *digest*, which is a hash of its events.
+    # The state keeps a *receipt* for it, so that a repetition gets the original result and appends nothing.
 
-        Return the events, newest first, and the point from which to continue reading.
-        """
-        events: list[bytes] = []
-        size = 0
-        while place.version > after and self._is_kept(place) and len(events) < limit_events:
-            event = self._read_event(place.position())
-            size += len(event)
-            if events and size > limit_bytes:
-                break
-            events.append(event)
-            place = place_before(event)
-        return events, place
+    @query(93, KeyRole.READ_ONLY)
+    def receipt(self, stream: Name, id: Identity) -> AppendReceipt:
+        """Look up an earlier append by its id."""
+        return self._find_receipt(stream, id)
 
-    def _read_event(self, position: int) -> bytes:
-        """Return the stored event at `position`. A read always returns its first event, whatever the size limit."""
-        return self.context.events.read(position, 1, 0)[0]
+    def _growth_of_receipts(self, stream: bytes, events: list[EventFields], appends: list[_IdempotentAppend]) -> int:
+        last_ids = {last_id for _id, _digest, last_id in appends}
+        if not last_ids <= {id for id, _type, _data, _metadata in events}:
+            raise malformed("an append ends with an event that is not there")
+        if len(self.slots) >= APPEND_IDS_MAX:
+            return 0  # each new receipt replaces an old one
+        key_size = EVENT_ID_BYTES + len(stream)
+        receipt_size = ENTRY_OVERHEAD_BYTES + key_size + _RECEIPT.size
+        slot_size = ENTRY_OVERHEAD_BYTES + _SLOT_BYTES + key_size
+        return len(appends) * (receipt_size + slot_size)
 
-    # --- state --------------------------------------------------------------------------------------------
-
-    def counters(self) -> dict[str, int]:
-        return {"streams": len(self.streams), "events": self.next - self.first}
-
-    def check_invariants(self) -> None:
-        invariant(1 <= self.first <= self.next, "events are kept from %d to %d", self.first, self.next)
-        invariant(list(self.times) == sorted(self.times), "times of positions are not in order")
-        invariant(len(self.times) <= _TIMES_MAX, "too many times of positions")
-        invariant(len(self.receipts) <= len(self.slots) <= APPEND_IDS_MAX, "too many ids of appends")
-        for name, _ in self.streams.items():
-            end = self._end(name)
-            trail = [end.position(level) for level in range(len(end.trail) // 8)]
-            levels = [level for level in range(len(trail) + 1) if STRIDE**level <= end.version]
-            invariant(0 < len(trail) <= len(levels), "the trail of %r does not fit to its version", name)
-            invariant(end.version > self._deleted_version(name), "the versions of %r have begun again", name)
-            invariant(trail == sorted(trail, reverse=True), "the trail of %r goes forward", name)
-            invariant(trail[-1] > 0 and trail[0] < self.next, "the trail of %r leads nowhere", name)
-
-    def _end(self, stream: bytes) -> StreamPlace:
-        """
-        Return the version and trail of a stream's last event.
-
-        If the stream is absent or deleted, the trail is empty, and the version is the last deleted one or 0.
-        """
-        record = self.streams.get(stream)
-        if record is None:
-            return StreamPlace(self._deleted_version(stream), b"")
-        return StreamPlace(int.from_bytes(record[:8]), record[8:])
-
-    def _version(self, stream: bytes) -> int:
-        """Return the version used for expected-version checks. It is 0 if the stream is absent or currently deleted."""
-        record = self.streams.get(stream)
-        return 0 if record is None else int.from_bytes(record[:8])
-
-    def _deleted_version(self, stream: bytes) -> int:
-        """Return the version up to which `stream` has been deleted, or 0 if it has never been deleted."""
-        return int.from_bytes(self.deleted.get(stream) or b"")
-
-    def _receipt(self, stream: bytes, id: bytes) -> AppendReceipt:
+    def _find_receipt(self, stream: bytes, id: bytes) -> AppendReceipt:
         record = self.receipts.get(id + stream) or bytes(_RECEIPT.size)
         return AppendReceipt(*_RECEIPT.unpack(record))
 
-    def _keep_receipts(
+    def _store_receipts(
         self,
         stream: bytes,
         events: list[EventFields],
@@ -657,17 +640,14 @@ class Streams(Kind):
         for append_id, digest, last_id in appends:
             offset = offsets[last_id]
             receipt = _RECEIPT.pack(digest, first_version + offset, first_position + offset)
-            self._keep_receipt(append_id + stream, receipt)
+            self._store_receipt(append_id + stream, receipt)
 
-    def _keep_receipt(self, key: bytes, receipt: bytes) -> None:
-        """
-        Store an append's result so that retries can be detected.
-
-        Only the newest `APPEND_IDS_MAX` results are kept.
-        """
+    def _store_receipt(self, key: bytes, receipt: bytes) -> None:
+        """Store a receipt. Once there are `APPEND_IDS_MAX` of them, it replaces the oldest."""
         slot = self.next_slot.to_bytes(_SLOT_BYTES)
         self.next_slot = (self.next_slot + 1) % APPEND_IDS_MAX
-        if oldest := self.slots.get(slot):
+        oldest = self.slots.get(slot)
+        if oldest:
             self.receipts.delete(oldest)
             self._note_receipt_change(oldest)
         self.slots.put(slot, key)
@@ -680,7 +660,9 @@ class Streams(Kind):
         stream = key[EVENT_ID_BYTES:]
         self.context.recent_changes.add(self.context.index, Streams.receipt.part(stream, append_id))
 
-    def _note_time(self) -> None:
+    # --- retention ----------------------------------------------------------------------------------------
+
+    def _sample_time(self) -> None:
         """
         Add a sample to `times`, which says that all events before the position `next` exist by now.
 
@@ -697,7 +679,7 @@ class Streams(Kind):
             self.step_ms *= 2
             self.times = dict(list(times.items())[::2])
 
-    def _drop_old(self) -> None:
+    def _apply_retention(self) -> None:
         """Move `first` past the events that exceed the retention limits, and forget their times."""
         times = self.times
         first = self.first
@@ -715,6 +697,25 @@ class Streams(Kind):
                 break
             del times[oldest]
 
+    # --- statistics and invariants ------------------------------------------------------------------------
+
+    def counters(self) -> dict[str, int]:
+        return {"streams": len(self.streams), "events": self.next - self.first}
+
+    def check_invariants(self) -> None:
+        invariant(1 <= self.first <= self.next, "events are kept from %d to %d", self.first, self.next)
+        invariant(list(self.times) == sorted(self.times), "times of positions are not in order")
+        invariant(len(self.times) <= _TIMES_MAX, "too many times of positions")
+        invariant(len(self.receipts) <= len(self.slots) <= APPEND_IDS_MAX, "too many ids of appends")
+        for name, _ in self.streams.items():
+            end = self._last_place(name)
+            trail = [end.position(level) for level in range(len(end.trail) // 8)]
+            levels = [level for level in range(len(trail) + 1) if STRIDE**level <= end.version]
+            invariant(0 < len(trail) <= len(levels), "the trail of %r does not fit to its version", name)
+            invariant(end.version > self._deleted_version(name), "the versions of %r have begun again", name)
+            invariant(trail == sorted(trail, reverse=True), "the trail of %r goes forward", name)
+            invariant(trail[-1] > 0 and trail[0] < self.next, "the trail of %r leads nowhere", name)
+
 
 def version_query(stream: bytes) -> Part:
     """Build a query that reads only the version of `stream`, by asking for the events after the highest version."""
@@ -724,7 +725,7 @@ def version_query(stream: bytes) -> Part:
 def _changes_of(stream: bytes, events: Sequence[EventFields], digest: int) -> Changes:
     """Return the changes that a single append makes."""
     appends = []
-    if digest and events:
+    if digest != _NO_DIGEST and events:
         appends.append((id_of(events[0]), digest, id_of(events[-1])))
     return {stream: (list(events), appends)}
 

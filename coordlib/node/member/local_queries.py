@@ -147,7 +147,7 @@ class LocalService:
     def _answer(self, question: _Question, quiet: MachineProgress) -> bytes | None:
         """Return the reply to a query, or None if the query has to wait."""
         index, body = question
-        return self._machine.wait_condition(body, quiet) if self._has_applied(index) else None
+        return self._machine.query_unless_pending(body, quiet) if self._has_applied(index) else None
 
     def _index_by_topic(self, waiting: _WaitingQuery) -> None:
         """Index a waiting query by the data that it depends on, so that it is re-evaluated when that data changes."""

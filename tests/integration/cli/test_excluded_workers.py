@@ -38,7 +38,7 @@ def run_script(source: str, *arguments: object) -> str:
 @contextmanager
 def fault_of_0_4_0() -> Iterator[None]:
     """Index excluded workers when they are returned, and choose the next worker by counting the index."""
-    put = IdWindows._put
+    put = IdWindows._store_worker
 
     def put_and_index(ids: IdWindows, generator: GeneratorState, key: bytes, worker: int, held: WorkerRecord) -> None:
         put(ids, generator, key, worker, held)
@@ -47,7 +47,10 @@ def fault_of_0_4_0() -> Iterator[None]:
     def count_workers(generator: GeneratorState) -> int:
         return generator.exclusion.allowed_worker(len(generator.free_at))
 
-    with patch.object(IdWindows, "_put", put_and_index), patch.object(GeneratorState, "unused_worker", count_workers):
+    with (
+        patch.object(IdWindows, "_store_worker", put_and_index),
+        patch.object(GeneratorState, "unused_worker", count_workers),
+    ):
         yield
 
 

@@ -30,7 +30,7 @@ MUTANTS = (
         "pins-are-not-added-up-after-a-restart",
         "a restarted member passes a lock on when the first of several prepared branches has finished",
         TWINS,
-        [Edit("coordlib.machine.locks:Locks.load", "pinned.pins += 1", "pinned.pins = _mutant_hit(1)")],
+        [Edit("coordlib.machine.locks:Locks.load", "pinned.pin_count += 1", "pinned.pin_count = _mutant_hit(1)")],
     ),
     Mutant(
         "overwritten-key-stays-in-the-index-of-its-session",

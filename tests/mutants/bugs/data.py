@@ -85,8 +85,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.machine.streams:Streams.append",
-                "if earlier.digest:",
-                "if earlier.digest and not _mutant_hit():",
+                "if earlier.digest != _NO_DIGEST:",
+                "if earlier.digest != _NO_DIGEST and not _mutant_hit():",
             )
         ],
     ),

@@ -12,13 +12,13 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.machine.ids:IdWindows.lease",
-                "begin = max(now, ended, wanted.unit_at(self.floor_ms), generator.exclusion.floor)",
+                "begin = max(now, previous_until, wanted.unit_at(self.floor_ms), generator.exclusion.floor)",
                 "begin = _mutant_hit(max(now, wanted.unit_at(self.floor_ms), generator.exclusion.floor))",
             ),
             Edit(
-                "coordlib.machine.ids:IdWindows._choose",
-                "first.free_at <= now:",
-                "(first.free_at <= now or _mutant_hit()):",
+                "coordlib.machine.ids:IdWindows._choose_worker",
+                "earliest.free_at <= now:",
+                "(earliest.free_at <= now or _mutant_hit()):",
             ),
         ],
     ),

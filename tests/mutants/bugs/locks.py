@@ -29,7 +29,7 @@ MUTANTS = (
         scenario("locks-first-come-first-served"),
         [
             Edit(
-                "coordlib.machine.locks:Locks._pass_on",
+                "coordlib.machine.locks:Locks._grant_to_waiters",
                 "self._give_token(waiter)",
                 "waiter.token = _mutant_hit(self.grants)",
             )
@@ -90,8 +90,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.machine.lock_records:LockState.has_room",
-                "len(self.holders) < min([permits, *self.permits])",
-                "len(self.holders) < (limit := min([permits, *self.permits])) "
+                "len(self.holders) < min([permits, *self.holders_by_permits])",
+                "len(self.holders) < (limit := min([permits, *self.holders_by_permits])) "
                 "or (len(self.holders) == limit > 1 and _mutant_hit())",
             )
         ],
@@ -103,7 +103,7 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.machine.lock_records:LockState.has_room",
-                "min([permits, *self.permits])",
+                "min([permits, *self.holders_by_permits])",
                 "(_mutant_hit() and permits)",
             )
         ],

@@ -632,7 +632,7 @@ class Invariants:
         # Record the commit now, because the entry may be compacted at the end of the turn.
         self._note_committed(name, process.raft.term if process.raft else entry.term, entry)
         outcome = self._outcomes.get(index)
-        if process.machine._snapshots:
+        if process.machine._open_snapshot_count:
             opcode = parts_of(commands.unpack_entry(entry.data)[-1])[0]
             self._marks.hit(during_snapshot(opcode))
         if outcome is None:

@@ -361,7 +361,7 @@ class Assertions:
 
     def assert_holder(self, lock_name: str, holder: str, **options: str) -> None:
         machine, lock = self._lock(lock_name, options)
-        lock = lock and lock.holder
+        lock = lock and lock.oldest_holder
         operation = self.operations.get(holder)
         if operation is not None:
             grant = self._grant(holder)

@@ -142,7 +142,9 @@ class Twins:
         self._compare(f"the answer to {query.name}", reply, self.twin.query(data))
         if query.is_pending is not None:
             self._compare(
-                f"waiting for {query.name}", self.machine.wait_condition(data), self.twin.wait_condition(data)
+                f"waiting for {query.name}",
+                self.machine.query_unless_pending(data),
+                self.twin.query_unless_pending(data),
             )
         if is_success(reply):
             self.succeeded.add(query.name)

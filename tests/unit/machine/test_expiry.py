@@ -9,7 +9,7 @@ import pytest
 
 from coordlib.cbor import encode
 from coordlib.errors import QuotaExceeded, UsageError
-from coordlib.machine.maps import ENDED_MAX, Maps
+from coordlib.machine.maps import TIDY_KEYS_MAX, Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions
 from tests.support.harnesses.machine import MachineDriver, ready, restore, snapshot
@@ -55,7 +55,7 @@ def test_a_key_expires_exactly_one_ttl_after_its_last_put() -> None:
 
 def test_once_per_keys_expire_ahead_of_a_backlog_of_application_keys() -> None:
     driver, session = ready()
-    driver.run(session, Maps.update.encode(M, {b"%d" % n: b"" for n in range(ENDED_MAX)}, 10))
+    driver.run(session, Maps.update.encode(M, {b"%d" % n: b"" for n in range(TIDY_KEYS_MAX)}, 10))
     driver.run(session, Maps.put_expiring.encode(b"coordlib.once_per", b"k", b"", 20, False))
     assert driver.machine.kind(Maps).due_ms() == driver.now_ms + 10
     driver.now_ms += 20
@@ -114,7 +114,7 @@ def test_a_write_that_changes_nothing_keeps_the_expiry() -> None:
 
 def test_clearing_a_large_map_frees_its_expiry_records_before_they_are_due() -> None:
     driver, session = ready(update_pairs_max=2)
-    for number in range(ENDED_MAX + 1):
+    for number in range(TIDY_KEYS_MAX + 1):
         driver.run(session, put(b"%d" % number, 1_000_000))
     driver.run(session, Maps.clear.encode(M))
     driver.run(session, put(b"0", 100))
@@ -145,13 +145,13 @@ def test_an_old_expiry_does_not_delete_a_recreated_key() -> None:
 
 def test_keys_expire_in_small_batches_with_the_earliest_first() -> None:
     driver, session = ready()
-    order = list(range(3 * ENDED_MAX))
+    order = list(range(3 * TIDY_KEYS_MAX))
     random.Random(1).shuffle(order)
     for number in order:
         driver.run(session, put(b"%04d" % number, 1000 + number), acknowledged=driver.sequences.get(session, 0))
     driver.now_ms += 2000
     driver.run(0, Maps.tidy.encode())
-    assert keys(driver) == [b"%04d" % number for number in range(ENDED_MAX, 3 * ENDED_MAX)]
+    assert keys(driver) == [b"%04d" % number for number in range(TIDY_KEYS_MAX, 3 * TIDY_KEYS_MAX)]
     assert tidy(driver) == 2
 
 

@@ -165,7 +165,7 @@ def run_workload(driver: MachineDriver) -> None:
 
     for name in (NAME, b"new"):
         worker, lease, begin, until, *_ = run(IdWindows.lease.encode(name, LAYOUT, 1000))
-        assert begin < until < LAYOUT.units // 2
+        assert begin < until < LAYOUT.units_max // 2
         run(IdWindows.renew.encode(name, worker, lease, 1000))
 
     version, *_ = run(Streams.append.encode(NAME, ANY, [(bytes(16), "Placed", b"data", b"")]))
@@ -241,7 +241,7 @@ def test_one_renewal_cannot_use_up_the_time_of_a_stranded_worker() -> None:
     populate(driver, session)
     # Setting the clock back strands the worker: its leased time range now lies in the future.
     driver.run(0, MemberRegistry.log_time.encode(-HOUR_MS))
-    driver.run(session, IdWindows.renew.encode(NAME, 0, 1, 1000, LAYOUT.units))
+    driver.run(session, IdWindows.renew.encode(NAME, 0, 1, 1000, LAYOUT.units_max))
     skip_ahead(driver.machine, START_MS + HOUR_MS)
     driver.index = driver.machine.applied_index
     run_workload(driver)

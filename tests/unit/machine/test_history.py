@@ -48,7 +48,7 @@ def value(record: bytes | None) -> bytes | None:
 
 
 def is_waiting(driver: MachineDriver, want: tuple[bytes, int, bytes, bytes | None]) -> bool:
-    return driver.machine.wait_condition(Maps.changes.encode(*want)) is None
+    return driver.machine.query_unless_pending(Maps.changes.encode(*want)) is None
 
 
 def test_each_change_is_reported_with_its_time_and_the_old_and_new_records() -> None:

@@ -162,12 +162,12 @@ def test_a_wait_ends_when_the_acquisition_is_granted_or_removed() -> None:
     driver.run(holder, ACQUIRE)
     driver.run(waiter, ACQUIRE)
     query = Locks.acquisition.encode(LOCK, waiter, 1)
-    assert driver.machine.wait_condition(query) is None
+    assert driver.machine.query_unless_pending(query) is None
     driver.run(holder, Locks.release.encode(LOCK, 1))
-    assert driver.machine.query(query) == driver.machine.wait_condition(query)
+    assert driver.machine.query(query) == driver.machine.query_unless_pending(query)
     assert state(driver, waiter, 1) == ["held", 2, 0]
     driver.run(0, Sessions.expire.encode([waiter]))
-    reply = driver.machine.wait_condition(query)
+    reply = driver.machine.query_unless_pending(query)
     assert reply is not None
     assert commands.decode_reply(reply) == ["none", 0, 0]
 
@@ -175,7 +175,7 @@ def test_a_wait_ends_when_the_acquisition_is_granted_or_removed() -> None:
 @pytest.mark.parametrize("query", [Maps.size.encode(b"m"), b"\xff", encode([999])])
 def test_other_queries_are_answered_without_waiting(query: bytes) -> None:
     machine = Machine()
-    assert machine.wait_condition(query) == machine.query(query)
+    assert machine.query_unless_pending(query) == machine.query(query)
 
 
 def test_a_guarded_write_succeeds_only_with_the_current_token() -> None:

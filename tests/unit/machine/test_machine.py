@@ -245,7 +245,7 @@ class Model(RuleBasedStateMachine):
                 token = self.tokens.get((session, sequence), 0)
                 expected = ["queued", 0, place] if place else ["held", token, 0]
                 assert expected == self.driver.ask(query)
-                assert (machine.wait_condition(query) is None) == bool(place)
+                assert (machine.query_unless_pending(query) is None) == bool(place)
         assert sum(map(len, self.locks.values())) == machine.counters["acquisitions"]
 
     def teardown(self) -> None:
@@ -470,5 +470,5 @@ def test_queries_of_every_kind_change_nothing() -> None:
     before = driver.machine.digest()
     for query in QUERIES.values():
         decode_or_error(driver.machine.query(query))
-        decode_or_error(driver.machine.wait_condition(query) or encode([0]))
+        decode_or_error(driver.machine.query_unless_pending(query) or encode([0]))
     assert before == driver.machine.digest()

@@ -217,10 +217,10 @@ def test_readers_can_wait_for_the_next_event() -> None:
     driver = StreamDriver()
     driver.add(count=2)
     for query in (Streams.feed.encode(2), Streams.read.encode(ORDER, 2)):
-        assert driver.machine.wait_condition(query) is None
+        assert driver.machine.query_unless_pending(query) is None
     driver.add(b"other")
-    assert driver.machine.wait_condition(Streams.feed.encode(2)) is not None
-    assert driver.machine.wait_condition(Streams.read.encode(ORDER, 2)) is None
+    assert driver.machine.query_unless_pending(Streams.feed.encode(2)) is not None
+    assert driver.machine.query_unless_pending(Streams.read.encode(ORDER, 2)) is None
     assert driver.feed(99) == (99, [])
 
 

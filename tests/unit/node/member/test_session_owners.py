@@ -119,7 +119,7 @@ def test_a_client_cannot_report_the_end_of_a_session(world: World) -> None:
 def test_a_lock_delay_is_not_prolonged_by_a_backlog_of_expired_keys(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coordlib.machine.maps.ENDED_MAX", 1)
+    monkeypatch.setattr("coordlib.machine.maps.TIDY_KEYS_MAX", 1)
     application, _ = holder_on(follower_of(world), delay=0.1)
     leader = leader_of(world)
     other = leader.application
