@@ -12,9 +12,11 @@ Options and states are plain strings. Aliases such as `Propagation` and `Outcome
 """
 
 from coordlib.api.admin.admin import Admin, AsyncAdmin, LockSummary
-from coordlib.api.admin.members import AsyncMembers, MemberInfo, Members, MemberState
+from coordlib.api.admin.member_lists import MemberInfo, MemberState
+from coordlib.api.admin.members import AsyncMembers, Members
 from coordlib.api.base import Absent, Revision, Token
-from coordlib.api.cluster.base import Isolation, ReadMode
+from coordlib.api.cluster.base import ReadMode
+from coordlib.api.cluster.node_factories import Isolation
 from coordlib.api.consumers.consumer_groups import AsyncConsumerGroup, ConsumerGroup, ParkedEvent
 from coordlib.api.consumers.projections import AsyncProjection, Projection
 from coordlib.api.ids import AsyncIds, Ids

@@ -12,7 +12,8 @@ import json
 from collections.abc import Iterator
 from dataclasses import asdict
 
-from coordlib.api.admin.members import MemberInfo, Members
+from coordlib.api.admin.member_lists import MemberInfo
+from coordlib.api.admin.members import Members
 from coordlib.cli.client import Client, format_table
 from coordlib.cli.options import add_actions
 from coordlib.cli.output import show, show_error

@@ -16,49 +16,29 @@ reached all shards, that member is "incomplete".
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Any, Final, Literal, cast
+from typing import Final
 
+from coordlib.api.admin.member_checks import check_arguments, check_endpoints, check_majority, check_outcome
+from coordlib.api.admin.member_lists import (
+    IN_TRANSITION,
+    INCOMPLETE,
+    MemberInfo,
+    decode_shard_list,
+    merge_shard_lists,
+    names_of,
+)
 from coordlib.api.base import Node, ask_gen, deadline_of
 from coordlib.api.routing import ask_each_gen, count_gen
 from coordlib.config.model import check_endpoint, check_name
-from coordlib.errors import CommitTimeout, ConditionFailed, DefiniteError, IndeterminateError, MemberRemoved, UsageError
-from coordlib.machine.members import LEARNER, LEAVING, REPLACED, VOTER, MemberRecord, MemberRegistry
+from coordlib.errors import CommitTimeout, DefiniteError, IndeterminateError, MemberRemoved
+from coordlib.machine.members import LEARNER, LEAVING, REPLACED, VOTER, MemberRegistry
 from coordlib.operations.request import OpGen, Pause
 from coordlib.sharding import endpoint_of
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncMembers", "MemberInfo", "MemberState", "Members"]
+__all__ = ["AsyncMembers", "Members"]
 
 POLL_SECONDS: Final = 0.05
-INCOMPLETE: Final = "incomplete"
-_UNDER_WAY: Final[tuple[MemberState, ...]] = (REPLACED, LEAVING, "joining", INCOMPLETE)
-"""The states of a member during a change. If the shards give it different states, the earliest one here is reported."""
-
-MemberState = Literal["voter", "learner", "joining", "leaving", "replaced", "incomplete"]
-"""The values of `MemberInfo.state`."""
-
-
-@dataclass(frozen=True, slots=True)
-class MemberInfo:
-    """
-    Information about one member of the cluster.
-
-    Attributes:
-        endpoint: The member's address. While the member is being replaced, this is the address of the new machine.
-        state: Normally "voter" or "learner". During a change it is "joining", "leaving" or "replaced", or "incomplete"
-            if the change has only reached some of the shards.
-        is_up: True if the member is responding to the leader of every shard.
-        since: The revision at which the member was added or last replaced, or 0 for a founding member.
-
-    .. versionadded:: 0.1
-    """
-
-    name: str
-    endpoint: str
-    state: MemberState
-    is_up: bool
-    since: int = 0
 
 
 class _MembersBase:
@@ -72,26 +52,26 @@ class _MembersBase:
 
     def _list_gen(self) -> OpGen[list[MemberInfo]]:
         shard_lists = yield from self._shard_lists_gen()
-        return _merged(shard_lists)
+        return merge_shard_lists(shard_lists)
 
     def _shard_lists_gen(self) -> OpGen[list[list[MemberInfo]]]:
         """Return each shard's own list of the members."""
         replies = yield from ask_each_gen(self._node, RequestKind.QUERY, MemberRegistry.member_list.encode())
-        return [_shard_list(rows, contacts) for rows, contacts in replies]
+        return [decode_shard_list(rows, contacts) for rows, contacts in replies]
 
     def _change_gen(
         self, add: Mapping[str, str] | None, remove: Collection[str], learner: bool, timeout: float | None
     ) -> OpGen[None]:
         if add is None:
             add = {}
-        names = _check_arguments(add, remove)
+        names = check_arguments(add, remove)
         deadline_ms = deadline_of(self._node, timeout)
         shard_lists = yield from self._shard_lists_gen()
-        members = _merged(shard_lists)
+        members = merge_shard_lists(shard_lists)
         staying = [member for member in members if member.name not in remove]
-        _check_endpoints(staying, add, len(shard_lists))
+        check_endpoints(staying, add, len(shard_lists))
         new_voter_count = 0 if learner else len(add)
-        _check_majority(members, remove, new_voter_count)
+        check_majority(members, remove, new_voter_count)
 
         bodies = []  # one command for each shard, because a member has a different endpoint in each
         is_voter = not learner
@@ -99,14 +79,14 @@ class _MembersBase:
             additions = [(name, endpoint_of(endpoint, index), is_voter) for name, endpoint in add.items()]
             # An interrupted change may have removed a member from this shard, but not yet from the others. This shard
             # would refuse to remove it again.
-            already_removed = _names_of(members) - _names_of(shard_list)
+            already_removed = names_of(members) - names_of(shard_list)
             removals = [name for name in remove if name not in already_removed]
             bodies.append(MemberRegistry.request.encode(add=additions, remove=removals, replace=(), promote=()))
         try:
             yield from self._request_gen(bodies)
             if timeout != 0:
-                members = yield from self._await_gen(names, _UNDER_WAY, deadline_ms)
-                _check_outcome(members, added=add, removed=remove)
+                members = yield from self._await_gen(names, IN_TRANSITION, deadline_ms)
+                check_outcome(members, added=add, removed=remove)
         except MemberRemoved as error:
             # This error is expected if the caller has removed its own member.
             if error.details.get("node") not in remove:
@@ -119,8 +99,8 @@ class _MembersBase:
         before = yield from self._list_gen()
         shard_count = yield from count_gen(self._node)
         wanted = {name: new_endpoint} if new_endpoint else {}
-        _check_endpoints(before, wanted, shard_count)
-        _check_majority(before, leaving=[name], new_voter_count=0)
+        check_endpoints(before, wanted, shard_count)
+        check_majority(before, leaving=[name], new_voter_count=0)
 
         bodies = []
         for index in range(shard_count):
@@ -135,7 +115,7 @@ class _MembersBase:
             # its `since`, so leave out an entry that still has the old value.
             old_since = {member.since for member in before if member.name == name}
             without_old_record = [member for member in after if member.since not in old_since]
-            _check_outcome(without_old_record, added=[name], removed=())
+            check_outcome(without_old_record, added=[name], removed=())
 
     def _promote_gen(self, name: str, timeout: float | None) -> OpGen[None]:
         check_name(name, "a member's name")
@@ -144,11 +124,11 @@ class _MembersBase:
         body = MemberRegistry.request.encode(add=(), remove=(), replace=(), promote=[name])
         yield from self._request_gen([body] * shard_count)
         if timeout != 0:
-            members = yield from self._await_gen([name], _UNDER_WAY, deadline_ms)
-            _check_outcome(members, added=[name], removed=())
+            members = yield from self._await_gen([name], IN_TRANSITION, deadline_ms)
+            check_outcome(members, added=[name], removed=())
 
     def _wait_gen(self, timeout: float | None) -> OpGen[None]:
-        yield from self._await_gen(names=None, states=_UNDER_WAY, deadline_ms=deadline_of(self._node, timeout))
+        yield from self._await_gen(names=None, states=IN_TRANSITION, deadline_ms=deadline_of(self._node, timeout))
 
     def _request_gen(self, bodies: Sequence[bytes]) -> OpGen[None]:
         """
@@ -191,51 +171,6 @@ class _MembersBase:
             yield Pause(POLL_SECONDS)
 
 
-def _names_of(members: Sequence[MemberInfo]) -> set[str]:
-    return {member.name for member in members}
-
-
-def _shard_list(rows: list[Any], contacts: dict[str, Any]) -> list[MemberInfo]:
-    """
-    Return the members according to one shard, given its reply to the query `MemberRegistry.member_list`.
-
-    Args:
-        rows: The fields of each `MemberRecord` in the replicated state.
-        contacts: The endpoint that the leader uses for each member and whether that member responds, by name.
-    """
-    members = []
-    for record in map(MemberRecord._make, rows):
-        endpoint, is_up = contacts.get(record.name, (record.endpoint, False))
-        members.append(MemberInfo(record.name, endpoint, cast(MemberState, record.state), is_up, record.since))
-    return members
-
-
-def _merged(shard_lists: Sequence[Sequence[MemberInfo]]) -> list[MemberInfo]:
-    """Merge the member lists of all shards. A change counts as in progress until every shard has completed it."""
-    records_by_name: dict[str, list[MemberInfo]] = {}
-    for shard_list in shard_lists:
-        for member in shard_list:
-            records_by_name.setdefault(member.name, []).append(member)
-    members = []
-    for name in sorted(records_by_name):
-        records = records_by_name[name]
-        state = _merged_state(records, len(shard_lists))
-        is_up = all(record.is_up for record in records)
-        members.append(replace(records[0], state=state, is_up=is_up))
-    return members
-
-
-def _merged_state(records: Sequence[MemberInfo], shard_count: int) -> MemberState:
-    """Return the state of one member in the whole cluster, given its record in each shard that has one."""
-    states = {record.state for record in records}
-    if len(states) > 1 or len(records) < shard_count:
-        states.add(INCOMPLETE)
-    for state in _UNDER_WAY:
-        if state in states:
-            return state
-    return records[0].state  # all shards agree
-
-
 def _obstacle_of(member: MemberInfo) -> str:
     """Explain how `member` may be holding up a change, or return "" if it is not."""
     if member.state == INCOMPLETE:
@@ -245,79 +180,6 @@ def _obstacle_of(member: MemberInfo) -> str:
     if not member.is_up:
         return f"{member.name!r} does not answer at {member.endpoint}: start it, or remove it"
     return "" if member.state in (VOTER, LEARNER) else f"{member.name!r} is catching up"
-
-
-def _check_arguments(add: Mapping[str, str], remove: Collection[str]) -> list[str]:
-    """Validate the arguments of `Members.change`, and return the names of all members that they mention."""
-    is_list_of_names = isinstance(remove, Collection) and not isinstance(remove, str)
-    if not isinstance(add, Mapping) or not is_list_of_names:
-        raise UsageError("add must be a mapping of names to endpoints, and remove must be a list of names")
-    names = [check_name(name, "a member's name") for name in (*add, *remove)]
-    if len(set(names)) < len(names):
-        raise UsageError("a member is named twice: use `replace` to give a name to a new disk")
-    for name, endpoint in add.items():
-        check_endpoint(endpoint, f"the endpoint of {name!r}")
-    return names
-
-
-def _check_outcome(members: Sequence[MemberInfo], added: Collection[str], removed: Collection[str]) -> None:
-    """
-    Raise ConditionFailed unless `members` includes all the names in `added` and none of those in `removed`.
-
-    A wait ends when the change is no longer in progress, which also happens if another caller has reverted it.
-    """
-    names = _names_of(members)
-    not_added = set(added) - names
-    not_removed = set(removed) & names
-    if undone := sorted(not_added | not_removed):
-        raise ConditionFailed(
-            f"another caller has taken back the change of {', '.join(undone)}: see `coordlib members list`"
-        )
-
-
-def _check_endpoints(members: Sequence[MemberInfo], wanted: Mapping[str, str], shard_count: int) -> None:
-    """
-    Raise ConditionFailed if an endpoint in `wanted` would collide with that of another member.
-
-    `wanted` maps names to their new endpoints. A member listens on one port for each shard, so two endpoints can
-    collide without being equal. The state machine cannot check this, because the endpoints of the members that founded
-    the cluster are usually not in the log.
-    """
-    owners: dict[str, str] = {}  # the name of the member that listens at each endpoint
-    for member in members:
-        if member.endpoint:
-            for index in range(shard_count):
-                owners[endpoint_of(member.endpoint, index)] = member.name
-    for name, endpoint in wanted.items():
-        for index in range(shard_count):
-            shard_endpoint = check_endpoint(endpoint_of(endpoint, index), f"the endpoint of shard {index} of {name!r}")
-            owner = owners.setdefault(shard_endpoint, name)
-            if owner != name:
-                raise ConditionFailed(
-                    f"{owner!r} and {name!r} would both listen at {shard_endpoint}; nothing was changed"
-                )
-
-
-def _check_majority(members: Sequence[MemberInfo], leaving: Collection[str], new_voter_count: int) -> None:
-    """
-    Raise `ConditionFailed` if removing the members in `leaving` would leave the cluster without a quorum.
-
-    A quorum needs more than half of the voters to be up. For example, if one of three voters is down and a healthy one
-    is removed, only one of the remaining two responds. The caller has then probably named the wrong member.
-
-    Args:
-        new_voter_count: The number of voters that the same change adds. They are assumed to be up.
-    """
-    voters = [member for member in members if member.state == VOTER]
-    staying = [member for member in voters if member.name not in leaving]
-    silent = [member.name for member in staying if not member.is_up]
-    removes_a_voter = staying != voters
-    half_would_be_silent = 2 * len(silent) >= len(staying) + new_voter_count
-    if removes_a_voter and silent and half_would_be_silent:
-        raise ConditionFailed(
-            f"without {', '.join(leaving)} the cluster would have no quorum; nothing was changed. "
-            f"First start, replace or remove the members that do not answer: {', '.join(silent)}"
-        )
 
 
 class Members(_MembersBase):

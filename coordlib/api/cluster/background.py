@@ -2,7 +2,7 @@
 Resuming background work after the thread or task that ran it has gone.
 
 *Background work* is what a cluster object keeps doing for the application, such as calling the callback of a watch
-(see `api.base.Background`). The `Runtime`, which holds a cluster object's state in one process, uses this module to
+(see `api.managed.Background`). The `Runtime`, which holds a cluster object's state in one process, uses this module to
 start that work again in two cases:
 
 * The runtime launches a new *driver* (the loop that talks to the cluster), for example in a forked child or after a
@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from coordlib.api.base import Background
+from coordlib.api.managed import Background
 from coordlib.operations.aio import asyncio, running_loop
 
 __all__ = ["BackgroundWork"]

@@ -11,7 +11,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
-from coordlib.api.base import Component, Node
+from coordlib.api.base import Node
+from coordlib.api.managed import Component
 from coordlib.operations.request import OpGen
 
 __all__ = ["Components"]

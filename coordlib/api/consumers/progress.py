@@ -21,8 +21,8 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib.api.base import Node
-from coordlib.api.consumers.consumer_groups import ALL_PARTITIONS, WORKER_PREFIX, Claim
-from coordlib.api.consumers.projections import RunningProjections
+from coordlib.api.consumers.group_state import ALL_PARTITIONS, WORKER_PREFIX, Claim
+from coordlib.api.consumers.projection_metrics import RunningProjections
 from coordlib.api.encoding.codec import key_range
 from coordlib.api.feeds.positions import earliest, part_of
 from coordlib.api.recipes.prefixes import Items

@@ -18,8 +18,9 @@ from contextlib import closing, contextmanager, suppress
 from typing import Final, Self, TypeVar
 
 from coordlib.api.activities import HUNG_MS, Activities, Activity, ActivityKind
-from coordlib.api.base import AsyncBlock, Node, Stalls, ensure_running
+from coordlib.api.base import AsyncBlock, Node, ensure_running
 from coordlib.api.consumers.hung_calls import HungCallDetector
+from coordlib.api.consumers.stuck import Stalls
 from coordlib.api.consumers.worker import Worker
 from coordlib.api.routing import root_of
 from coordlib.api.streams.backends import ReplicatedStreams

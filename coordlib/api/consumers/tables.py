@@ -3,7 +3,7 @@ Projection views that are stored in a SQL database.
 
 A *projection* passes the cluster's events to the application's handlers, which update a *view*: here, the application's
 own tables. Its *checkpoint*, or `Mark`, is the position up to which it has read, and is kept in the table
-`coordlib_projections`. `projections` calls `DatabaseView.advance` for each batch of events. That updates the view and
+`coordlib_projections`. The worker calls `DatabaseView.advance` for each batch of events. That updates the view and
 the checkpoint in one database transaction, so each event is applied exactly once.
 
 Each shard of a cluster numbers its own events, so a position has one *part* per shard (see `feeds.positions`), and the
@@ -86,7 +86,7 @@ class DatabaseView:
     """
     A projection's view that is stored in database tables, together with its checkpoint.
 
-    It implements `projections.View`. `connect` is the application's function that opens a connection.
+    It implements `views.View`. `connect` is the application's function that opens a connection.
 
     The SQL statements use no parameters, because each driver has its own placeholder syntax. That is safe, because a
     projection's name may only contain letters, digits, "_", "." and "-".

@@ -12,7 +12,7 @@ import pytest
 
 import coordlib
 from coordlib.api.consumers import runner
-from coordlib.api.consumers.consumer_groups import GroupWorker
+from coordlib.api.consumers.group_worker import GroupWorker
 from coordlib.testing import Simulation
 from tests.support.accounts import Account
 

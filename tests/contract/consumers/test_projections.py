@@ -15,7 +15,7 @@ import pytest
 
 import coordlib
 from coordlib import Stream
-from coordlib.api.consumers import projections as module
+from coordlib.api.consumers import projection_worker
 from coordlib.api.consumers.tables import DatabaseView, Mark
 from coordlib.errors import UsageError
 from coordlib.types import Aggregates, Projection
@@ -319,7 +319,7 @@ def test_a_view_becomes_live_although_events_keep_coming(cluster: coordlib.Clust
 def test_a_view_that_is_reset_is_rebuilt_without_a_new_event(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "IDLE_CHECKPOINT_SECONDS", 0)
+    monkeypatch.setattr(projection_worker, "IDLE_CHECKPOINT_SECONDS", 0)
     with cluster.projection("balances", {Account.deposited: deposited}, into=connect) as projection:
         assert projection.wait(position := deposit(accounts, 5))
         with closing(connect()) as connection:
@@ -350,7 +350,7 @@ def test_cluster_closed_raised_by_a_handler_does_not_stop_a_projection(cluster: 
 def test_events_of_other_types_do_not_count_as_lag_for_long(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "IDLE_CHECKPOINT_SECONDS", 0.01)
+    monkeypatch.setattr(projection_worker, "IDLE_CHECKPOINT_SECONDS", 0.01)
     with cluster.projection("names", {Renamed: pytest.fail}) as projection:
         deposit(accounts, 1, 2, 3)
         until(lambda: projection.lag() == 0)

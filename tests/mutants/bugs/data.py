@@ -108,7 +108,7 @@ MUTANTS = (
         Seeds(0),
         [
             Edit(
-                "coordlib.api.consumers.consumer_groups:GroupWorker._process_page_gen",
+                "coordlib.api.consumers.group_worker:GroupWorker._process_page_gen",
                 "done_up_to = just_before(event.position)",
                 "_mutant_hit()",
             )

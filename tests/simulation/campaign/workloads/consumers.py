@@ -11,7 +11,8 @@ from itertools import pairwise
 from typing import Final
 
 from coordlib.api.consumers import consumer_groups as consumers
-from coordlib.api.consumers.consumer_groups import ALL_PARTITIONS, Claim, partition_of
+from coordlib.api.consumers.group_state import ALL_PARTITIONS, Claim, partition_of
+from coordlib.api.consumers.group_worker import GroupWorker
 from coordlib.api.consumers.handlers import Handlers
 from coordlib.api.streams.stream import Event
 from coordlib.errors import RevisionCompacted
@@ -42,7 +43,7 @@ class _ConsumerGroup(consumers._GroupBase):
         self._spec = self._spec._replace(handlers=_Handlers(worker, type, call))
 
 
-class _EvictedWorker(consumers.GroupWorker):
+class _EvictedWorker(GroupWorker):
     """A worker that is removed from the group before its first acknowledgement, as if its session had expired."""
 
     _was_evicted = False
@@ -79,7 +80,7 @@ class Consumers:
         self._after = 1
         self._workers = 0
         self._busy: dict[Worker, None] = {}
-        self._last: consumers.GroupWorker | None = None
+        self._last: GroupWorker | None = None
         self._skipped: list[int] = []
         self._failed: set[int] = set()
         self._handled: set[int] = set()
@@ -87,9 +88,9 @@ class Consumers:
     def _group(self, worker: Worker) -> _ConsumerGroup:
         return _ConsumerGroup(worker, self._type, self._after, lambda event: self._handle_gen(worker, event))
 
-    def _worker(self, worker: Worker) -> consumers.GroupWorker:
+    def _worker(self, worker: Worker) -> GroupWorker:
         self._workers += 1
-        kind, group = _EvictedWorker if self._workers % 3 == 1 else consumers.GroupWorker, self._group(worker)
+        kind, group = _EvictedWorker if self._workers % 3 == 1 else GroupWorker, self._group(worker)
         return kind(group._spec, str(self._workers), group._warn)
 
     def begin(self, worker: Worker, stream: RandomStream) -> None:

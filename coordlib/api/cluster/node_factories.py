@@ -1,0 +1,136 @@
+"""
+Creating the `ClusterNode` of a cluster object from its settings. There are two kinds:
+
+* The result of `client_node` only connects to members elsewhere.
+* The result of `member_node` also keeps this host's member running, through a `Supervisor`.
+
+Nothing is started here. A node only gets a function `make_driver`, which creates the loop that talks to the cluster.
+The node calls it on first use, and again after a fork, a restart or a failed start.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Literal
+
+from coordlib import system
+from coordlib.api.base import NodeDriver
+from coordlib.api.cluster.node import ClusterNode
+from coordlib.config.model import ClientSettings, MemberSettings
+from coordlib.errors import ConfigError
+from coordlib.node.client.driver import ClientDriver, KnownCluster
+from coordlib.system import fork
+
+if TYPE_CHECKING:
+    from coordlib.node.client.supervisor import Supervisor
+
+__all__ = ["Isolation", "client_node", "member_node"]
+
+Isolation = Literal["process", "thread"]
+"""The values of the setting `isolation`."""
+
+
+def client_node(settings: ClientSettings, *, closes_at_exit: bool = True) -> ClusterNode:
+    """Create the node for a client. It connects to shard 0, unless the settings select a specific shard."""
+    known = KnownCluster({})  # each driver records what it learns about the cluster here, for the next driver
+    is_for_one_shard = settings.group is not None  # `group` is the number of a shard's Raft group
+
+    def make_driver(is_inherited: bool) -> NodeDriver:
+        # If an earlier driver has learned the number of shards, existing locks and maps have chosen their shards by
+        # that number. The new driver must then use the same number. With a count of 0, `settings` apply unchanged.
+        count = 0 if is_for_one_shard else node.shard_count
+        if count:
+            return ClientDriver(settings.for_shard(0, count), known=known)
+        return ClientDriver(settings, known=known)
+
+    node: ClusterNode = ClusterNode(
+        make_driver,
+        settings.timing,
+        name=f"{settings.cluster!r}, client",
+        closes_at_exit=closes_at_exit,
+        observer_settings=settings,
+        shard_count=1 if is_for_one_shard else 0,  # 0 until the driver has learned it
+        make_shard=lambda index, count: client_node(settings.for_shard(index, count), closes_at_exit=False),
+    )
+    return node
+
+
+def member_node(
+    member: MemberSettings,
+    index: int,
+    count: int,
+    isolation: Isolation | None,
+    name: str,
+    journal_directory: str | None,
+) -> ClusterNode:
+    """
+    Create the node for shard `index` of a cluster object that has a member.
+
+    The node for shard 0 owns the other nodes, and creates them by calling this function again.
+
+    Args:
+        member: The settings of the whole member, from which each shard derives its own port and directory.
+        count: The number of shards.
+        name, journal_directory: See `ClusterNode`.
+    """
+    if member.log and count > 1:  # `log` is the address of an etcd cluster that stores the log, or ""
+        raise ConfigError("a member with its log in etcd has no shards: remove that setting")
+    settings = member.for_shard(index, count)
+    # A member in a separate process is reached through a Unix socket in its directory. Without one, it needs a thread.
+    if isolation == "process" and settings.local_socket is None:
+        raise ConfigError("isolation='process' needs transport='zmq', and a data_dir or the log in etcd")
+    in_thread = isolation == "thread" or not settings.local_socket
+    make_supervisor = _supervisor_maker(settings, in_thread=in_thread)
+    known = KnownCluster(dict(settings.members))
+    last_supervisor: Supervisor | None = None  # that of the latest driver, possibly from the parent process
+
+    def make_driver(is_inherited: bool) -> NodeDriver:
+        nonlocal last_supervisor
+        current = settings.with_directory()  # creates the temporary directory of a member whose log is in etcd
+        # Tell the new supervisor whether an earlier one has already seen this member in a cluster.
+        has_run = last_supervisor is not None and last_supervisor.has_run
+        supervisor = make_supervisor(current, has_run=has_run, is_inherited=is_inherited)
+        last_supervisor = supervisor
+        client = current.for_client(f"{settings.node or system.host_name()}.{os.getpid()}")
+        return ClientDriver(client, supervisor=supervisor, known=known)
+
+    node = ClusterNode(
+        make_driver,
+        settings.timing,
+        name=name,
+        journal_directory=journal_directory,
+        is_local=settings.local_socket is None and not settings.log,  # a forked child could not share this member
+        observer_settings=settings.for_client(),
+        closes_at_exit=index == 0,
+        shard_count=count if index == 0 else 1,  # only the node of shard 0 routes requests
+        make_shard=lambda index, count: member_node(member, index, count, isolation, name, journal_directory=""),
+    )
+    # Reading `shards` creates the other shards' nodes, so that a port that is out of range is reported now.
+    node.shards  # noqa: B018
+    return node
+
+
+def _supervisor_maker(settings: MemberSettings, *, in_thread: bool) -> Callable[..., Supervisor]:
+    """
+    Return a factory for the member's supervisor, and import the modules that the supervisor's thread will need.
+
+    A member in a separate process does not need the server code here. If its log is in etcd, that code is imported
+    anyway, so that a missing optional dependency is reported now.
+    """
+    with fork.importing:
+        if settings.directory is None:
+            from coordlib.node.process.memory_supervisor import MemoryDisk, MemorySupervisor
+
+            return partial(MemorySupervisor, disk=MemoryDisk(settings))
+        from coordlib.node.process.host_supervisor import HostSupervisor
+
+        make_server = None
+        if in_thread or settings.log:
+            from coordlib.node.process.server import Server, driver_maker
+
+            make_server = partial(Server, make=driver_maker(settings))  # raises if a dependency is missing
+    if not in_thread:
+        make_server = None  # the member's own process creates the server
+    return partial(HostSupervisor, made_ms=system.monotonic_ms(), make_server=make_server)

@@ -1,0 +1,84 @@
+"""
+The state that a consumer group stores in the cluster.
+
+Each stream belongs to one of 32 *partitions*. A group has three kinds of keys in replicated maps:
+
+* "<partition>", under `GroupSpec.claims`, is a `Claim`: the partition's owner, and how far it has been processed.
+* "worker/<name>", also under `GroupSpec.claims`, is a worker's ephemeral key. It is deleted when the session of the
+  worker's process expires.
+* "<position>", under `GroupSpec.parked`, is an event that was set aside because all its attempts have failed.
+
+These names are stored on disk, so they must not change.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple, Self
+from zlib import crc32
+
+from coordlib.api.base import Node
+from coordlib.api.consumers.handlers import Handlers
+from coordlib.api.encoding.codec import decode_value, encode_value
+from coordlib.api.feeds.positions import storable
+from coordlib.api.recipes.prefixes import KeyPrefix
+
+__all__ = ["ALL_PARTITIONS", "NO_OWNER", "WORKER_PREFIX", "Claim", "GroupSpec", "partition_of"]
+
+PARTITIONS: Final = 32
+
+ALL_PARTITIONS: Final = tuple(map(str, range(PARTITIONS)))
+"""The names of all partitions."""
+
+NO_OWNER: Final = ""
+"""The owner in the claim of a partition that has been released, or has never been claimed."""
+
+WORKER_PREFIX: Final = "worker/"  # the prefix of the workers' ephemeral keys
+
+
+class GroupSpec(NamedTuple):
+    """The validated arguments of a consumer group, and the keys under which the group stores its state."""
+
+    node: Node
+    name: str
+    claims: KeyPrefix  # also holds the ephemeral keys of the workers
+    parked: KeyPrefix
+    handlers: Handlers
+    category: str | None
+    after: int  # the group skips the events up to this position
+    attempts: int  # the number of failed attempts after which an event is parked
+    retry_delay_ms: int
+
+
+class Claim(NamedTuple):
+    """
+    The stored state of one partition of a consumer group.
+
+    Attributes:
+        owner: The name of the worker that has claimed the partition, or `NO_OWNER`.
+        position: The position up to which the partition's events have been acknowledged.
+        tried: The position up to which a handler may have been called, or 0 if no unacknowledged page is on record.
+            If the owner dies, the events after `position` and up to `tried` are the suspects.
+        attempts: A (position, number of attempts) pair for each event that has failed or was attempted as a suspect.
+    """
+
+    owner: str = NO_OWNER
+    position: int = 0
+    tried: int = 0
+    attempts: tuple[tuple[int, int], ...] = ()
+
+    @classmethod
+    def of(cls, stored: bytes | None) -> Self:
+        """Decode a stored claim. None stands for a partition that has never been claimed."""
+        if stored is None:
+            return cls()
+        owner, position, tried, attempts = decode_value(stored)
+        return cls(owner, int(position), int(tried), tuple((int(event), number) for event, number in attempts))
+
+    def encode(self) -> bytes:
+        attempts = [[storable(event), number] for event, number in self.attempts]
+        return encode_value([self.owner, storable(self.position), storable(self.tried), attempts])
+
+
+def partition_of(stream: str) -> str:
+    # The positions that are stored on disk depend on this mapping, so it must not change.
+    return str(crc32(stream.encode()) % PARTITIONS)

@@ -1,0 +1,148 @@
+"""
+The *view* of a projection, which is the data that its handlers maintain. There are three kinds:
+
+* `MapView` is a replicated map.
+* `tables.DatabaseView` is a set of SQL tables.
+* `NoView` is for a projection whose handlers only have side effects.
+
+Each kind also stores the projection's checkpoint. `ProjectionSpec.open_view` chooses among them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Final, NamedTuple, Protocol
+
+from coordlib.api.base import Node
+from coordlib.api.consumers.handlers import Handler, Handlers
+from coordlib.api.consumers.tables import DatabaseView, Mark, overtaken
+from coordlib.api.feeds.positions import storable
+from coordlib.api.locks.grants import Grant
+from coordlib.api.maps.map import Map
+from coordlib.api.routing import root_of
+from coordlib.api.transactions.initiator import Options
+from coordlib.api.transactions.transaction import Transaction, new_transaction
+
+__all__ = ["CHECKPOINTS_MAP", "ProjectionSpec", "View", "valid_position"]
+
+MAP_BATCH_EVENTS_MAX: Final = 100
+"""The maximum number of events that are applied to a map in one transaction."""
+
+CHECKPOINTS_MAP: Final = "coordlib.projections"  # the map with the checkpoints that are not stored in a database
+
+
+class View(Protocol):
+    """The storage for a projection's data and for its checkpoint (`Mark`), which records how far it has read."""
+
+    batch_events: int  # the maximum number of events in one call of `advance`
+
+    def read(self) -> Mark:
+        """Return the stored checkpoint, or one at position 0 if there is none."""
+
+    def prepare(self) -> None:
+        """Create any storage that `advance` needs."""
+
+    def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: Grant) -> None:
+        """
+        Call `change` to update the view, and move the projection's checkpoint from `before` to `after`.
+
+        Args:
+            change: Receives the map or a database cursor. It gets no argument if the projection has no view.
+            grant: The worker's hold on the projection's lock.
+
+        Raises:
+            ConditionFailed: The stored checkpoint was not `before`. Nothing was changed.
+        """
+
+    def around_handlers(self) -> AbstractContextManager[None]:
+        """Return the context manager in which the handlers of one batch run."""
+
+    def close(self) -> None:
+        """Release the view's resources, abandoning any work that `advance` has not finished."""
+
+
+def valid_position(checkpoint: Mark) -> int:
+    """
+    Return the position up to which a view has this cluster's events.
+
+    A negative position in a checkpoint means that the view was built from another cluster, so the result is then 0.
+    `ProjectionWorker._check_not_ahead` stores such positions.
+    """
+    return max(0, checkpoint.position)
+
+
+class MapView:
+    """A projection's view that is stored in a replicated map. The checkpoint is kept in a separate map."""
+
+    batch_events = MAP_BATCH_EVENTS_MAX
+
+    def __init__(self, node: Node, name: str, view: Map | None, options: Options) -> None:
+        self._options = options
+        self._node = node
+        self._name = name
+        # This key is stored on disk, so its format must not change. It includes the map's name so that a
+        # projection into a different map starts from the first event.
+        self._key = name if view is None else f"{name}@{view.name}"
+        self._view = view
+        self._checkpoints: Map[str, list[Any]] = Map(node, CHECKPOINTS_MAP)
+
+    def read(self) -> Mark:
+        position, is_live = self._checkpoints.get(self._key, Mark())
+        return Mark(int(position), bool(is_live))
+
+    def prepare(self) -> None:
+        """Do nothing, because a map needs no preparation."""
+
+    def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: Grant) -> None:
+        with new_transaction(Transaction, root_of(self._node), self._options):
+            if self.read() != before:
+                raise overtaken(self._name)
+            change(self._view)
+            self._checkpoints.put(self._key, [storable(after.position), after.is_live], guard=grant)
+
+    def around_handlers(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def close(self) -> None:
+        """Do nothing, because a map holds no resources."""
+
+
+class NoView(MapView):
+    """A placeholder view for a projection that only has side effects. It stores a checkpoint after each event."""
+
+    batch_events = 1
+
+    def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: Grant) -> None:
+        grant.ensure_held()
+        change()
+        self._checkpoints.put(self._key, [storable(after.position), after.is_live], guard=grant)
+
+
+class ProjectionSpec(NamedTuple):
+    """The validated arguments of a projection."""
+
+    node: Node
+    shard: Node  # holds the projection's lock, and also its map and checkpoint unless the view is in a database
+    name: str
+    handlers: Handlers
+    into: Map | Callable[[], Any] | None  # a map, a function that connects to a database, or None for no view
+    on_live: Handler | None
+    accept_dropped: bool
+    options: Options  # for the transactions that change the view
+
+    @property
+    def map_name(self) -> str:
+        """The name of the map that stores the view, or "" if the view is not in a map."""
+        return self.into.name if isinstance(self.into, Map) else ""
+
+    @property
+    def timeout_seconds(self) -> float:
+        return self.options.timeout_ms / 1000
+
+    def open_view(self) -> View:
+        if self.into is None:
+            return NoView(self.shard, self.name, None, self.options)
+        if isinstance(self.into, Map):
+            return MapView(self.shard, self.name, self.into, self.options)
+        return DatabaseView(self.name, self.into, self.timeout_seconds)
