@@ -2,8 +2,8 @@
 The thread-safe minter, which generates ("mints") unique ids without asking the cluster for each one.
 
 An id consists of a time *unit*, a sequence number and a worker number. The cluster grants each process a *window*,
-which is a range of units in which only this process may use a certain worker number. `coordlib.api.ids` obtains the
-windows, passes them to the minter, and *renews* a window by having the cluster extend it before it ends.
+which is a range of units in which only this process may use a certain worker number. `coordlib.api.id_windows` obtains
+the windows, passes them to the minter, and *renews* a window by having the cluster extend it before it ends.
 
 The minter counts in *ticks*, which are `unit << sequence_bits | sequence`, so each tick stands for one id. It reserves
 ticks in ascending order, so ids never repeat. It skips ahead to keep up with *id time*, which is the time that the

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.api.ids import FIRST_WINDOW_MS, WINDOW_MS_MAX
+from coordlib.api.id_windows import FIRST_WINDOW_MS, WINDOW_MS_MAX
 from coordlib.ids.layout import COORDLIB_EPOCH_MS, DEFAULT, DISCORD, JS53, SONYFLAKE, TWITTER, Layout
 from coordlib.machine import commands
 from coordlib.machine.id_arguments import DEFAULT_EPOCH_MS
@@ -212,7 +212,7 @@ def test_closing_ends_the_wait_for_a_window() -> None:
         ids = cluster.ids()
         asked = threading.Event()
         # Drop the request, as if the leader had crashed.
-        ids._begin = lambda operation: asked.set()
+        ids._keeper._run_in_background = lambda operation: asked.set()
         waiter = Background(ids.mint)
         asked.wait()
     with pytest.raises(coordlib.ClusterClosed):

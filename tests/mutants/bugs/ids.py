@@ -67,10 +67,10 @@ MUTANTS = (
         Seeds(0),
         [
             Edit(
-                "coordlib.api.ids:_IdsBase._renew_gen",
+                "coordlib.api.id_windows:WindowKeeper._renew_gen",
                 "            reply = yield Request(RequestKind.COMMAND, body, FOREVER_MS)\n",
                 "            hoped = lease.until_unit + wanted_ms // self.layout.unit_ms\n"
-                "            self._minter.extend(_mutant_hit(hoped), self._minter.info().now_unit)\n"
+                "            self.minter.extend(_mutant_hit(hoped), self.minter.info().now_unit)\n"
                 "            reply = yield Request(RequestKind.COMMAND, body, FOREVER_MS)\n",
             )
         ],

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.api.ids import AHEAD_MS, FIRST_WINDOW_MS, WINDOW_MS_MAX, _IdsBase
+from coordlib.api.id_windows import AHEAD_MS, FIRST_WINDOW_MS, WINDOW_MS_MAX, WindowKeeper
+from coordlib.api.ids import _IdsBase
 from coordlib.cbor import decode, encode
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.ids.minter import NeedsWait
@@ -35,14 +36,16 @@ class ScriptedIds(_IdsBase):
         self.now_ms = 500
         self.operation: Generator[Any, bytes, None] | None = None
         self.asked: Request | None = None
-        super().__init__(
-            ImpatientNode(lambda: self.now_ms, 1000),
+        node = ImpatientNode(lambda: self.now_ms, 1000)
+        keeper = WindowKeeper(
+            node,
             NAME.decode(),
             layout,
             window_ms,
             clock_ns=lambda: self.now_ms * 1_000_000,
-            begin=self._start_operation,
+            run_in_background=self._start_operation,
         )
+        super().__init__(node, keeper)
 
     def _start_operation(self, operation: OpGen[None]) -> None:
         self.operation = operation
@@ -73,7 +76,7 @@ class ScriptedIds(_IdsBase):
 
     def lease(self, worker: int, number: int, begin: int, until: int) -> None:
         """Make the generator request a window, and grant the request."""
-        self._request_window()
+        self._keeper._request_window()
         assert self.body()[0] == IdWindows.lease.number
         self.answer(worker, number, begin, until, begin, DEFAULT.epoch)
 
@@ -89,9 +92,9 @@ def ids() -> ScriptedIds:
 
 
 def test_callers_share_one_first_request_for_a_small_window(ids: ScriptedIds) -> None:
-    ids._request_window()
+    ids._keeper._request_window()
     operation = ids.operation
-    ids._request_window()
+    ids._keeper._request_window()
     assert ids.operation is operation
     assert ids.asked is not None and ids.asked.deadline_ms == FOREVER_MS
     assert ids.body() == [IdWindows.lease.number, NAME, [41, 12, 10, 1, DEFAULT.epoch, 1], FIRST_WINDOW_MS]
@@ -122,7 +125,7 @@ def test_renewal_starts_after_a_quarter_of_the_window_and_doubles_it_up_to_the_l
 
 def test_a_lost_lease_is_replaced_while_the_old_window_stays_usable(ids: ScriptedIds) -> None:
     ids.lease(5, 77, START, START + 10_000)
-    ids._request_window()
+    ids._keeper._request_window()
     ids.refuse(coordlib.NotHolder("it has ended"))
     assert ids.body()[0] == IdWindows.lease.number
     assert ids.mint()[1] == 5
@@ -134,11 +137,11 @@ def test_a_lost_lease_is_replaced_while_the_old_window_stays_usable(ids: Scripte
 def test_a_request_is_repeated_after_losing_the_session_or_the_leader(
     ids: ScriptedIds, error: coordlib.CoordError
 ) -> None:
-    ids._request_window()
+    ids._keeper._request_window()
     ids.refuse(error)
     assert ids.body()[0] == IdWindows.lease.number
     ids.answer(5, 77, START, START + 10_000, START, DEFAULT.epoch)
-    ids._request_window()
+    ids._keeper._request_window()
     ids.refuse(error)
     assert ids.body()[:4] == [IdWindows.renew.number, NAME, 5, 77]
 
@@ -170,11 +173,11 @@ def test_a_new_window_is_extended_if_it_ends_before_the_last_id(ids: ScriptedIds
 def test_a_renewal_that_ends_before_the_last_id_is_repeated() -> None:
     ids = ScriptedIds(window_ms=10_000)
     ids.lease(3, 1, 50_000, 60_000)
-    ids._request_window()
+    ids._keeper._request_window()
     assert ids.body()[4] == 10_000
     # The cluster's clock is behind, so this renewal adds no usable time. The next request must ask for more.
     ids.answer(60_000, 45_000)
-    ids._request_window()
+    ids._keeper._request_window()
     assert ids.body()[4] == 25_000
 
 
@@ -195,7 +198,7 @@ def test_a_mint_times_out_at_its_deadline_if_the_clock_goes_back(ids: ScriptedId
 def test_callers_get_an_error_if_ids_are_far_ahead_of_cluster_time(ids: ScriptedIds) -> None:
     ids.lease(5, 77, START, START + 10_000)
     waiting = Request(RequestKind.QUERY, b"")
-    ids._join(waiting)
+    ids._keeper._join(waiting)
     ids.refuse(coordlib.NotHolder("it has ended"))
     ids.answer(9, 78, 1, 10_001, 1, DEFAULT.epoch)
     ids.answer(10_101, 101)
@@ -205,7 +208,7 @@ def test_callers_get_an_error_if_ids_are_far_ahead_of_cluster_time(ids: Scripted
 
     # The window grows with every renewal. If that counted as success, the next caller would keep asking.
     waiting = Request(RequestKind.QUERY, b"")
-    ids._join(waiting)
+    ids._keeper._join(waiting)
     ids.answer(600_201, 301)
     ids.answer(600_401, 401)
     assert isinstance(waiting.error, coordlib.IdLeaseExpired)
@@ -227,7 +230,7 @@ def test_a_refusal_is_raised_in_all_waiting_callers_and_retried_later(ids: Scrip
     ids.lease(5, 77, START, START + 10_000)
     waiting = [Request(RequestKind.QUERY, b"") for _ in range(3)]
     for call in waiting:
-        ids._join(call)
+        ids._keeper._join(call)
     ids.refuse(coordlib.NotHolder("it has ended"))
     error = coordlib.QuotaExceeded("all workers are leased")
     ids.refuse(error)
@@ -240,10 +243,10 @@ def test_a_refusal_is_raised_in_all_waiting_callers_and_retried_later(ids: Scrip
 
 
 def test_a_refusal_is_logged_only_if_no_caller_is_waiting(ids: ScriptedIds, caplog: pytest.LogCaptureFixture) -> None:
-    ids._join(Request(RequestKind.QUERY, b""))
+    ids._keeper._join(Request(RequestKind.QUERY, b""))
     ids.refuse(coordlib.QuotaExceeded("all workers are leased"))
     assert caplog.records == []
-    ids._request_window()
+    ids._keeper._request_window()
     ids.refuse(coordlib.QuotaExceeded("all workers are leased"))
     assert [record.__dict__["event"] for record in caplog.records] == ["ids.refused"]
 
@@ -262,7 +265,7 @@ def test_a_clock_before_the_epoch_is_logged_and_later_causes_an_error(
     assert ids.mint() == (1, 5)
     ids.now_ms += WINDOW_MS_MAX
     waiting = Request(RequestKind.QUERY, b"")
-    ids._join(waiting)
+    ids._keeper._join(waiting)
     ids.answer(WINDOW_MS_MAX, 0)
     ids.answer(WINDOW_MS_MAX, 0)
     assert isinstance(waiting.error, coordlib.IdLeaseExpired)
@@ -275,15 +278,15 @@ def test_no_id_is_zero(ids: ScriptedIds) -> None:
     assert ids._minter.mint() >> 22 == 1
     slow = ScriptedIds(Layout(time_bits=20, sequence_bits=0, worker_bits=1, unit_ms=10_000))
     waiting = Request(RequestKind.QUERY, b"")
-    slow._join(waiting)
+    slow._keeper._join(waiting)
     assert slow.body()[3] == 80_000  # at least eight units
     slow.answer(0, 78, 0, 1, 0, DEFAULT.epoch)
     assert isinstance(waiting.error, coordlib.IdLeaseExpired)
 
 
 def test_a_window_granted_after_the_close_is_returned(ids: ScriptedIds) -> None:
-    ids._request_window()
-    ids._revoke()
+    ids._keeper._request_window()
+    ids._keeper.revoke()
     ids.answer(5, 77, START, START + 10_000, START, DEFAULT.epoch)
     assert ids.body() == [IdWindows.return_.number, NAME, 5, 77, START]
     ids.refuse(coordlib.ClusterClosed("it is closing"))
@@ -293,13 +296,13 @@ def test_a_window_granted_after_the_close_is_returned(ids: ScriptedIds) -> None:
 
 
 def test_closing_returns_the_unused_part_of_the_window(ids: ScriptedIds) -> None:
-    assert list(ScriptedIds()._return_gen(0)) == []
+    assert list(ScriptedIds()._keeper.release_gen(0)) == []
     ids.lease(5, 77, START, START + 10_000)
     ids.now_ms += 100
     assert ids.mint() == (START + 100, 5)
-    ids._revoke()
-    (step,) = ids._return_gen(4711)
+    ids._keeper.revoke()
+    (step,) = ids._keeper.release_gen(4711)
     assert isinstance(step, Request)
     assert step.deadline_ms == 4711
     assert decode(step.body) == [IdWindows.return_.number, NAME, 5, 77, START + 101]
-    assert list(ids._return_gen(0)) == []
+    assert list(ids._keeper.release_gen(0)) == []

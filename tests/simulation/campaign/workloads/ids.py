@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, NoReturn
 
+from coordlib.api.id_windows import WindowKeeper
 from coordlib.api.ids import _IdsBase
 from coordlib.cbor import decode
 from coordlib.errors import (
@@ -253,9 +254,15 @@ class Ids(Service):
         def begin(operation: OpGen[None]) -> None:
             worker.process.start_operation(self._record_windows(client, operation))
 
-        client.ids = _IdsBase(
-            worker.process, generator.name, generator.layout, generator.window_ms, clock_ns=client.clock_ns, begin=begin
+        keeper = WindowKeeper(
+            worker.process,
+            generator.name,
+            generator.layout,
+            generator.window_ms,
+            clock_ns=client.clock_ns,
+            run_in_background=begin,
         )
+        client.ids = _IdsBase(worker.process, keeper)
         return client
 
     def _step_clock(self, client: GeneratorClient, stream: RandomStream) -> None:
@@ -496,7 +503,7 @@ class Ids(Service):
         env, worker = self.env, client.worker
         client.is_closed = True
         self._clients.get(worker, {}).pop(client.generator, None)
-        client.ids._revoke()
+        client.ids._keeper.revoke()
         for mint in (client.ids._minter.mint, lambda: client.ids._minter.mint_many(3)):
             try:
                 number = mint()
@@ -508,7 +515,7 @@ class Ids(Service):
         if client.window is not None:
             env.marks.hit("id_window_given_back")
         deadline = worker.process.clock() + CLOSE_MS
-        operation = self._record_windows(client, client.ids._return_gen(deadline))
+        operation = self._record_windows(client, client.ids._keeper.release_gen(deadline))
         env.begin(worker, self.name, f"return of {client}", operation, lambda _: then())
 
     def _leave(self, worker: Worker, leave: Callable[[int], None], patience_ms: int) -> None:
@@ -623,7 +630,7 @@ class Ids(Service):
 
     @property
     def is_quiet(self) -> bool:
-        return not any(client.ids._asking for clients in self._clients.values() for client in clients.values())
+        return not any(client.ids._keeper._asking for clients in self._clients.values() for client in clients.values())
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
         """
