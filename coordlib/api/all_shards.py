@@ -26,7 +26,7 @@ def send_to_all(node: Node, request: Request, to: AllShards) -> None:
     The request completes when all copies have, or as soon as `to.is_final` says that one reply makes the others
     unnecessary. Without such a reply, the request fails if any copy has failed.
     """
-    count = node.shard_count
+    shard_count = node.shard_count
     replies: dict[int, list[Any]] = {}  # by the index of the shard
     ended: list[Request] = []
     # Each shard's driver calls `on_copy_ended` from its own thread, so several may find that the request is ready to
@@ -38,7 +38,7 @@ def send_to_all(node: Node, request: Request, to: AllShards) -> None:
             replies[index] = commands.decode_reply(copy.reply or b"")
         ended.append(copy)
         is_final = copy.error is None and to.is_final is not None and to.is_final(replies[index])
-        if not is_final and len(ended) != count:
+        if not is_final and len(ended) != shard_count:
             return
         if uncompleted.pop("request", None) is None:
             return
@@ -54,7 +54,7 @@ def send_to_all(node: Node, request: Request, to: AllShards) -> None:
             request.error = error
         wake_all([request])
 
-    for index in range(count):
+    for index in range(shard_count):
         copy = type(request)(request.kind, request.body, request.deadline_ms, is_detached=request.is_detached)
         copy.wake = partial(on_copy_ended, index, copy)
         node.shard(index).send(copy)

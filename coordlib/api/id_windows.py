@@ -66,7 +66,10 @@ WINDOW_UNITS_MIN: Final = 8
 RETRY_MS: Final = 1000
 """The delay before a refused renewal is retried, provided that ids are still being minted."""
 
-_ASKING: Final = "asking"  # the only key in `_IdsBase._asking`
+_REQUEST: Final = "request"  # the only key in `WindowKeeper._in_flight`
+
+_UNIT_BEFORE_EPOCH: Final = 0
+"""The unit that the cluster reports for any date before the layout's epoch."""
 
 
 class _Lease(NamedTuple):
@@ -99,7 +102,7 @@ class WindowKeeper:
 
     Args:
         window_ms: The length to which windows may grow.
-        clock_ns: The monotonic clock with which id time advances.
+        clock_ns: The monotonic clock with which the time in the ids advances.
         fast_clock_ns: A cheaper clock, which the minter reads for every id.
         run_in_background: A function that runs an operation in the background, and raises if the node is closed.
         on_exhausted: A function that blocks until minting is possible again. Without it, the minter raises
@@ -125,7 +128,7 @@ class WindowKeeper:
         shortest_ms = WINDOW_UNITS_MIN * layout.unit_ms
         self._first_window_ms = max(shortest_ms, min(FIRST_WINDOW_MS, window_ms))
         self._window_ms_max = max(shortest_ms, window_ms)
-        self._window_ms = self._first_window_ms  # the length that the next renewal doubles
+        self._last_window_ms = self._first_window_ms  # the length that the next renewal doubles
         self._run_in_background = run_in_background
         self.minter = Minter(
             layout,
@@ -133,12 +136,12 @@ class WindowKeeper:
             fast_clock_ns=fast_clock_ns,
             max_ahead_ms=max(AHEAD_MS, layout.unit_ms),
             on_exhausted=on_exhausted,
-            on_renewal_due=self._renewal_due,
+            on_renewal_due=self._start_renewal,
             on_forked=self._forget_parent,
         )
         # The latest end of any window that this process has held. Ids may have been minted up to there, and must keep
         # increasing, so a new window has to reach further.
-        self._reached_unit = 0
+        self._latest_end_unit = 0
         self._is_revoked = False  # True from the closing of the cluster object until it is restarted
         self._reset_lease_state()
         self.lease_count = 0
@@ -146,23 +149,23 @@ class WindowKeeper:
 
     def _forget_parent(self) -> None:
         """Start afresh in a forked child. It needs its own lease, and its ids may be smaller than its parent's."""
-        self._reached_unit = 0
+        self._latest_end_unit = 0
         self._reset_lease_state()
 
     def _reset_lease_state(self) -> None:
         self._lease: _Lease | None = None
         # Each operation on these dicts is atomic. We avoid a lock because a signal handler could deadlock on it.
-        self._asking: dict[str, object] = {}  # has an entry while a request for a window is in flight
+        self._in_flight: dict[str, object] = {}  # has an entry while a request for a window is in flight
         # The callers that wait for that request. The values are all True, so that `pop` shows whether a key was there.
-        self._waiting: dict[Request, bool] = {}
+        self._waiters: dict[Request, bool] = {}
 
     # -- waiting for a window
 
     def wait_for_window_gen(self, deadline_ms: int) -> OpGen[None]:
         """Wait until the cluster grants or refuses a new time window for minting ids."""
-        # A `Join` sends nothing itself. It is passed to `_join`, and then waits until `_wake` completes it. If the
-        # deadline passes first, it raises `NoQuorum`.
-        wait = Join(self._join, deadline_ms)
+        # A `Join` sends nothing itself. It is passed to `_add_waiter`, and then waits until `_wake_waiters` completes
+        # it. If the deadline passes first, it raises `NoQuorum`.
+        wait = Join(self._add_waiter, deadline_ms)
         try:
             yield wait
         except NoQuorum as silence:
@@ -173,27 +176,27 @@ class WindowKeeper:
                 name=self.name,
             ) from silence
         finally:
-            self._waiting.pop(wait, None)
+            self._waiters.pop(wait, None)
 
-    def _join(self, wait: Request) -> None:
+    def _add_waiter(self, wait: Request) -> None:
         """Add a caller to those that are waiting for a window, and make sure that one has been requested."""
         # Register first. In the other order, the request could finish in between, and nothing would wake the caller.
-        self._waiting[wait] = True
+        self._waiters[wait] = True
         self._request_window()
 
-    def _wake(self, error: CoordError | None) -> None:
+    def _wake_waiters(self, error: CoordError | None) -> None:
         """Wake all callers that are waiting for a window. They raise `error` if it is given, and retry otherwise."""
         # A caller that times out removes its own entry, so wake only those that are removed here.
-        ended = [wait for wait in list(self._waiting) if self._waiting.pop(wait, False)]
-        reply = b"" if error is None else None
-        for wait in ended:
+        removed = [wait for wait in list(self._waiters) if self._waiters.pop(wait, False)]
+        reply = b"" if error is None else None  # a completed request has either a reply or an error
+        for wait in removed:
             wait.reply = reply
             wait.error = error
-        wake_all(ended)
+        wake_all(removed)
 
     # -- requesting a window in the background
 
-    def _renewal_due(self) -> None:
+    def _start_renewal(self) -> None:
         """Start a renewal. The minter calls this while it is minting an id, so it must not block."""
         try:
             self._request_window()
@@ -204,27 +207,27 @@ class WindowKeeper:
         """Request a new time window for minting ids in the background, unless a request is already in flight."""
         # An atomic test-and-set: only the caller whose marker is stored sends the request.
         marker = object()
-        if self._asking.setdefault(_ASKING, marker) is not marker:
+        if self._in_flight.setdefault(_REQUEST, marker) is not marker:
             return
         try:
-            self._run_in_background(self._window_gen())
+            self._run_in_background(self._obtain_window_gen())
         except BaseException:
             # We were interrupted, or the node is closed. If the request was already sent, a second one is harmless.
-            self._asking.pop(_ASKING, None)
+            self._in_flight.pop(_REQUEST, None)
             raise
 
-    def _window_gen(self) -> OpGen[None]:
+    def _obtain_window_gen(self) -> OpGen[None]:
         """Request a time window for minting ids until the cluster grants or refuses it, then wake all waiters."""
         error: CoordError | None = None
         try:
-            yield from self._extend_or_lease_gen()
+            yield from self._renew_or_lease_gen()
         except CoordError as refusal:
             error = refusal
             # Minting continues until the old window expires, and a later mint triggers a retry.
             self.minter.retry_renewal(RETRY_MS)
             if not self._is_revoked:
                 # Waiting callers receive the error anyway, and a warning for each one could flood the log.
-                level = logging.DEBUG if self._waiting else logging.WARNING
+                level = logging.DEBUG if self._waiters else logging.WARNING
                 log.log(
                     level,
                     "ids %r: no new window: %s",
@@ -233,15 +236,19 @@ class WindowKeeper:
                     extra={"event": "ids.refused", "generator": self.name, "code": refusal.code},
                 )
         except BaseException:
-            self._asking.pop(_ASKING, None)
+            self._in_flight.pop(_REQUEST, None)
             raise
         # Clear the entry first, so that a caller that arrives too late to be woken sends a new request.
-        self._asking.pop(_ASKING, None)
-        self._wake(error)
+        self._in_flight.pop(_REQUEST, None)
+        self._wake_waiters(error)
 
     # -- the commands that lease and renew a window
+    #
+    # Two clocks are involved. The *date* is the cluster's wall-clock time, from which windows are granted. *Id time* is
+    # the time that the minter puts into ids, and advances with the local monotonic clock. The two normally agree. If
+    # the date is set back, id time stays ahead of it, because the ids of a process must keep increasing.
 
-    def _extend_or_lease_gen(self) -> OpGen[None]:
+    def _renew_or_lease_gen(self) -> OpGen[None]:
         """Renew the lease with a window that is up to twice as long as before, or get a new lease if there is none."""
         while True:
             lease = self._lease
@@ -249,7 +256,7 @@ class WindowKeeper:
                 if lease is None:
                     yield from self._lease_gen()
                 else:
-                    yield from self._renew_gen(lease, min(2 * self._window_ms, self._window_ms_max))
+                    yield from self._renew_gen(lease, min(2 * self._last_window_ms, self._window_ms_max))
                 return
             except NotHolder:  # the lease has expired, or another process has the worker number by now
                 self._lease = None
@@ -276,18 +283,18 @@ class WindowKeeper:
             )
         lease = _Lease(granted.worker, granted.lease, from_unit, granted.until_unit)
         if self._is_revoked:  # the cluster object was closed while the request was in flight
-            yield from self._give_back_gen(lease, from_unit, FOREVER_MS)
+            yield from self._send_return_gen(lease, from_unit, FOREVER_MS)
             return
-        if granted.now_unit == 0:  # the cluster reports any date before the epoch as unit 0
+        if granted.now_unit == _UNIT_BEFORE_EPOCH:
             self._warn_before_epoch()
         self.lease_count += 1
-        self._window_ms = window_ms
+        self._last_window_ms = window_ms
         info = self.minter.info()
-        # Id time must not go backwards, even if the date has. The minter's clock keeps running while the generator is
-        # idle, but no id was minted after the end of the old window, so it only counts up to there.
-        now_unit = max(granted.now_unit, min(info.now_unit, info.until_unit))
-        previous_end_unit = self._reached_unit
-        self._reached_unit = max(previous_end_unit, lease.until_unit)
+        # The minter's clock keeps running while the generator is idle, but no id was minted after the old window's end.
+        id_unit = min(info.now_unit, info.until_unit)
+        now_unit = max(granted.now_unit, id_unit)  # id time must not go backwards, even if the date has
+        previous_end_unit = self._latest_end_unit
+        self._latest_end_unit = max(previous_end_unit, lease.until_unit)
         self._lease = lease
         self.minter.install(lease.worker, lease.from_unit, lease.until_unit, now_unit)
         log.debug(
@@ -321,7 +328,7 @@ class WindowKeeper:
             IdLeaseExpired: Even the second request did not extend the window far enough.
             NotHolder: The lease has ended.
         """
-        previous_end_unit = self._reached_unit
+        previous_end_unit = self._latest_end_unit
         wanted_ms = window_ms
         for _ in range(2):
             # Send id time, from which the cluster extends the window if the date has fallen far behind it.
@@ -330,8 +337,8 @@ class WindowKeeper:
             reply = yield Request(RequestKind.COMMAND, body, FOREVER_MS)
             until_unit, now_unit = commands.decode_reply(reply)
             self.renewal_count += 1
-            self._window_ms = window_ms
-            self._reached_unit = max(self._reached_unit, until_unit)
+            self._last_window_ms = window_ms
+            self._latest_end_unit = max(self._latest_end_unit, until_unit)
             lease = lease._replace(until_unit=until_unit)
             self._lease = lease
             self.minter.extend(until_unit, now_unit)
@@ -342,7 +349,7 @@ class WindowKeeper:
             # killed process blocks its worker number until its window expires.
             behind_ms = (previous_end_unit - now_unit) * self.layout.unit_ms
             wanted_ms = min(window_ms + behind_ms, WINDOW_MS_MAX)
-        if now_unit == 0:  # the date is before the epoch
+        if now_unit == _UNIT_BEFORE_EPOCH:
             raise IdLeaseExpired(
                 f"the time of ids {self.name!r} begins at their epoch, {self.layout.start_of(0)}, which the cluster's "
                 "time has not reached; no id was minted. Set the clocks, or use another name with an earlier epoch",
@@ -360,14 +367,15 @@ class WindowKeeper:
         """Stop minting, and fail the callers that are waiting for a window."""
         self._is_revoked = True
         self.minter.revoke()
-        self._wake(None)  # the callers try to mint again, and the revoked minter raises `ClusterClosed`
+        self._wake_waiters(None)  # the callers try to mint again, and the revoked minter raises `ClusterClosed`
 
     def restart(self) -> None:
+        """Allow minting again after `revoke`. The next id needs a new lease."""
         self._is_revoked = False
         self._reset_lease_state()
         self.minter.restart()
 
-    def release_gen(self, deadline_ms: int) -> OpGen[None]:
+    def return_lease_gen(self, deadline_ms: int) -> OpGen[None]:
         """
         Return the unused part of the time window to the cluster, so that another process can use the worker number.
 
@@ -376,9 +384,9 @@ class WindowKeeper:
         lease, self._lease = self._lease, None
         if lease is not None:
             used_until_unit = self.minter.revoke()  # a repeated call only reports how much of the window was used
-            yield from self._give_back_gen(lease, used_until_unit, deadline_ms)
+            yield from self._send_return_gen(lease, used_until_unit, deadline_ms)
 
-    def _give_back_gen(self, lease: _Lease, used_until_unit: int, deadline_ms: int) -> OpGen[None]:
+    def _send_return_gen(self, lease: _Lease, used_until_unit: int, deadline_ms: int) -> OpGen[None]:
         """Tell the cluster that `lease` has ended, and that its window is unused from `used_until_unit` onwards."""
         body = IdWindows.return_.encode(self.encoded_name, lease.worker, lease.number, used_until_unit)
         try:

@@ -91,9 +91,9 @@ class _IdsBase:
                 return self._minter.mint_many(count)
             except (NeedsWindow, NeedsWait) as need:
                 wanted = need
-            yield from self._await_gen(wanted, deadline_ms)
+            yield from self._wait_until_mintable_gen(wanted, deadline_ms)
 
-    def _await_gen(self, need: NeedsWindow | NeedsWait, deadline_ms: int) -> OpGen[None]:
+    def _wait_until_mintable_gen(self, need: NeedsWindow | NeedsWait, deadline_ms: int) -> OpGen[None]:
         """Wait until ids can be minted again, either for a new time window or for the clock, as `need` specifies."""
         if isinstance(need, NeedsWindow):
             yield from self._keeper.wait_for_window_gen(deadline_ms)
@@ -175,21 +175,21 @@ class Ids(_IdsBase):
             clock_ns=nanosecond_clock(),
             fast_clock_ns=time.monotonic_ns,
             run_in_background=node.run_in_background,
-            on_exhausted=self._wait_for,
+            on_exhausted=self._block_until_mintable,
         )
         super().__init__(node, keeper)
-        self._threads_in_mint_many: dict[int, bool] = {}  # used as a set of thread identifiers, for `_wait_for`
+        self._threads_in_mint_many: dict[int, bool] = {}  # used as a set of thread identifiers
         # Bind the minter's method directly, because a wrapper would add 20% to each call.
         self.mint = self._minter.mint  # type: ignore[method-assign]
         # Django calls `deconstruct` to write a field's default into a migration.
         vars(self.mint)["deconstruct"] = partial(deconstruct_default, self.name, layout)
 
-    def _wait_for(self, need: NeedsWindow | NeedsWait) -> None:
-        """Block until the minter can mint again. The minter calls this instead of raising `need`."""
+    def _block_until_mintable(self, need: NeedsWindow | NeedsWait) -> None:
+        """Wait for a window or for the clock on this thread. The minter calls this instead of raising `need`."""
         if threading.get_ident() in self._threads_in_mint_many:
             raise need  # mint_many() does its own waiting, with one deadline for the whole call
         deadline_ms = self._node.clock() + self._node.request_timeout_ms
-        self._node.run(self._await_gen(need, deadline_ms), "ids.await", self.name)
+        self._node.run(self._wait_until_mintable_gen(need, deadline_ms), "ids.await", self.name)
 
     def mint(self) -> int:
         """
@@ -382,7 +382,7 @@ class Generators:
             ids._keeper.revoke()
         deadline_ms = self._node.clock() + round(timeout_seconds * 1000)
         for ids in generators:
-            run(ids._keeper.release_gen(deadline_ms))
+            run(ids._keeper.return_lease_gen(deadline_ms))
 
     def restart(self) -> None:
         self._is_closed = False

@@ -40,7 +40,7 @@ class Client:
         member = local_member_arguments(arguments)
         if member is None:
             name = f"{arguments.command}-{system.host_name()}.{os.getpid()}"
-            self.cluster = Cluster._client(client_settings(arguments, name))
+            self.cluster = Cluster._from_client_settings(client_settings(arguments, name))
         else:
             # With `local_dir`, start the member as `connect` does, because no other process may be running it.
             self.cluster = Cluster(**member)

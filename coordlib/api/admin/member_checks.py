@@ -29,20 +29,19 @@ def check_arguments(add: Mapping[str, str], remove: Collection[str]) -> list[str
     return names
 
 
-def check_endpoints(members: Sequence[MemberInfo], wanted: Mapping[str, str], shard_count: int) -> None:
+def check_endpoints(members: Sequence[MemberInfo], new_endpoints: Mapping[str, str], shard_count: int) -> None:
     """
-    Raise ConditionFailed if an endpoint in `wanted` would collide with that of another member.
+    Raise ConditionFailed if one of `new_endpoints` would collide with that of another member.
 
-    `wanted` maps names to their new endpoints. A member listens on one port for each shard, so two endpoints can
-    collide without being equal. The state machine cannot check this, because the endpoints of the members that founded
-    the cluster are usually not in the log.
+    A member listens on one port for each shard, so two endpoints can collide without being equal. The state machine
+    cannot check this, because the endpoints of the members that founded the cluster are usually not in the log.
     """
     owners: dict[str, str] = {}  # the name of the member that listens at each endpoint
     for member in members:
         if member.endpoint:
             for index in range(shard_count):
                 owners[endpoint_of(member.endpoint, index)] = member.name
-    for name, endpoint in wanted.items():
+    for name, endpoint in new_endpoints.items():
         for index in range(shard_count):
             shard_endpoint = check_endpoint(endpoint_of(endpoint, index), f"the endpoint of shard {index} of {name!r}")
             owner = owners.setdefault(shard_endpoint, name)

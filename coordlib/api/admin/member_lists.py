@@ -23,7 +23,13 @@ __all__ = [
 ]
 
 MemberState = Literal["voter", "learner", "joining", "leaving", "replaced", "incomplete"]
-"""The values of `MemberInfo.state`."""
+"""
+The values of `MemberInfo.state`.
+
+A voter takes part in Raft's elections and majorities, while a learner only receives the log. During a change, a member
+is "joining" (on its way to its new role), "leaving" (being removed) or "replaced" (its old disk is being retired). It
+is "incomplete" if the shards disagree about it, because a change has not reached all of them.
+"""
 
 INCOMPLETE: Final = "incomplete"
 IN_TRANSITION: Final[tuple[MemberState, ...]] = (REPLACED, LEAVING, "joining", INCOMPLETE)

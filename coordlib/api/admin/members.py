@@ -2,15 +2,7 @@
 Listing, adding, removing, replacing and promoting the members of a running cluster.
 
 A change has three steps. The caller checks that it is safe, records it in the log of every shard, and then polls the
-list of members until the leaders have carried it out. With a timeout of 0, the last step is skipped.
-
-A *voter* takes part in Raft's elections and majorities, while a *learner* only receives the log. During a change, a
-member is "joining" (on its way to its new role), "leaving" (being removed) or "replaced" (its old disk is being
-retired).
-
-A cluster can be split into *shards*, which are separate Raft groups on the same members. Each shard has its own list of
-the members, and this module merges the lists into one. If they disagree about a member, because a change has not
-reached all shards, that member is "incomplete".
+list of members until the leaders have carried it out.
 """
 
 from __future__ import annotations
@@ -39,6 +31,13 @@ from coordlib.wire.messages import RequestKind
 __all__ = ["AsyncMembers", "Members"]
 
 POLL_SECONDS: Final = 0.05
+"""The interval at which the list of members is read while a change is in progress."""
+
+_DO_NOT_WAIT: Final = 0
+"""The `timeout` with which a method returns as soon as its change is in the log."""
+
+_SAME_ENDPOINT: Final = ""
+"""In the command that replaces a member, the endpoint that stands for the member's current one."""
 
 
 class _MembersBase:
@@ -53,11 +52,6 @@ class _MembersBase:
     def _list_gen(self) -> OpGen[list[MemberInfo]]:
         shard_lists = yield from self._shard_lists_gen()
         return merge_shard_lists(shard_lists)
-
-    def _shard_lists_gen(self) -> OpGen[list[list[MemberInfo]]]:
-        """Return each shard's own list of the members."""
-        replies = yield from ask_each_gen(self._node, RequestKind.QUERY, MemberRegistry.member_list.encode())
-        return [decode_shard_list(rows, contacts) for rows, contacts in replies]
 
     def _change_gen(
         self, add: Mapping[str, str] | None, remove: Collection[str], learner: bool, timeout: float | None
@@ -83,9 +77,9 @@ class _MembersBase:
             removals = [name for name in remove if name not in already_removed]
             bodies.append(MemberRegistry.request.encode(add=additions, remove=removals, replace=(), promote=()))
         try:
-            yield from self._request_gen(bodies)
-            if timeout != 0:
-                members = yield from self._await_gen(names, IN_TRANSITION, deadline_ms)
+            yield from self._record_in_shards_gen(bodies)
+            if timeout != _DO_NOT_WAIT:
+                members = yield from self._poll_while_gen(names, IN_TRANSITION, deadline_ms)
                 check_outcome(members, added=add, removed=remove)
         except MemberRemoved as error:
             # This error is expected if the caller has removed its own member.
@@ -94,23 +88,23 @@ class _MembersBase:
 
     def _replace_gen(self, name: str, endpoint: str | None, timeout: float | None) -> OpGen[None]:
         check_name(name, "a member's name")
-        new_endpoint = "" if endpoint is None else check_endpoint(endpoint, f"the endpoint of {name!r}")
+        new_endpoint = None if endpoint is None else check_endpoint(endpoint, f"the endpoint of {name!r}")
         deadline_ms = deadline_of(self._node, timeout)
         before = yield from self._list_gen()
         shard_count = yield from count_gen(self._node)
-        wanted = {name: new_endpoint} if new_endpoint else {}
-        check_endpoints(before, wanted, shard_count)
+        new_endpoints = {name: new_endpoint} if new_endpoint else {}
+        check_endpoints(before, new_endpoints, shard_count)
         check_majority(before, leaving=[name], new_voter_count=0)
 
         bodies = []
         for index in range(shard_count):
-            shard_endpoint = endpoint_of(new_endpoint, index) if new_endpoint else ""  # "" keeps the old endpoint
+            shard_endpoint = endpoint_of(new_endpoint, index) if new_endpoint else _SAME_ENDPOINT
             replacements = [(name, shard_endpoint)]
             bodies.append(MemberRegistry.request.encode(add=(), remove=(), replace=replacements, promote=()))
-        yield from self._request_gen(bodies)
-        if timeout != 0:
+        yield from self._record_in_shards_gen(bodies)
+        if timeout != _DO_NOT_WAIT:
             # Wait only until the old disk is retired. The member stays "joining" until the caller starts it again.
-            after = yield from self._await_gen([name], [REPLACED], deadline_ms)
+            after = yield from self._poll_while_gen([name], [REPLACED], deadline_ms)
             # The name is in the list whether the replacement has happened or was reverted. Only a replacement changes
             # its `since`, so leave out an entry that still has the old value.
             old_since = {member.since for member in before if member.name == name}
@@ -122,15 +116,22 @@ class _MembersBase:
         deadline_ms = deadline_of(self._node, timeout)
         shard_count = yield from count_gen(self._node)
         body = MemberRegistry.request.encode(add=(), remove=(), replace=(), promote=[name])
-        yield from self._request_gen([body] * shard_count)
-        if timeout != 0:
-            members = yield from self._await_gen([name], IN_TRANSITION, deadline_ms)
+        yield from self._record_in_shards_gen([body] * shard_count)
+        if timeout != _DO_NOT_WAIT:
+            members = yield from self._poll_while_gen([name], IN_TRANSITION, deadline_ms)
             check_outcome(members, added=[name], removed=())
 
     def _wait_gen(self, timeout: float | None) -> OpGen[None]:
-        yield from self._await_gen(names=None, states=IN_TRANSITION, deadline_ms=deadline_of(self._node, timeout))
+        yield from self._poll_while_gen(names=None, states=IN_TRANSITION, deadline_ms=deadline_of(self._node, timeout))
 
-    def _request_gen(self, bodies: Sequence[bytes]) -> OpGen[None]:
+    # -- the steps that these operations share
+
+    def _shard_lists_gen(self) -> OpGen[list[list[MemberInfo]]]:
+        """Return each shard's own list of the members."""
+        replies = yield from ask_each_gen(self._node, RequestKind.QUERY, MemberRegistry.member_list.encode())
+        return [decode_shard_list(rows, contacts) for rows, contacts in replies]
+
+    def _record_in_shards_gen(self, bodies: Sequence[bytes]) -> OpGen[None]:
         """
         Send `bodies[i]` to shard i, one shard at a time.
 
@@ -147,11 +148,11 @@ class _MembersBase:
                     f"{error}"
                 ) from error
 
-    def _await_gen(
+    def _poll_while_gen(
         self, names: Collection[str] | None, states: Collection[str], deadline_ms: int
     ) -> OpGen[list[MemberInfo]]:
         """
-        Poll until none of the members in `names` is in one of `states`, and then return the full member list.
+        Poll while any of the members in `names` is in one of `states`, and then return the full member list.
 
         If `names` is None, all members are checked.
         """
@@ -171,15 +172,15 @@ class _MembersBase:
             yield Pause(POLL_SECONDS)
 
 
-def _obstacle_of(member: MemberInfo) -> str:
-    """Explain how `member` may be holding up a change, or return "" if it is not."""
+def _obstacle_of(member: MemberInfo) -> str | None:
+    """Explain how `member` may be holding up a change, or return None if it is not."""
     if member.state == INCOMPLETE:
         return f"the change of {member.name!r} has reached only some shards: repeat it"
     if member.state in (LEAVING, REPLACED):
         return f"{member.name!r} has not left yet"
     if not member.is_up:
         return f"{member.name!r} does not answer at {member.endpoint}: start it, or remove it"
-    return "" if member.state in (VOTER, LEARNER) else f"{member.name!r} is catching up"
+    return None if member.state in (VOTER, LEARNER) else f"{member.name!r} is catching up"
 
 
 class Members(_MembersBase):

@@ -13,11 +13,11 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 from coordlib import system
-from coordlib.api.base import NodeDriver
-from coordlib.api.cluster.node import ClusterNode
+from coordlib.api.base import UNKNOWN_SHARD_COUNT, NodeDriver
+from coordlib.api.cluster.node import NO_JOURNAL_DIRECTORY, ClusterNode
 from coordlib.config.model import ClientSettings, MemberSettings
 from coordlib.errors import ConfigError
 from coordlib.node.client.driver import ClientDriver, KnownCluster
@@ -31,6 +31,9 @@ __all__ = ["Isolation", "client_node", "member_node"]
 Isolation = Literal["process", "thread"]
 """The values of the setting `isolation`."""
 
+_OWN_SHARD_ONLY: Final = 1
+"""The `shard_count` of a node that sends all its requests to its own shard, however many shards the cluster has."""
+
 
 def client_node(settings: ClientSettings, *, closes_at_exit: bool = True) -> ClusterNode:
     """Create the node for a client. It connects to shard 0, unless the settings select a specific shard."""
@@ -38,12 +41,14 @@ def client_node(settings: ClientSettings, *, closes_at_exit: bool = True) -> Clu
     is_for_one_shard = settings.group is not None  # `group` is the number of a shard's Raft group
 
     def make_driver(is_inherited: bool) -> NodeDriver:
-        # If an earlier driver has learned the number of shards, existing locks and maps have chosen their shards by
-        # that number. The new driver must then use the same number. With a count of 0, `settings` apply unchanged.
-        count = 0 if is_for_one_shard else node.shard_count
-        if count:
-            return ClientDriver(settings.for_shard(0, count), known=known)
-        return ClientDriver(settings, known=known)
+        if is_for_one_shard:
+            return ClientDriver(settings, known=known)
+        shard_count = node.shard_count
+        if shard_count == UNKNOWN_SHARD_COUNT:
+            return ClientDriver(settings, known=known)
+        # An earlier driver has learned the number of shards, and existing locks and maps have chosen their shards by
+        # that number. The new driver must therefore use the same number.
+        return ClientDriver(settings.for_shard(0, shard_count), known=known)
 
     node: ClusterNode = ClusterNode(
         make_driver,
@@ -51,33 +56,33 @@ def client_node(settings: ClientSettings, *, closes_at_exit: bool = True) -> Clu
         name=f"{settings.cluster!r}, client",
         closes_at_exit=closes_at_exit,
         observer_settings=settings,
-        shard_count=1 if is_for_one_shard else 0,  # 0 until the driver has learned it
+        shard_count=_OWN_SHARD_ONLY if is_for_one_shard else UNKNOWN_SHARD_COUNT,
         make_shard=lambda index, count: client_node(settings.for_shard(index, count), closes_at_exit=False),
     )
     return node
 
 
 def member_node(
-    member: MemberSettings,
-    index: int,
-    count: int,
+    member_settings: MemberSettings,
+    *,
+    shard_index: int = 0,
+    shard_count: int,
     isolation: Isolation | None,
     name: str,
     journal_directory: str | None,
 ) -> ClusterNode:
     """
-    Create the node for shard `index` of a cluster object that has a member.
+    Create the node for one shard of a cluster object that has a member.
 
-    The node for shard 0 owns the other nodes, and creates them by calling this function again.
+    The node for shard 0, the root, owns the other nodes, and creates them by calling this function again.
 
     Args:
-        member: The settings of the whole member, from which each shard derives its own port and directory.
-        count: The number of shards.
+        member_settings: The settings of the whole member, from which each shard derives its own port and directory.
         name, journal_directory: See `ClusterNode`.
     """
-    if member.log and count > 1:  # `log` is the address of an etcd cluster that stores the log, or ""
+    if member_settings.log and shard_count > 1:  # `log` is the address of an etcd cluster that stores the log, or ""
         raise ConfigError("a member with its log in etcd has no shards: remove that setting")
-    settings = member.for_shard(index, count)
+    settings = member_settings.for_shard(shard_index, shard_count)
     # A member in a separate process is reached through a Unix socket in its directory. Without one, it needs a thread.
     if isolation == "process" and settings.local_socket is None:
         raise ConfigError("isolation='process' needs transport='zmq', and a data_dir or the log in etcd")
@@ -96,6 +101,17 @@ def member_node(
         client = current.for_client(f"{settings.node or system.host_name()}.{os.getpid()}")
         return ClientDriver(client, supervisor=supervisor, known=known)
 
+    def make_shard(index: int, count: int) -> ClusterNode:
+        return member_node(
+            member_settings,
+            shard_index=index,
+            shard_count=count,
+            isolation=isolation,
+            name=name,
+            journal_directory=NO_JOURNAL_DIRECTORY,
+        )
+
+    is_root = shard_index == 0
     node = ClusterNode(
         make_driver,
         settings.timing,
@@ -103,9 +119,9 @@ def member_node(
         journal_directory=journal_directory,
         is_local=settings.local_socket is None and not settings.log,  # a forked child could not share this member
         observer_settings=settings.for_client(),
-        closes_at_exit=index == 0,
-        shard_count=count if index == 0 else 1,  # only the node of shard 0 routes requests
-        make_shard=lambda index, count: member_node(member, index, count, isolation, name, journal_directory=""),
+        closes_at_exit=is_root,
+        shard_count=shard_count if is_root else _OWN_SHARD_ONLY,
+        make_shard=make_shard,
     )
     # Reading `shards` creates the other shards' nodes, so that a port that is out of range is reported now.
     node.shards  # noqa: B018
@@ -116,8 +132,9 @@ def _supervisor_maker(settings: MemberSettings, *, in_thread: bool) -> Callable[
     """
     Return a factory for the member's supervisor, and import the modules that the supervisor's thread will need.
 
-    A member in a separate process does not need the server code here. If its log is in etcd, that code is imported
-    anyway, so that a missing optional dependency is reported now.
+    These imports are lazy because clients do not need them. A member in a separate process does not need the server
+    code here either. If its log is in etcd, that code is imported anyway, so that a missing optional dependency is
+    reported now.
     """
     with fork.importing:
         if settings.directory is None:

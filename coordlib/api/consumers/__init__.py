@@ -2,8 +2,9 @@
 Consumers, which run application code for each event in the cluster's streams. There are two kinds:
 
 * `projections` keeps a *view*, which is data derived from the events, up to date. The view is in a replicated map or in
-  SQL tables (`tables`).
+  SQL tables (`views`, `tables`). `projection_worker` applies the events, after `view_checks` has found it safe.
 * `consumer_groups` divides the streams among several processes, which handle each event at least once.
+  `group_state` describes what a group stores, and `group_worker` processes the events.
 
 A *worker* is the object that does a consumer's work in one process. The other modules serve both kinds of consumer:
 
@@ -11,5 +12,7 @@ A *worker* is the object that does a consumer's work in one process. The other m
 * `hung_calls` notices when the application's code has not returned for too long.
 * `handlers` calls the application's function for each event.
 * `interests` warns if the workers of one consumer handle different event types.
-* `progress` measures how far each consumer is behind, for the metrics and the status page.
+* `progress` measures how far each consumer is behind, for the metrics and the status page. It gets the positions of
+  projections from `projection_metrics`.
+* `stuck` records which consumers are stuck on an error, for the metrics.
 """

@@ -72,7 +72,7 @@ class _GroupBase(Runner):
             handlers=Handlers(node, handlers, category=category, awaits=self._awaits),
             category=category,
             after=after,
-            attempts=attempts,
+            attempts_max=attempts,
             retry_delay_ms=milliseconds(retry_delay, "retry_delay", low=0, high=86_400_000),
         )
 

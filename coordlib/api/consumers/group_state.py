@@ -22,7 +22,7 @@ from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.feeds.positions import storable
 from coordlib.api.recipes.prefixes import KeyPrefix
 
-__all__ = ["ALL_PARTITIONS", "NO_OWNER", "WORKER_PREFIX", "Claim", "GroupSpec", "partition_of"]
+__all__ = ["ALL_PARTITIONS", "NOTHING_ATTEMPTED", "NO_OWNER", "WORKER_PREFIX", "Claim", "GroupSpec", "partition_of"]
 
 PARTITIONS: Final = 32
 
@@ -31,6 +31,9 @@ ALL_PARTITIONS: Final = tuple(map(str, range(PARTITIONS)))
 
 NO_OWNER: Final = ""
 """The owner in the claim of a partition that has been released, or has never been claimed."""
+
+NOTHING_ATTEMPTED: Final = 0
+"""The `attempted_up_to` of a claim that records no unacknowledged page of events."""
 
 WORKER_PREFIX: Final = "worker/"  # the prefix of the workers' ephemeral keys
 
@@ -45,7 +48,7 @@ class GroupSpec(NamedTuple):
     handlers: Handlers
     category: str | None
     after: int  # the group skips the events up to this position
-    attempts: int  # the number of failed attempts after which an event is parked
+    attempts_max: int  # the number of failed attempts after which an event is parked
     retry_delay_ms: int
 
 
@@ -56,14 +59,14 @@ class Claim(NamedTuple):
     Attributes:
         owner: The name of the worker that has claimed the partition, or `NO_OWNER`.
         position: The position up to which the partition's events have been acknowledged.
-        tried: The position up to which a handler may have been called, or 0 if no unacknowledged page is on record.
-            If the owner dies, the events after `position` and up to `tried` are the suspects.
+        attempted_up_to: The position up to which a handler may have been called, or `NOTHING_ATTEMPTED`. If the owner
+            dies, any event after `position` and up to here may have killed it, and is called a *suspect*.
         attempts: A (position, number of attempts) pair for each event that has failed or was attempted as a suspect.
     """
 
     owner: str = NO_OWNER
     position: int = 0
-    tried: int = 0
+    attempted_up_to: int = NOTHING_ATTEMPTED
     attempts: tuple[tuple[int, int], ...] = ()
 
     @classmethod
@@ -71,12 +74,13 @@ class Claim(NamedTuple):
         """Decode a stored claim. None stands for a partition that has never been claimed."""
         if stored is None:
             return cls()
-        owner, position, tried, attempts = decode_value(stored)
-        return cls(owner, int(position), int(tried), tuple((int(event), number) for event, number in attempts))
+        owner, position, attempted_up_to, attempts = decode_value(stored)
+        attempt_counts = tuple((int(event), number) for event, number in attempts)
+        return cls(owner, int(position), int(attempted_up_to), attempt_counts)
 
     def encode(self) -> bytes:
         attempts = [[storable(event), number] for event, number in self.attempts]
-        return encode_value([self.owner, storable(self.position), storable(self.tried), attempts])
+        return encode_value([self.owner, storable(self.position), storable(self.attempted_up_to), attempts])
 
 
 def partition_of(stream: str) -> str:

@@ -22,9 +22,17 @@ from collections.abc import Mapping, Sequence
 from itertools import count
 from typing import Final, NamedTuple
 
-from coordlib.api.consumers.group_state import ALL_PARTITIONS, NO_OWNER, WORKER_PREFIX, Claim, GroupSpec, partition_of
+from coordlib.api.consumers.group_state import (
+    ALL_PARTITIONS,
+    NO_OWNER,
+    NOTHING_ATTEMPTED,
+    WORKER_PREFIX,
+    Claim,
+    GroupSpec,
+    partition_of,
+)
 from coordlib.api.consumers.interests import Interest
-from coordlib.api.consumers.runner import Warn
+from coordlib.api.consumers.worker import Warn
 from coordlib.api.encoding.codec import encode_value
 from coordlib.api.feeds.positions import earliest, index_of, just_before, latest, part_of, reaches
 from coordlib.api.recipes.groups import Roster
@@ -61,7 +69,7 @@ class _Retry(NamedTuple):
 
 class GroupWorker:
     """
-    One worker of a consumer group. It implements `runner.Worker`.
+    One worker of a consumer group. It implements `worker.Worker`.
 
     Args:
         unique: A name that no other worker uses.
@@ -84,14 +92,14 @@ class GroupWorker:
         self._name = ""  # the name of the current ephemeral key, which is also the `owner` in this worker's claims
         self._ephemeral: EphemeralKey | None = None
         self._interest = Interest(f"consumer group {group.name!r}", group.handlers.labels, group.category)
-        self._items: Items = {}  # the group's keys, as this worker has last read or written them
+        self._stored: Items = {}  # the group's keys, as this worker has last read or written them
         self._subscription = BatchSubscription(group.node, after=0, types=group.handlers.types, category=group.category)
 
         # The following are keyed by partition.
         # Invariant: some worker has handled or parked all events of the partition up to this position.
-        self._done = dict.fromkeys(ALL_PARTITIONS, group.after)
-        # The `Claim.tried` that earlier owners left behind. Any event up to this position may have killed one of them.
-        self._suspect_up_to = dict.fromkeys(ALL_PARTITIONS, 0)
+        self._done_up_to = dict.fromkeys(ALL_PARTITIONS, group.after)
+        # The `Claim.attempted_up_to` of earlier owners. Any event up to this position may have killed one of them.
+        self._suspect_up_to = dict.fromkeys(ALL_PARTITIONS, NOTHING_ATTEMPTED)
         # The number of attempts at each event that has failed or is a suspect, by the event's position.
         self._attempts: dict[str, dict[int, int]] = {partition: {} for partition in ALL_PARTITIONS}
         self._retries: dict[str, _Retry] = {}
@@ -124,7 +132,7 @@ class GroupWorker:
         self._retries = {
             partition: retry
             for partition, retry in self._retries.items()
-            if partition in owned and not reaches(self._done[partition], retry.position)
+            if partition in owned and not reaches(self._done_up_to[partition], retry.position)
         }
         self.failure = next((retry.error for retry in self._retries.values()), None)
 
@@ -145,24 +153,24 @@ class GroupWorker:
 
         The worker releases partitions that have been reassigned, and claims the ones assigned to it that are free.
         """
-        if not self._is_present:
+        if not self._has_ephemeral_key:
             yield from self._join_gen()
-        _revision, self._items = yield from self._group.claims.read_gen()
-        if self._name not in self._items:  # the key has been lost, so join again in the next round
+        _revision, self._stored = yield from self._group.claims.read_gen()
+        if self._name not in self._stored:  # the key has been lost, so join again in the next round
             yield from self.leave_gen()
             return []
         # Every worker computes the same assignment from the names of the workers, so no coordinator is needed.
-        roster = Roster({item: None for item in self._items if item.startswith(WORKER_PREFIX)})
-        self._interest.compare({self._items[worker] for worker in roster})
+        roster = Roster({item: None for item in self._stored if item.startswith(WORKER_PREFIX)})
+        self._interest.compare({self._stored[worker] for worker in roster})
         assigned = roster.share(ALL_PARTITIONS)[self._name]
         owners = {}  # the new owner of each partition that this worker keeps, claims or releases
         for partition in ALL_PARTITIONS:
-            claim = Claim.of(self._items.get(partition))
+            claim = Claim.of(self._stored.get(partition))
             is_owned = claim.owner == self._name
             if not is_owned:  # adopt the record of the last owner, in case this worker takes over
-                self._suspect_up_to[partition] = claim.tried
+                self._suspect_up_to[partition] = claim.attempted_up_to
                 self._attempts[partition] = dict(claim.attempts)
-            self._done[partition] = latest(self._done[partition], claim.position)
+            self._done_up_to[partition] = latest(self._done_up_to[partition], claim.position)
             # A partition is free if its owner is not in the roster, because it was released or the owner's key is gone.
             if partition in assigned and (is_owned or claim.owner not in roster):
                 owners[partition] = self._name
@@ -181,21 +189,21 @@ class GroupWorker:
         yield from self._ephemeral.write_gen()
 
     @property
-    def _is_present(self) -> bool:
+    def _has_ephemeral_key(self) -> bool:
         """True if this worker's ephemeral key still exists, as far as this process can tell without asking."""
         return self._ephemeral is not None and self._ephemeral.is_present
 
-    def _build_claim(self, partition: str, owner: str, tried: int) -> Claim:
+    def _build_claim(self, partition: str, owner: str, attempted_up_to: int) -> Claim:
         """Build the claim to store for a partition, and forget the attempts at events that are done."""
-        done = self._done[partition]
-        tried = latest(self._suspect_up_to[partition], tried)
-        if reaches(done, tried):
-            tried = 0  # every attempted event is done, so there would be no suspects
+        done = self._done_up_to[partition]
+        attempted_up_to = latest(self._suspect_up_to[partition], attempted_up_to)
+        if reaches(done, attempted_up_to):
+            attempted_up_to = NOTHING_ATTEMPTED  # every attempted event is done, so there would be no suspects
         attempts = {event: number for event, number in self._attempts[partition].items() if not reaches(done, event)}
         self._attempts[partition] = attempts
-        return Claim(owner, done, tried, tuple(attempts.items()))
+        return Claim(owner, done, attempted_up_to, tuple(attempts.items()))
 
-    def _store_claims_gen(self, owners: Mapping[str, str], tried: int = 0) -> OpGen[bool]:
+    def _store_claims_gen(self, owners: Mapping[str, str], attempted_up_to: int = NOTHING_ATTEMPTED) -> OpGen[bool]:
         """
         Store the owner, acknowledged position and attempt counts of each partition in `owners`.
 
@@ -203,15 +211,18 @@ class GroupWorker:
 
         Args:
             owners: The owner to store for each partition.
-            tried: The position up to which this worker is about to attempt events, or 0 to record no page.
+            attempted_up_to: The end of the page of events that this worker is about to attempt, if any.
         """
-        claims = {partition: self._build_claim(partition, owner, tried).encode() for partition, owner in owners.items()}
-        changes = {partition: claim for partition, claim in claims.items() if claim != self._items.get(partition)}
+        claims = {
+            partition: self._build_claim(partition, owner, attempted_up_to).encode()
+            for partition, owner in owners.items()
+        }
+        changes = {partition: claim for partition, claim in claims.items() if claim != self._stored.get(partition)}
         if not changes:
             return True
         is_written = yield from self._write_if_unchanged_gen(self._group.claims, changes, list(changes))
         if is_written:
-            self._items.update(changes)
+            self._stored.update(changes)
         return is_written
 
     def _write_if_unchanged_gen(self, target: KeyPrefix, changes: Items, partitions: Sequence[str]) -> OpGen[bool]:
@@ -220,8 +231,8 @@ class GroupWorker:
 
         Return True if the changes were written.
         """
-        has = self._group.claims.has
-        conditions = [has(item, self._items.get(item)) for item in (self._name, *partitions)]
+        claims = self._group.claims
+        conditions = [claims.has(item, self._stored.get(item)) for item in (self._name, *partitions)]
         try:
             return (yield from target.write_gen(changes, conditions))
         except Exception:
@@ -234,9 +245,10 @@ class GroupWorker:
     def _work_gen(self, owned: list[str]) -> OpGen[None]:
         """Wait for events in the `owned` partitions, and process them until the round is over."""
         end_ms = FOREVER_MS  # the round's time starts to run after the first fetch
+        was_cut_short = False
         while True:
             now_ms = self._clock()
-            if now_ms >= end_ms or self.is_stopped:
+            if was_cut_short or now_ms >= end_ms or self.is_stopped:
                 return
             blocked = {partition: retry.due_ms for partition, retry in self._retries.items() if retry.due_ms > now_ms}
             ready = [partition for partition in owned if partition not in blocked]
@@ -249,56 +261,60 @@ class GroupWorker:
             events = yield from self._fetch_gen(ready, until_ms=min([end_ms, *blocked.values()]))
             end_ms = min(end_ms, self._clock() + ROUND_MS)
             is_complete = yield from self._process_page_gen(events, owned, ready, end_ms)
-            if not is_complete:
-                end_ms = 0  # a deadline in the past, which makes the next iteration end the round
+            was_cut_short = not is_complete
 
     def _process_page_gen(self, events: list[Event], owned: list[str], ready: list[str], end_ms: int) -> OpGen[bool]:
         """
-        Handle those of `events` that are in the `ready` partitions, and advance `_done` accordingly.
+        Handle the events of the `ready` partitions in one *page*, which is the result of a fetch from all partitions.
 
         If an event fails, its partition is removed from `ready`, so that its later events wait for the retry. Return
         False if the round has to end before the end of the page.
+
+        Each attempt is recorded in the claim first, to protect the group from an event whose handler kills the process.
+        To save writes, one record normally covers the whole page. If the worker dies, each event of that page becomes a
+        *suspect*. The next owner records every attempt at a suspect separately, so the event that kills workers uses up
+        its attempts and is parked.
         """
         owners = dict.fromkeys(owned, self._name)
-        done_up_to = self._subscription.position  # the end of the page, unless the loop stops early
+        page_done_up_to = self._subscription.position  # the end of the page, unless the loop stops early
         is_complete = True
         is_page_recorded = False  # the claims record an attempt at this whole page
         for event in events:
             partition = partition_of(event.stream)
-            if partition not in ready or reaches(self._done[partition], event.position):
+            if partition not in ready or reaches(self._done_up_to[partition], event.position):
                 continue
             attempts = self._attempts[partition].get(event.position, 0)
             is_suspect = attempts > 0 or reaches(self._suspect_up_to[partition], event.position)
             self.is_busy = True
-            can_continue = not self.is_stopped and self._is_present and self._clock() < end_ms
+            can_continue = not self.is_stopped and self._has_ephemeral_key and self._clock() < end_ms
 
-            # Record the attempt before calling the handler, which may kill this process.
+            # Record the attempt.
             if can_continue and is_suspect:
                 self._attempts[partition][event.position] = attempts + 1
                 can_continue = yield from self._store_claims_gen(owners)
                 is_page_recorded = False  # that write has replaced this worker's record of the page, if it had one
             elif can_continue and not is_page_recorded:
-                can_continue = yield from self._store_claims_gen(owners, tried=events[-1].position)
+                can_continue = yield from self._store_claims_gen(owners, attempted_up_to=events[-1].position)
                 is_page_recorded = True
             if not can_continue:
-                done_up_to = just_before(event.position)
+                page_done_up_to = just_before(event.position)
                 is_complete = False
                 break
 
             is_done = yield from self._handle_gen(partition, event, attempts + 1)
             if is_done:
-                self._done[partition] = latest(self._done[partition], event.position)
+                self._done_up_to[partition] = latest(self._done_up_to[partition], event.position)
             else:
-                self._done[partition] = latest(self._done[partition], just_before(event.position))
+                self._done_up_to[partition] = latest(self._done_up_to[partition], just_before(event.position))
                 ready.remove(partition)
         # The partitions without a failure also move past the events of other partitions and of unhandled types.
         for partition in ready:
-            self._done[partition] = latest(self._done[partition], done_up_to)
+            self._done_up_to[partition] = latest(self._done_up_to[partition], page_done_up_to)
         return is_complete
 
     def _fetch_gen(self, partitions: list[str], until_ms: int) -> OpGen[list[Event]]:
         """Fetch the next batch of events, starting from the position of the partition that is furthest behind."""
-        since = earliest(self._done[partition] for partition in partitions)
+        since = earliest(self._done_up_to[partition] for partition in partitions)
         if since != self._subscription.position:
             self._subscription.seek(since)
         try:
@@ -325,7 +341,7 @@ class GroupWorker:
         """
         group = self._group
         failure: Exception
-        if attempt > group.attempts:
+        if attempt > group.attempts_max:
             # The last permitted attempt was recorded, but it neither succeeded nor led to the event being parked.
             failure = RuntimeError(_WORKER_DIED)
         else:
@@ -350,8 +366,8 @@ class GroupWorker:
         """Park a failed event if its attempts are used up, or else schedule a retry. Return True if it was parked."""
         group = self._group
         self._attempts[partition][event.position] = attempt
-        if attempt >= group.attempts:
-            parked = {str(event.position): encode_value([event.stream, event.type, _text_of(failure)])}
+        if attempt >= group.attempts_max:
+            parked = {str(event.position): encode_value([event.stream, event.type, _error_text(failure)])}
             is_parked = yield from self._write_if_unchanged_gen(group.parked, parked, [partition])
             if is_parked:
                 extra = {"event": "consumer.parked"}
@@ -364,7 +380,7 @@ class GroupWorker:
         return False
 
 
-def _text_of(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     """Return the text to store with a parked event: the error's `repr` in ASCII, cut to 500 characters."""
     try:
         return f"{error!a:.500}"

@@ -12,6 +12,7 @@ changes nothing. Without a view, the checkpoint is stored after the handler has 
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
@@ -21,21 +22,21 @@ from typing import Any, Final, NamedTuple
 from coordlib.api.base import ensure_running
 from coordlib.api.consumers.handlers import call
 from coordlib.api.consumers.interests import Interest, PublishedInterest
-from coordlib.api.consumers.runner import Warn
-from coordlib.api.consumers.tables import Mark
-from coordlib.api.consumers.views import CHECKPOINTS_MAP, ProjectionSpec, View, valid_position
+from coordlib.api.consumers.worker import Warn
+from coordlib.api.consumers.tables import Checkpoint
+from coordlib.api.consumers.view_checks import check_has_first_events, check_not_ahead, resume_position
+from coordlib.api.consumers.views import ProjectionSpec, View
 from coordlib.api.feeds.positions import latest, reaches
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import LockSpec, lock_spec
-from coordlib.api.maps.map import Map
 from coordlib.api.owners import Owner
 from coordlib.api.recipes.prefixes import KeyPrefix
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event
 from coordlib.api.streams.subscriptions import BatchSubscription
-from coordlib.errors import ClusterClosed, CoordError, ForkedError, RevisionCompacted, UsageError
+from coordlib.errors import ClusterClosed, CoordError, ForkedError
 from coordlib.frameworks import like_a_request
 from coordlib.operations.request import Do, OpGen
 from coordlib.timeouts import timeout_note_of
@@ -57,7 +58,11 @@ IDLE_CHECKPOINT_SECONDS: Final = 1.0
 """The interval at which the position is stored while the projection only encounters events that it ignores."""
 
 LIVE_SECONDS: Final = 1.0
-"""The largest delay at which a view counts as live. While events keep arriving, a view never catches up completely."""
+"""
+The largest delay at which a view counts as having caught up. While events keep arriving, it never does so completely.
+
+A view goes *live* when it first catches up, which is when the application's `on_live` is called.
+"""
 
 LOCK_SECONDS: Final = 1.0
 """
@@ -66,11 +71,6 @@ How long a worker waits for the lock before it concludes that another process do
 The first wait is limited so that the worker can stop reporting an error from when it held the lock. A standby then
 waits without a timeout, because each attempt that times out writes two entries to the Raft log.
 """
-
-_REBUILD_ADVICE: Final = (
-    "The view stays as it is. Build a new one under another name, or empty its tables and delete its row in "
-    "coordlib_projections."
-)
 
 
 class _Tenure(NamedTuple):
@@ -89,7 +89,7 @@ class ProjectionWorker:
     """
     The worker of a projection, which acquires the lock and applies one batch of events per round.
 
-    It implements `runner.Worker` with blocking calls, and always runs on the same thread. After any error it gives up
+    It implements `worker.Worker` with blocking calls, and always runs on the same thread. After any error it gives up
     the lock, so that the next round starts again from the stored checkpoint.
 
     Attributes:
@@ -120,19 +120,19 @@ class ProjectionWorker:
         self._lock = Lock(lock_spec(projection.shard, internal_name), self._new_acquisition)
         self._acquisition: Acquisition | None = None  # the latest attempt to acquire the lock
         self._is_standby = False  # the previous attempt found the lock held by another worker
-        self._held = ExitStack()  # closes the view and releases the lock
+        self._tenure_cleanup = ExitStack()  # closes the view and releases the lock
         self._tenure: _Tenure | None = None
 
         # The progress through the events.
-        self._checkpoint = Mark()  # the checkpoint as this worker last read or wrote it
+        self._checkpoint = Checkpoint()  # the checkpoint as this worker last read or wrote it
         self._events: list[Event] = []  # fetched but not yet applied
         self._batch_size = 1  # the number of events in the next batch
         self._growth = GROWTH
         self._idle_checkpoint_at = 0.0  # when the checkpoint was last stored or checked with no events to apply
 
         # For `_has_caught_up`.
-        self._newest = 0  # the position of the cluster's newest event, when it was last read
-        self._newest_read_at = -LIVE_SECONDS  # long enough ago that the initial 0 does not count as recent
+        self._newest_position = 0  # the position of the cluster's newest event, when it was last read
+        self._newest_read_at = -math.inf
 
     @property
     def subscription(self) -> BatchSubscription | None:
@@ -145,7 +145,7 @@ class ProjectionWorker:
         tenure = self._tenure
         if tenure is None or tenure.grant.lost:
             return None
-        return valid_position(self._checkpoint)
+        return self._checkpoint.valid_position
 
     def stop(self) -> None:
         self.is_stopped = True
@@ -177,7 +177,7 @@ class ProjectionWorker:
         self._events = []
         self.current = None
         with suppress(CoordError):  # if releasing the lock fails, it continues in the background
-            self._held.close()
+            self._tenure_cleanup.close()
 
     def _round(self) -> None:
         try:
@@ -212,10 +212,10 @@ class ProjectionWorker:
             self._is_standby = True
             self.failure = None  # the failed event is now up to the worker that holds the lock
             return None
-        self._held.callback(self._lock.release)
+        self._tenure_cleanup.callback(self._lock.release)
 
         self.current = "the connection to its view"
-        view = self._held.enter_context(closing(projection.open_view()))
+        view = self._tenure_cleanup.enter_context(closing(projection.open_view()))
         view.prepare()
         checkpoint = view.read()
         self.current = None
@@ -223,76 +223,16 @@ class ProjectionWorker:
             self._checkpoint = checkpoint
             self.failure = None  # the checkpoint has moved, so the event that failed may no longer be the next one
 
-        self._check_not_ahead(grant, view)
-        after = self._resume_position(self._checkpoint.position)
+        check_not_ahead(projection, checkpoint, store=partial(self._advance, grant, view, change=_no_change))
+        after = resume_position(projection, checkpoint.position, self._warn)
         # A view may only go live if it has seen every event, unless the application accepts dropped ones.
         will_go_live = projection.on_live is not None and not checkpoint.is_live
         needs_all_events = will_go_live and not projection.accept_dropped
-        self._check_has_first_events(grant, needs_all_events=needs_all_events)
+        check_has_first_events(projection, checkpoint, grant, needs_all_events=needs_all_events)
         # If the first events have been dropped, a subscription after position 0 skips them, unless `is_whole` is true.
         types = projection.handlers.types
         subscription = BatchSubscription(self._node, after, types, category=None, is_whole=needs_all_events)
         return _Tenure(grant, view, subscription)
-
-    def _check_not_ahead(self, grant: Grant, view: View) -> None:
-        """
-        Raise `UsageError` if the view is, or has ever been, ahead of the cluster's newest event.
-
-        Suppose that the checkpoint is at 500, but the cluster has only 20 events. The view must have been built from
-        another cluster. Once this cluster has 500 events, the checkpoint would look valid, and the view would skip them
-        all. The position is therefore stored as -500, which keeps the projection stopped until an operator intervenes.
-        """
-        # Compare numbers of events instead of positions, because restoring a backup leaves gaps in the positions.
-        applied_count, appended_count = self._node.run(self._streams.counts_gen(valid_position(self._checkpoint)))
-        if not reaches(appended_count, applied_count):
-            self._advance(grant, view, Mark(-self._checkpoint.position, self._checkpoint.is_live), _no_change)
-        if self._checkpoint.position < 0:
-            raise _ahead_error(self._projection.name, -self._checkpoint.position)
-
-    def _check_has_first_events(self, grant: Grant, *, needs_all_events: bool) -> None:
-        """
-        Raise `RevisionCompacted` if the view needs all events, but may lack some that the cluster has dropped.
-
-        The checkpoint alone cannot tell. If it is at 900 and the events up to 100 are gone, the view may have read them
-        in time, or it may have begun at 101. A separate key, the *marker*, therefore records that no event has been
-        skipped. It is written while the cluster still has all events, and deleted by any worker that may skip some.
-        """
-        projection = self._projection
-        markers: Map[str, bool] = Map(projection.shard, CHECKPOINTS_MAP)
-        key = f"whole:{projection.name}@{projection.map_name}"  # stored on disk, so its format must not change
-        has_marker = key in markers
-        if not needs_all_events:
-            if has_marker:
-                markers.delete(key, guard=grant)
-            return
-        dropped_up_to = self._node.run(self._streams.dropped_gen())  # 0 if no event has been dropped
-        # A view at position 0 is new or has been reset. It has read nothing, even if the marker exists.
-        has_first_events = has_marker and self._checkpoint.position != 0
-        if dropped_up_to and not has_first_events:
-            raise _incomplete_error(projection.name, dropped_up_to)
-        if not has_marker:
-            markers.put(key, True, guard=grant)
-
-    def _resume_position(self, position: int) -> int:
-        """
-        Return the position from which to resume reading, given the stored checkpoint `position`.
-
-        Raise `RevisionCompacted` if the view includes events that were lost when the cluster was restored from a
-        backup.
-        """
-        try:
-            self._node.run(self._streams.check_position_gen(position))
-        except RevisionCompacted as error:
-            if self._projection.into is not None:
-                error.add_note(_REBUILD_ADVICE)
-                raise
-            # Without a view, the checkpoint is in the cluster and was restored too. It can still cover lost events, if
-            # the backup copied the checkpoint's shard later than the shard with the events. There is no view that could
-            # be wrong, so the projection continues with the first event after the restore.
-            self._warn("has handled events that were lost in a restore, and continues with the new ones", error)
-            # Check again, because another shard may have lost events too.
-            return self._resume_position(error.oldest - 1)
-        return position
 
     # -- applying events
 
@@ -303,12 +243,11 @@ class ProjectionWorker:
         self.is_busy = bool(self._events)
         if self._events and not self.is_stopped:
             self._apply_batch(grant, view, subscription.position)
-        # A batch that has failed also leaves `_events` empty, but then the worker has given up the lock.
-        if self._events or self.is_stopped or self._tenure is None:
-            return
-        self._update_checkpoint(grant, view, subscription.position)
+        still_holds_lock = self._tenure is not None  # the worker gives up the lock if a batch fails
+        if still_holds_lock and not self._events and not self.is_stopped:
+            self._go_live_or_checkpoint(grant, view, subscription.position)
 
-    def _update_checkpoint(self, grant: Grant, view: View, position: int) -> None:
+    def _go_live_or_checkpoint(self, grant: Grant, view: View, position: int) -> None:
         """
         Go live if the view has caught up. Otherwise, store from time to time that it has read up to `position`.
 
@@ -321,10 +260,10 @@ class ProjectionWorker:
             self.is_busy = True
             if not self.is_stopped:
                 self.current = "on_live"
-                self._advance(grant, view, Mark(position, is_live=True), partial(call, projection.on_live))
+                self._advance(grant, view, Checkpoint(position, is_live=True), partial(call, projection.on_live))
         elif time.monotonic() - self._idle_checkpoint_at > IDLE_CHECKPOINT_SECONDS:
             if position > checkpoint.position:
-                self._advance(grant, view, Mark(position, checkpoint.is_live), _no_change)
+                self._advance(grant, view, Checkpoint(position, checkpoint.is_live), _no_change)
             elif projection.into is not None and view.read() != checkpoint:
                 # The stored checkpoint has changed, for example because an operator has reset the view to rebuild it.
                 self._give_up_lock()
@@ -334,18 +273,18 @@ class ProjectionWorker:
         """
         Return True if `position` covers the newest event, or the one that was the newest within `LIVE_SECONDS`.
 
-        `_newest` is a target that is read again whenever the view reaches it. A view that reaches its target within
-        `LIVE_SECONDS` has caught up, even if more events have arrived in the meantime.
+        `_newest_position` is a target that is read again whenever the view reaches it. A view that reaches its target
+        within `LIVE_SECONDS` has caught up, even if more events have arrived in the meantime.
         """
-        if not reaches(position, self._newest):
+        if not reaches(position, self._newest_position):
             return False
         now = time.monotonic()
         is_recent = now - self._newest_read_at < LIVE_SECONDS
-        self._newest = self._node.run(self._streams.newest_gen())
+        self._newest_position = self._node.run(self._streams.newest_gen())
         self._newest_read_at = now
-        return is_recent or reaches(position, self._newest)
+        return is_recent or reaches(position, self._newest_position)
 
-    def _advance(self, grant: Grant, view: View, checkpoint: Mark, change: Callable[..., object]) -> None:
+    def _advance(self, grant: Grant, view: View, checkpoint: Checkpoint, change: Callable[..., object]) -> None:
         """Call `change` to update the view, and store the new `checkpoint`."""
         with like_a_request():  # frameworks such as Django manage their connections as they do around a request
             view.advance(self._checkpoint, checkpoint, change, grant)
@@ -368,7 +307,7 @@ class ProjectionWorker:
             position = latest(self._checkpoint.position, batch[-1].position)
         began = time.monotonic()
         try:
-            checkpoint = Mark(position, self._checkpoint.is_live)
+            checkpoint = Checkpoint(position, self._checkpoint.is_live)
             self._advance(grant, view, checkpoint, partial(self._call_handlers, view, batch))
         except Exception as error:
             ensure_running(self._node)  # if the cluster object has been closed, raise that instead of blaming the batch
@@ -405,20 +344,3 @@ class ProjectionWorker:
                     # These errors would make the runner stop for good, but the handler may have used another cluster
                     # object. The runner checks separately whether the projection's own cluster object is closed.
                     raise RuntimeError(f"the function has raised {error!r}") from error
-
-
-def _ahead_error(name: str, position: int) -> UsageError:
-    return UsageError(
-        f"the projection {name!r} was at position {position}, ahead of its cluster. The view has the events of another "
-        "cluster. The view would skip events, so it stays as it is. To rebuild it, empty its tables and delete its row "
-        f"in coordlib_projections. If it only ran with a wrong cluster, set the row's position to {position}"
-    )
-
-
-def _incomplete_error(name: str, dropped: int) -> RevisionCompacted:
-    return RevisionCompacted(
-        f"the projection {name!r} does not go live, because the events up to position {dropped} are no longer kept and "
-        "its view may lack them. If the view does not need them, pass accept_dropped=True",
-        revision=0,
-        oldest=dropped + 1,
-    )

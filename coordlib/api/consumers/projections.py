@@ -20,15 +20,16 @@ from coordlib.api.base import Node, deadline_of, retry_in_outage_gen
 from coordlib.api.consumers.handlers import Handler, Handlers, check_handler
 from coordlib.api.consumers.projection_metrics import PositionProbe, RunningProjections
 from coordlib.api.consumers.projection_worker import ProjectionWorker
-from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, Worker, in_thread
-from coordlib.api.consumers.views import ProjectionSpec, valid_position
+from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, in_thread
+from coordlib.api.consumers.worker import Worker
+from coordlib.api.consumers.views import ProjectionSpec
 from coordlib.api.feeds.positions import distance, reaches
 from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.base import _MapBase
 from coordlib.api.maps.map import Map
 from coordlib.api.routing import root_of, shard_for
 from coordlib.api.streams.backends import ReplicatedStreams
-from coordlib.api.transactions.initiator import Options
+from coordlib.api.transactions.options import Options
 from coordlib.errors import FlavourError, UsageError
 from coordlib.operations.request import Do, OpGen
 
@@ -100,7 +101,7 @@ class _ProjectionBase(Runner):
 
     def _position(self) -> int:
         with closing(self._spec.open_view()) as view:
-            return valid_position(view.read())
+            return view.read().valid_position
 
     def _lag(self) -> int:
         applied_count, appended_count = self._node.run(ReplicatedStreams(self._node).counts_gen(self._position()))

@@ -4,7 +4,7 @@ The supervisor that runs the worker of a projection or a consumer group, on a th
 The public classes of both inherit `run`, `start` and `close` from `ThreadRunner` or `TaskRunner`. A runner executes the
 rounds of a `Worker` in a loop, and backs off after an error, while a monitor thread watches for a hung handler (see
 `hung_calls`). While the worker is stuck for either reason, the runner reports that in `error`, in the log, and in the
-cluster object's `Stalls`, which feed the metrics.
+cluster object's `StuckConsumers`, which feeds the metrics.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Final, Self, TypeVar
 from coordlib.api.activities import HUNG_MS, Activities, Activity, ActivityKind
 from coordlib.api.base import AsyncBlock, Node, ensure_running
 from coordlib.api.consumers.hung_calls import HungCallDetector
-from coordlib.api.consumers.stuck import Stalls
+from coordlib.api.consumers.stuck import StuckConsumers
 from coordlib.api.consumers.worker import Worker
 from coordlib.api.routing import root_of
 from coordlib.api.streams.backends import ReplicatedStreams
@@ -210,7 +210,7 @@ class Runner:
         Set the returned event to stop the thread.
         """
         has_ended = threading.Event()
-        stalls = root_of(self._node).component(Stalls)
+        stalls = root_of(self._node).component(StuckConsumers)
         self._monitored = (worker, has_ended)
 
         def watch() -> None:

@@ -8,10 +8,10 @@ from typing import Any
 from coordlib.api.base import Node
 from coordlib.operations.request import OpGen
 
-__all__ = ["Stalls"]
+__all__ = ["StuckConsumers"]
 
 
-class Stalls:
+class StuckConsumers:
     """
     A `Component` that tracks why this process's consumers of events are stuck, for the cluster object's statistics.
 

@@ -2,7 +2,7 @@
 Projection views that are stored in a SQL database.
 
 A *projection* passes the cluster's events to the application's handlers, which update a *view*: here, the application's
-own tables. Its *checkpoint*, or `Mark`, is the position up to which it has read, and is kept in the table
+own tables. Its `Checkpoint` is the position up to which it has read, and is kept in the table
 `coordlib_projections`. The worker calls `DatabaseView.advance` for each batch of events. That updates the view and
 the checkpoint in one database transaction, so each event is applied exactly once.
 
@@ -39,7 +39,7 @@ from coordlib.timeouts import TIMED_OUT, add_timeout_note, describe_times
 from coordlib.txn.gtid import TAG_SIZE, BranchName
 from coordlib.txn.view_batches import only_writing_through
 
-__all__ = ["DatabaseView", "Mark", "overtaken"]
+__all__ = ["Checkpoint", "DatabaseView", "overtaken"]
 
 ROWS_MAX: Final = 1000
 """The maximum number of events that are applied in one database transaction. It is large because commits are slow."""
@@ -54,9 +54,9 @@ _POSTGRESQL_NO_TABLE: Final = "42P01"
 _MARIADB_NO_TABLE: Final = 1146
 
 
-class Mark(NamedTuple):
+class Checkpoint(NamedTuple):
     """
-    A projection's checkpoint: the stored record of how far it has read.
+    The stored record of how far a projection has read.
 
     Attributes:
         position: The position up to which the events have been applied. If it is ever found to be beyond the cluster's
@@ -67,6 +67,15 @@ class Mark(NamedTuple):
 
     position: int = 0
     is_live: bool = False
+
+    @property
+    def is_from_another_cluster(self) -> bool:
+        return self.position < 0
+
+    @property
+    def valid_position(self) -> int:
+        """The position up to which the view has this cluster's events, which is 0 if it is from another cluster."""
+        return max(0, self.position)
 
 
 def overtaken(name: str) -> ConditionFailed:
@@ -232,22 +241,22 @@ class DatabaseView:
         """Add the checkpoint row `name`, at position 0 and not live."""
         self._execute(f"INSERT INTO coordlib_projections VALUES ('{name}', 0, 0)")
 
-    def _select_rows(self) -> dict[int, Mark]:
+    def _select_rows(self) -> dict[int, Checkpoint]:
         """
         Read the projection's checkpoint rows, and return them by shard index.
 
         The row for shard 0 is named after the projection. The other rows are named "<name>@<index>".
         """
-        marks = {}
+        checkpoints = {}
         for row in self._execute("SELECT name, position, is_live FROM coordlib_projections").fetchall():
             # The application may have configured its connection to return rows as dicts.
             key, position, is_live = row.values() if isinstance(row, Mapping) else row
             name, _, index = key.partition("@")
             if name == self._name:
-                marks[int(index or 0)] = Mark(int(position), bool(is_live))
-        return marks
+                checkpoints[int(index or 0)] = Checkpoint(int(position), bool(is_live))
+        return checkpoints
 
-    def _read_rows(self) -> dict[int, Mark] | None:
+    def _read_rows(self) -> dict[int, Checkpoint] | None:
         """Read the projection's checkpoint rows in a new transaction. Return None if the table does not exist yet."""
         try:
             with self._transaction():
@@ -257,13 +266,13 @@ class DatabaseView:
                 return None
             raise
 
-    def read(self) -> Mark:
+    def read(self) -> Checkpoint:
         """Return the stored checkpoint. Without a row for shard 0, the projection starts from the beginning."""
         rows = self._read_rows()
         if not rows or 0 not in rows:
-            return Mark()
+            return Checkpoint()
         position = sum(with_part(0, index, row.position) for index, row in rows.items())
-        return Mark(position, rows[0].is_live)
+        return Checkpoint(position, rows[0].is_live)
 
     def prepare(self) -> None:
         """Create the checkpoint table and the projection's row for shard 0, if they are missing."""
@@ -283,7 +292,7 @@ class DatabaseView:
                 for index in rows or ():
                     self._execute(f"DELETE FROM coordlib_projections WHERE name = '{self._name}@{index}'")
 
-    def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: object) -> None:
+    def advance(self, before: Checkpoint, after: Checkpoint, change: Callable[..., object], grant: object) -> None:
         """
         Call `change` with a cursor, and move the checkpoint from `before` to `after`, in one transaction.
 
@@ -293,13 +302,13 @@ class DatabaseView:
             ConditionFailed: The stored checkpoint was not `before`. Nothing was changed.
         """
         with self._transaction():
-            # Update the mark first, because that locks its row and stops other processes from changing the view before
+            # Update the checkpoint first. That locks its row and stops other processes from changing the view before
             # the commit.
             self._move_rows(before, after)
             with self._forbid_commit():
                 change(self._connection.cursor())
 
-    def _move_rows(self, before: Mark, after: Mark) -> None:
+    def _move_rows(self, before: Checkpoint, after: Checkpoint) -> None:
         """Move the checkpoint in the row of each shard. Only the row of shard 0 stores `is_live`."""
         moves = list(zip_longest(parts_of(before.position), parts_of(after.position), fillvalue=0))
         old, new = moves[0]
@@ -307,21 +316,21 @@ class DatabaseView:
             # Only lock the row. `_move_row` would fail, because MariaDB reports that no row was updated.
             self._execute(f"UPDATE coordlib_projections SET is_live = is_live WHERE name = '{self._name}'")
         else:
-            self._move_row(self._name, Mark(old, before.is_live), Mark(new, after.is_live))
+            self._move_row(self._name, Checkpoint(old, before.is_live), Checkpoint(new, after.is_live))
         for index, (old, new) in enumerate(moves[1:], start=1):
             if old == new:
                 continue
             row = f"{self._name}@{index}"
             if not old and index not in self._select_rows():  # a shard gets its row with its first event
                 self._insert_row(row)
-            self._move_row(row, Mark(old), Mark(new))
+            self._move_row(row, Checkpoint(old), Checkpoint(new))
 
     def around_handlers(self) -> AbstractContextManager[None]:
         """Return a context manager that refuses writes on other connections, because a retry would repeat them."""
         VIEW_BATCH.fire()  # lets `coordlib.integrations` install that check in Django, if it is in use
         return only_writing_through(self._connection, self._name)
 
-    def _move_row(self, row: str, before: Mark, after: Mark) -> None:
+    def _move_row(self, row: str, before: Checkpoint, after: Checkpoint) -> None:
         """Change one checkpoint row from `before` to `after`. Raise ConditionFailed if it has another value."""
         updated = self._execute(
             f"UPDATE coordlib_projections SET position = {after.position}, is_live = {after.is_live:d} "

@@ -16,15 +16,15 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from coordlib.api.base import Node
 from coordlib.api.consumers.handlers import Handler, Handlers
-from coordlib.api.consumers.tables import DatabaseView, Mark, overtaken
+from coordlib.api.consumers.tables import Checkpoint, DatabaseView, overtaken
 from coordlib.api.feeds.positions import storable
 from coordlib.api.locks.grants import Grant
 from coordlib.api.maps.map import Map
 from coordlib.api.routing import root_of
-from coordlib.api.transactions.initiator import Options
+from coordlib.api.transactions.options import Options
 from coordlib.api.transactions.transaction import Transaction, new_transaction
 
-__all__ = ["CHECKPOINTS_MAP", "ProjectionSpec", "View", "valid_position"]
+__all__ = ["CHECKPOINTS_MAP", "ProjectionSpec", "View"]
 
 MAP_BATCH_EVENTS_MAX: Final = 100
 """The maximum number of events that are applied to a map in one transaction."""
@@ -33,17 +33,17 @@ CHECKPOINTS_MAP: Final = "coordlib.projections"  # the map with the checkpoints 
 
 
 class View(Protocol):
-    """The storage for a projection's data and for its checkpoint (`Mark`), which records how far it has read."""
+    """The storage for a projection's data and for its checkpoint, which records how far it has read."""
 
     batch_events: int  # the maximum number of events in one call of `advance`
 
-    def read(self) -> Mark:
+    def read(self) -> Checkpoint:
         """Return the stored checkpoint, or one at position 0 if there is none."""
 
     def prepare(self) -> None:
         """Create any storage that `advance` needs."""
 
-    def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: Grant) -> None:
+    def advance(self, before: Checkpoint, after: Checkpoint, change: Callable[..., object], grant: Grant) -> None:
         """
         Call `change` to update the view, and move the projection's checkpoint from `before` to `after`.
 
@@ -62,16 +62,6 @@ class View(Protocol):
         """Release the view's resources, abandoning any work that `advance` has not finished."""
 
 
-def valid_position(checkpoint: Mark) -> int:
-    """
-    Return the position up to which a view has this cluster's events.
-
-    A negative position in a checkpoint means that the view was built from another cluster, so the result is then 0.
-    `ProjectionWorker._check_not_ahead` stores such positions.
-    """
-    return max(0, checkpoint.position)
-
-
 class MapView:
     """A projection's view that is stored in a replicated map. The checkpoint is kept in a separate map."""
 
@@ -87,14 +77,14 @@ class MapView:
         self._view = view
         self._checkpoints: Map[str, list[Any]] = Map(node, CHECKPOINTS_MAP)
 
-    def read(self) -> Mark:
-        position, is_live = self._checkpoints.get(self._key, Mark())
-        return Mark(int(position), bool(is_live))
+    def read(self) -> Checkpoint:
+        position, is_live = self._checkpoints.get(self._key, Checkpoint())
+        return Checkpoint(int(position), bool(is_live))
 
     def prepare(self) -> None:
         """Do nothing, because a map needs no preparation."""
 
-    def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: Grant) -> None:
+    def advance(self, before: Checkpoint, after: Checkpoint, change: Callable[..., object], grant: Grant) -> None:
         with new_transaction(Transaction, root_of(self._node), self._options):
             if self.read() != before:
                 raise overtaken(self._name)
@@ -113,7 +103,7 @@ class NoView(MapView):
 
     batch_events = 1
 
-    def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: Grant) -> None:
+    def advance(self, before: Checkpoint, after: Checkpoint, change: Callable[..., object], grant: Grant) -> None:
         grant.ensure_held()
         change()
         self._checkpoints.put(self._key, [storable(after.position), after.is_live], guard=grant)

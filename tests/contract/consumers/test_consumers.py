@@ -63,7 +63,7 @@ def test_workers_divide_the_streams_between_them(cluster: coordlib.Cluster, base
     # Streams are grouped into partitions. A worker can take a partition only after its owner has given it up.
     assert [len(worker.share()) for worker in (one, other, one, other)] == [32, 0, 16, 16]
     pay(cluster, *range(20), *range(20))
-    one.until(lambda: max(one.worker._done.values()) == base + 40 and one.handled)
+    one.until(lambda: max(one.worker._done_up_to.values()) == base + 40 and one.handled)
     assert one.group.lag() == base + 40
     other.until(lambda: one.group.lag() == 0)
     assert sorted(one.handled + other.handled) == list(range(base + 1, base + 41))

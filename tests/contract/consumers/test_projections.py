@@ -16,7 +16,7 @@ import pytest
 import coordlib
 from coordlib import Stream
 from coordlib.api.consumers import projection_worker
-from coordlib.api.consumers.tables import DatabaseView, Mark
+from coordlib.api.consumers.tables import Checkpoint, DatabaseView
 from coordlib.errors import UsageError
 from coordlib.types import Aggregates, Projection
 from tests.support.accounts import Account, Renamed
@@ -110,7 +110,7 @@ def test_a_worker_without_the_lock_changes_nothing(
     with cluster.projection("balances", {Account.deposited: deposited}, into=connect) as projection:
         assert projection.wait(base + 2)
     with pytest.raises(coordlib.ConditionFailed, match="another process"):
-        view.advance(before, Mark(base + 2), pytest.fail, None)
+        view.advance(before, Checkpoint(base + 2), pytest.fail, None)
     view.close()
     assert balances(connect) == {"Account-alice": 3}
 
@@ -130,7 +130,7 @@ def test_a_batch_that_commits_or_fails_in_sqlite_changes_nothing(
         view.prepare()
         before = view.read()
         with pytest.raises(error, match=message):
-            view.advance(before, Mark(1), apply, None)
+            view.advance(before, Checkpoint(1), apply, None)
         assert view.read() == before
     assert balances(connect) == {}
 
@@ -494,10 +494,10 @@ def test_a_worker_that_was_overtaken_does_not_change_its_map() -> None:
         totals = cluster.map("totals")
         projection = cluster.projection("totals", {"Paid": print}, into=totals)
         view = projection._spec.open_view()
-        view.advance(Mark(), Mark(2), lambda into: into.put("paid", 2), grant)
+        view.advance(Checkpoint(), Checkpoint(2), lambda into: into.put("paid", 2), grant)
         with pytest.raises(coordlib.ConditionFailed, match="another process"):
-            view.advance(Mark(), Mark(1), lambda into: into.put("paid", 1), grant)
-        assert (view.read(), totals["paid"]) == (Mark(2), 2)
+            view.advance(Checkpoint(), Checkpoint(1), lambda into: into.put("paid", 1), grant)
+        assert (view.read(), totals["paid"]) == (Checkpoint(2), 2)
 
 
 def test_an_idle_standby_writes_nothing_and_still_takes_over() -> None:

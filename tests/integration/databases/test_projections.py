@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from coordlib.api.consumers.tables import DatabaseView, Mark
+from coordlib.api.consumers.tables import Checkpoint, DatabaseView
 from coordlib.api.feeds.positions import join
 from coordlib.errors import ConditionFailed, UsageError
 from coordlib.txn.branches import BranchFailed
@@ -41,21 +41,21 @@ def test_the_view_and_its_mark_change_together(connect: Any) -> None:
         raise ZeroDivisionError
 
     with closing(DatabaseView("totals", connect, 60)) as view:
-        assert view.read() == Mark()
+        assert view.read() == Checkpoint()
         view.prepare()
-        view.advance(Mark(), Mark(3), add, NO_GRANT)
+        view.advance(Checkpoint(), Checkpoint(3), add, NO_GRANT)
         with closing(DatabaseView("totals", connect, 60)) as other:
             other.prepare()
-            assert other.read() == Mark(3)
+            assert other.read() == Checkpoint(3)
             with pytest.raises(ConditionFailed):
-                other.advance(Mark(), Mark(3), add, NO_GRANT)
+                other.advance(Checkpoint(), Checkpoint(3), add, NO_GRANT)
         with pytest.raises(ZeroDivisionError):
-            view.advance(Mark(3), Mark(4), fail, NO_GRANT)
+            view.advance(Checkpoint(3), Checkpoint(4), fail, NO_GRANT)
     with closing(DatabaseView("totals", connect, 60)) as view:
         view.prepare()
-        assert view.read() == Mark(3)
-        view.advance(Mark(3), Mark(3, True), add, NO_GRANT)
-        assert view.read() == Mark(3, True)
+        assert view.read() == Checkpoint(3)
+        view.advance(Checkpoint(3), Checkpoint(3, True), add, NO_GRANT)
+        assert view.read() == Checkpoint(3, True)
     with closing(connect()) as connection:
         cursor = connection.cursor()
         cursor.execute("SELECT count(*) FROM totals")
@@ -84,7 +84,7 @@ def test_a_handler_cannot_commit_the_view_separately_from_its_mark(connect: Any,
     with closing(DatabaseView(table, connect, 60)) as view:
         view.prepare()
         with suppress(BranchFailed, UsageError):
-            view.advance(Mark(), Mark(2), change, NO_GRANT)
+            view.advance(Checkpoint(), Checkpoint(2), change, NO_GRANT)
         mark = view.read()
     with closing(connect()) as connection:
         cursor = connection.cursor()
@@ -95,7 +95,7 @@ def test_a_handler_cannot_commit_the_view_separately_from_its_mark(connect: Any,
 @pytest.mark.parametrize("connect", ["postgres", "maria", "mysql"], indirect=True)
 def test_a_frozen_process_blocks_no_successor(connect: Any) -> None:
     def freeze(cursor: Any) -> None:
-        successor.advance(Mark(), Mark(2), id, NO_GRANT)
+        successor.advance(Checkpoint(), Checkpoint(2), id, NO_GRANT)
 
     with closing(DatabaseView("frozen", connect, 60)) as successor:
         successor.prepare()
@@ -103,7 +103,7 @@ def test_a_frozen_process_blocks_no_successor(connect: Any) -> None:
             closing(DatabaseView("frozen", connect, 0.3)) as frozen,
             pytest.raises((BranchFailed, frozen._connection.Error)),
         ):
-            frozen.advance(Mark(), Mark(1), freeze, NO_GRANT)
+            frozen.advance(Checkpoint(), Checkpoint(1), freeze, NO_GRANT)
         assert successor.read().position != 1
 
 
@@ -111,8 +111,8 @@ def test_names_that_differ_in_case_have_separate_marks(connect: Any) -> None:
     with closing(DatabaseView("case", connect, 60)) as lower, closing(DatabaseView("Case", connect, 60)) as upper:
         lower.prepare()
         upper.prepare()
-        lower.advance(Mark(), Mark(1), id, NO_GRANT)
-        assert (lower.read(), upper.read()) == (Mark(1), Mark())
+        lower.advance(Checkpoint(), Checkpoint(1), id, NO_GRANT)
+        assert (lower.read(), upper.read()) == (Checkpoint(1), Checkpoint())
 
 
 def test_a_driver_without_a_resource_is_refused() -> None:
@@ -121,12 +121,12 @@ def test_a_driver_without_a_resource_is_refused() -> None:
 
 
 def test_the_mark_has_a_row_for_each_shard(connect: Any) -> None:
-    first, second = Mark(join([0, 0, 2])), Mark(join([1, 0, 3]))
+    first, second = Checkpoint(join([0, 0, 2])), Checkpoint(join([1, 0, 3]))
     with closing(DatabaseView("shards", connect, 60)) as view:
         view.prepare()
-        view.advance(Mark(), first, id, NO_GRANT)
+        view.advance(Checkpoint(), first, id, NO_GRANT)
         with pytest.raises(ConditionFailed):
-            view.advance(Mark(), first, id, NO_GRANT)
+            view.advance(Checkpoint(), first, id, NO_GRANT)
         assert view.read() == first
         view.advance(first, second, id, NO_GRANT)
         assert view.read() == second

@@ -18,7 +18,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import coordlib
-from coordlib.api.consumers.tables import DatabaseView, Mark
+from coordlib.api.consumers.tables import Checkpoint, DatabaseView
 from coordlib.databases import AsyncSQLAlchemy, SQLite
 from tests.support.databases import INSERT, AnyDatabase, Postgres, sql
 from tests.support.engines import Application, save
@@ -124,7 +124,9 @@ def test_a_pause_in_a_projection_is_explained(postgres: Postgres) -> None:
     with closing(DatabaseView("paused", postgres.connect, 60)) as view:
         view.prepare()
     with closing(DatabaseView("paused", postgres.connect, TIMEOUT)) as view, pytest.raises(psycopg.Error, match=TIMES):
-        view.advance(Mark(), Mark(1), lambda cursor: wait_until_disconnected(postgres, cursor.connection), None)
+        view.advance(
+            Checkpoint(), Checkpoint(1), lambda cursor: wait_until_disconnected(postgres, cursor.connection), None
+        )
 
 
 def test_the_applications_own_statement_timeout_is_not_blamed_on_the_transaction(

@@ -109,7 +109,7 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.api.consumers.group_worker:GroupWorker._process_page_gen",
-                "done_up_to = just_before(event.position)",
+                "page_done_up_to = just_before(event.position)",
                 "_mutant_hit()",
             )
         ],

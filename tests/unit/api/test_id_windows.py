@@ -198,7 +198,7 @@ def test_a_mint_times_out_at_its_deadline_if_the_clock_goes_back(ids: ScriptedId
 def test_callers_get_an_error_if_ids_are_far_ahead_of_cluster_time(ids: ScriptedIds) -> None:
     ids.lease(5, 77, START, START + 10_000)
     waiting = Request(RequestKind.QUERY, b"")
-    ids._keeper._join(waiting)
+    ids._keeper._add_waiter(waiting)
     ids.refuse(coordlib.NotHolder("it has ended"))
     ids.answer(9, 78, 1, 10_001, 1, DEFAULT.epoch)
     ids.answer(10_101, 101)
@@ -208,7 +208,7 @@ def test_callers_get_an_error_if_ids_are_far_ahead_of_cluster_time(ids: Scripted
 
     # The window grows with every renewal. If that counted as success, the next caller would keep asking.
     waiting = Request(RequestKind.QUERY, b"")
-    ids._keeper._join(waiting)
+    ids._keeper._add_waiter(waiting)
     ids.answer(600_201, 301)
     ids.answer(600_401, 401)
     assert isinstance(waiting.error, coordlib.IdLeaseExpired)
@@ -230,7 +230,7 @@ def test_a_refusal_is_raised_in_all_waiting_callers_and_retried_later(ids: Scrip
     ids.lease(5, 77, START, START + 10_000)
     waiting = [Request(RequestKind.QUERY, b"") for _ in range(3)]
     for call in waiting:
-        ids._keeper._join(call)
+        ids._keeper._add_waiter(call)
     ids.refuse(coordlib.NotHolder("it has ended"))
     error = coordlib.QuotaExceeded("all workers are leased")
     ids.refuse(error)
@@ -243,7 +243,7 @@ def test_a_refusal_is_raised_in_all_waiting_callers_and_retried_later(ids: Scrip
 
 
 def test_a_refusal_is_logged_only_if_no_caller_is_waiting(ids: ScriptedIds, caplog: pytest.LogCaptureFixture) -> None:
-    ids._keeper._join(Request(RequestKind.QUERY, b""))
+    ids._keeper._add_waiter(Request(RequestKind.QUERY, b""))
     ids.refuse(coordlib.QuotaExceeded("all workers are leased"))
     assert caplog.records == []
     ids._keeper._request_window()
@@ -265,7 +265,7 @@ def test_a_clock_before_the_epoch_is_logged_and_later_causes_an_error(
     assert ids.mint() == (1, 5)
     ids.now_ms += WINDOW_MS_MAX
     waiting = Request(RequestKind.QUERY, b"")
-    ids._keeper._join(waiting)
+    ids._keeper._add_waiter(waiting)
     ids.answer(WINDOW_MS_MAX, 0)
     ids.answer(WINDOW_MS_MAX, 0)
     assert isinstance(waiting.error, coordlib.IdLeaseExpired)
@@ -278,7 +278,7 @@ def test_no_id_is_zero(ids: ScriptedIds) -> None:
     assert ids._minter.mint() >> 22 == 1
     slow = ScriptedIds(Layout(time_bits=20, sequence_bits=0, worker_bits=1, unit_ms=10_000))
     waiting = Request(RequestKind.QUERY, b"")
-    slow._keeper._join(waiting)
+    slow._keeper._add_waiter(waiting)
     assert slow.body()[3] == 80_000  # at least eight units
     slow.answer(0, 78, 0, 1, 0, DEFAULT.epoch)
     assert isinstance(waiting.error, coordlib.IdLeaseExpired)
@@ -296,13 +296,13 @@ def test_a_window_granted_after_the_close_is_returned(ids: ScriptedIds) -> None:
 
 
 def test_closing_returns_the_unused_part_of_the_window(ids: ScriptedIds) -> None:
-    assert list(ScriptedIds()._keeper.release_gen(0)) == []
+    assert list(ScriptedIds()._keeper.return_lease_gen(0)) == []
     ids.lease(5, 77, START, START + 10_000)
     ids.now_ms += 100
     assert ids.mint() == (START + 100, 5)
     ids._keeper.revoke()
-    (step,) = ids._keeper.release_gen(4711)
+    (step,) = ids._keeper.return_lease_gen(4711)
     assert isinstance(step, Request)
     assert step.deadline_ms == 4711
     assert decode(step.body) == [IdWindows.return_.number, NAME, 5, 77, START + 101]
-    assert list(ids._keeper.release_gen(0)) == []
+    assert list(ids._keeper.return_lease_gen(0)) == []

@@ -515,7 +515,7 @@ class Ids(Service):
         if client.window is not None:
             env.marks.hit("id_window_given_back")
         deadline = worker.process.clock() + CLOSE_MS
-        operation = self._record_windows(client, client.ids._keeper.release_gen(deadline))
+        operation = self._record_windows(client, client.ids._keeper.return_lease_gen(deadline))
         env.begin(worker, self.name, f"return of {client}", operation, lambda _: then())
 
     def _leave(self, worker: Worker, leave: Callable[[int], None], patience_ms: int) -> None:
@@ -630,7 +630,9 @@ class Ids(Service):
 
     @property
     def is_quiet(self) -> bool:
-        return not any(client.ids._keeper._asking for clients in self._clients.values() for client in clients.values())
+        return not any(
+            client.ids._keeper._in_flight for clients in self._clients.values() for client in clients.values()
+        )
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
         """

@@ -466,7 +466,11 @@ def test_a_change_that_would_stop_the_cluster_is_refused_or_waits(cluster: Chang
     for change in (cluster.api._change_gen(None, ["n2"], False, 1), cluster.api._replace_gen("n2", None, 1)):
         with pytest.raises(ConditionFailed, match="do not answer: n3"):
             cluster.do(change)
-    cluster.do(cluster.api._request_gen([MemberRegistry.request.encode(add=(), remove=["n2"], replace=(), promote=())]))
+    cluster.do(
+        cluster.api._record_in_shards_gen(
+            [MemberRegistry.request.encode(add=(), remove=["n2"], replace=(), promote=())]
+        )
+    )
     cluster.run(2000)
     cluster.write_ms()
     cluster.start_member("n3")
