@@ -22,10 +22,10 @@ from typing import Any, Final, NamedTuple
 from coordlib.api.base import ensure_running
 from coordlib.api.consumers.handlers import call
 from coordlib.api.consumers.interests import Interest, PublishedInterest
-from coordlib.api.consumers.worker import Warn
 from coordlib.api.consumers.tables import Checkpoint
 from coordlib.api.consumers.view_checks import check_has_first_events, check_not_ahead, resume_position
 from coordlib.api.consumers.views import ProjectionSpec, View
+from coordlib.api.consumers.worker import Warn
 from coordlib.api.feeds.positions import latest, reaches
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.grants import Grant

@@ -21,8 +21,8 @@ from coordlib.api.consumers.handlers import Handler, Handlers, check_handler
 from coordlib.api.consumers.projection_metrics import PositionProbe, RunningProjections
 from coordlib.api.consumers.projection_worker import ProjectionWorker
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, in_thread
-from coordlib.api.consumers.worker import Worker
 from coordlib.api.consumers.views import ProjectionSpec
+from coordlib.api.consumers.worker import Worker
 from coordlib.api.feeds.positions import distance, reaches
 from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.base import _MapBase

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from coordlib.api.consumers.worker import Warn
 from coordlib.api.consumers.tables import Checkpoint
 from coordlib.api.consumers.views import CHECKPOINTS_MAP, ProjectionSpec
+from coordlib.api.consumers.worker import Warn
 from coordlib.api.feeds.positions import reaches
 from coordlib.api.locks.grants import Grant
 from coordlib.api.maps.map import Map
