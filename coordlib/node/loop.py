@@ -41,7 +41,8 @@ from coordlib.sharding import place_of
 from coordlib.system import fork, monotonic_ms
 from coordlib.system.threads import CriticalThread, check_may_wait
 from coordlib.wire.channel import ChannelIdentity
-from coordlib.wire.keys import ClusterKeys, load_cryptography
+from coordlib.wire.keys import ClusterKeys
+from coordlib.wire.primitives import load_cryptography
 from coordlib.wire.transport import FrameTransport, TransportEvent, TransportKeys, TransportSettings, find_transport
 
 __all__ = ["BaseDriver", "Flag", "Kernel", "monotonic_ms", "wall_ms"]

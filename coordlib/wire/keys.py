@@ -38,7 +38,6 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import hmac
 import re
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
@@ -46,21 +45,11 @@ from typing import Final, NamedTuple
 from coordlib import cbor
 from coordlib.errors import ConfigError, ForkedError, PermissionDenied
 from coordlib.machine.commands import KeyRole
-from coordlib.wire.cose import MACKey, aes_gcm
+from coordlib.wire.cose import MACKey
 from coordlib.wire.faults import MalformedFrame
+from coordlib.wire.primitives import hkdf, public_key
 
-__all__ = [
-    "EPOCH_ID_SIZE",
-    "Claims",
-    "ClusterKeys",
-    "CurveKeys",
-    "EpochKeys",
-    "generate_secret",
-    "hkdf",
-    "load_cryptography",
-    "public_key",
-    "shared_secret",
-]
+__all__ = ["EPOCH_ID_SIZE", "Claims", "ClusterKeys", "CurveKeys", "EpochKeys", "generate_secret"]
 
 SECRET_PREFIX: Final = "coord1-"
 SECRET_SIZE: Final = 32
@@ -71,49 +60,6 @@ EPOCH_ID_SIZE: Final = 4
 _CHECKSUM_SIZE: Final = 4
 # Claims in their packed form. The role is 1 for a read-only key, and 2 for any other client key.
 _CLAIMS: Final = re.compile(rb"(?P<role>[\x01\x02])(?P<expiry>.{8})(?P<name>[\w.-]{1,63})", re.DOTALL)
-
-
-def hkdf(ikm: bytes, *, salt: bytes, info: bytes, size: int) -> bytes:
-    """Derive `size` bytes of key material with HKDF-SHA256 (RFC 5869)."""
-    # The HKDF class in `cryptography` would load 25 modules just to make two HMAC calls.
-    key = hmac.digest(salt, ikm, "sha256")
-    output = b""
-    block = b""
-    while len(output) < size:
-        block_number = len(output) // 32 + 1
-        block = hmac.digest(key, block + info + bytes([block_number]), "sha256")
-        output += block
-    return output[:size]
-
-
-def public_key(private: bytes) -> bytes:
-    """Return the 32-byte X25519 public key for a 32-byte private key."""
-    from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
-
-    return X25519PrivateKey.from_private_bytes(private).public_key().public_bytes_raw()
-
-
-def shared_secret(private: bytes, peer_public: bytes) -> bytes:
-    """
-    Compute the X25519 shared secret (RFC 7748) from our private key and the peer's public key.
-
-    Raises:
-        ValueError: `peer_public` is a low-order point, which an honest peer never sends.
-    """
-    from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
-
-    return X25519PrivateKey.from_private_bytes(private).exchange(X25519PublicKey.from_public_bytes(peer_public))
-
-
-def load_cryptography() -> None:
-    """
-    Import the parts of `cryptography` that connections need.
-
-    Call this before starting a thread that needs them, because a fork in the middle of an import would leave the child
-    with a partially initialised module.
-    """
-    aes_gcm(bytes(32))
-    public_key(bytes(32))
 
 
 def generate_secret(random_bytes: Callable[[int], bytes]) -> str:

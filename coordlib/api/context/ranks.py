@@ -27,8 +27,8 @@ from typing import Final
 
 from coordlib.api.context.lookup import innermost_scope
 from coordlib.api.context.scope import current_context
-from coordlib.txn.service_branches import ServiceBranch
-from coordlib.txn.transaction import Work
+from coordlib.txn.service_record import ServiceBranch
+from coordlib.txn.work import Work
 
 __all__ = ["promote_lock_holder", "rank_callee", "rank_in_context", "rank_initiator", "rank_of_call", "rank_service"]
 

@@ -41,7 +41,7 @@ from coordlib.system import fork
 from coordlib.txn.frameworks import UNCOMMITTED, HookState, InThread, Origin, OrmSessions, process_hook_states
 from coordlib.txn.participants import framework_branches, next_flush
 from coordlib.txn.refusals import as_refusal
-from coordlib.txn.transaction import Work
+from coordlib.txn.work import Work
 
 if TYPE_CHECKING:
     from concurrent.futures import Future

@@ -41,7 +41,8 @@ from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import FOREVER_MS, Do, OpGen
 from coordlib.system import fork
 from coordlib.txn.aborts import TransactionFault
-from coordlib.txn.transaction import StateChange, TransactionRecord, Work
+from coordlib.txn.transaction import StateChange, TransactionRecord
+from coordlib.txn.work import Work
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["KEYS_IN_QUERY_MAX", "WriteBuffer"]

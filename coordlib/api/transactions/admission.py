@@ -44,7 +44,8 @@ from coordlib.operations.request import Do, OpGen, Pause
 from coordlib.txn.branches import Resource
 from coordlib.txn.gtid import text_of
 from coordlib.txn.reservations import AdmissionStep, LoopBlocking, Reservations, SlotState
-from coordlib.txn.transaction import TransactionRecord, Work
+from coordlib.txn.transaction import TransactionRecord
+from coordlib.txn.work import Work
 
 __all__ = ["NO_SLOT", "Admission"]
 

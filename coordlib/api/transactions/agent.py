@@ -58,7 +58,8 @@ from coordlib.txn.journal import JournalResource
 from coordlib.txn.outcomes import ALL_HIGHEST
 from coordlib.txn.participants import abandon_branches, needs_event_loop
 from coordlib.txn.recovery import InDoubt, complete_gen, process_name_of, recover_gen, sweep_gen
-from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
+from coordlib.txn.service_branches import ServiceBranches
+from coordlib.txn.service_record import ServiceBranch
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["RecoveryAgent"]

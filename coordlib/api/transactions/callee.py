@@ -47,7 +47,8 @@ from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.gtid import text_of
 from coordlib.txn.participants import abandon_branches, next_flush
 from coordlib.txn.service import ServiceReply, Status
-from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
+from coordlib.txn.service_branches import ServiceBranches
+from coordlib.txn.service_record import ServiceBranch
 
 __all__ = ["HttpCallee", "ServiceCallee", "log_late_call"]
 

@@ -28,7 +28,7 @@ from coordlib.txn.aborts import causes_of, quote_error, text_of_error
 from coordlib.txn.branches import Recoverable
 from coordlib.txn.gtid import node_tag
 from coordlib.txn.participants import LocalParticipant
-from coordlib.txn.transaction import Work
+from coordlib.txn.work import Work
 
 __all__ = ["Coordinator"]
 

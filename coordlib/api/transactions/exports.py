@@ -63,8 +63,8 @@ from coordlib.txn.exports import Callee, CalleeVote, Header, seal, unseal
 from coordlib.txn.gtid import cluster_tag, node_tag, text_of
 from coordlib.txn.participants import check_all_can_prepare
 from coordlib.txn.service import ServiceCall, ServiceReply, Status, Verb
-from coordlib.txn.service_branches import ServiceBranch
-from coordlib.txn.transaction import BRANCHES_MAX, warn_of_refusal
+from coordlib.txn.service_record import ServiceBranch
+from coordlib.txn.work import BRANCHES_MAX, warn_of_refusal
 from coordlib.wire.keys import ClusterKeys
 
 __all__ = [

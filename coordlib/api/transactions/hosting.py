@@ -77,7 +77,8 @@ from coordlib.txn.service import (
     Verb,
     decode_service_call,
 )
-from coordlib.txn.service_branches import Key, ServiceBranch, ServiceBranches
+from coordlib.txn.service_branches import ServiceBranches
+from coordlib.txn.service_record import Key, ServiceBranch
 from coordlib.wire.messages import CallStatus, RequestKind
 
 __all__ = ["Host", "operations_of"]

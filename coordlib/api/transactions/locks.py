@@ -31,7 +31,8 @@ from coordlib.txn.aborts import TransactionFault
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant
-from coordlib.txn.transaction import TransactionRecord, Work
+from coordlib.txn.transaction import TransactionRecord
+from coordlib.txn.work import Work
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["LockHistory", "TransactionLocks", "holds_lock"]

@@ -48,7 +48,8 @@ from coordlib.txn.service import (
     decode_error_report,
     decode_service_reply,
 )
-from coordlib.txn.transaction import BRANCHES_MAX, TransactionRecord, Work
+from coordlib.txn.transaction import TransactionRecord
+from coordlib.txn.work import BRANCHES_MAX, Work
 
 __all__ = ["ServiceCaller", "new_execution"]
 

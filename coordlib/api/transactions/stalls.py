@@ -38,7 +38,8 @@ from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import text_of
 from coordlib.txn.journal import JournalResource
 from coordlib.txn.participants import LocalParticipant, needs_event_loop
-from coordlib.txn.transaction import State, TransactionRecord, Work
+from coordlib.txn.transaction import State, TransactionRecord
+from coordlib.txn.work import Work
 
 __all__ = ["StallMonitor", "without_loop_gen"]
 

@@ -37,7 +37,7 @@ from coordlib.errors import UsageError
 from coordlib.operations.request import run
 from coordlib.operations.tasks import arun
 from coordlib.txn.branches import AsyncResource, Branch, Resource
-from coordlib.txn.transaction import Stage
+from coordlib.txn.work import Stage
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm

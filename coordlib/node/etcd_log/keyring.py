@@ -25,7 +25,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from coordlib import cbor
 from coordlib.errors import StartError, StorageCorrupt
 from coordlib.wire.cose import MACKey
-from coordlib.wire.keys import ClusterKeys, hkdf
+from coordlib.wire.keys import ClusterKeys
+from coordlib.wire.primitives import hkdf
 
 __all__ = ["DamagedValue", "Keyring", "damaged"]
 

@@ -25,8 +25,9 @@ from coordlib.node.network.connection import Batch, FaultLog, MemberListener, Pe
 from coordlib.node.network.permissions import screen
 from coordlib.node.network.scheduler import WorkKind
 from coordlib.node.timers import NEVER
-from coordlib.wire.channel import Channel, Opened, RejectFrame, Responder
+from coordlib.wire.channel import Channel, Opened
 from coordlib.wire.faults import ExpiredKey, SealBroken
+from coordlib.wire.handshake_responder import RejectFrame, Responder
 from coordlib.wire.keys import Claims
 from coordlib.wire.quarantine import Quarantine
 from coordlib.wire.schema import decode_messages

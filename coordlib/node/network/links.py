@@ -32,7 +32,9 @@ from coordlib.node.actions import Redirect
 from coordlib.node.network.acceptor import Acceptor
 from coordlib.node.network.connection import Batch, FaultLog, MemberListener, PeerConnection, PeerListener
 from coordlib.node.timers import Timer
-from coordlib.wire.channel import Channel, ChannelIdentity, Initiator, Opened, Rejected, Responder
+from coordlib.wire.channel import Channel, ChannelIdentity, Opened
+from coordlib.wire.handshake_initiator import Initiator, Rejected
+from coordlib.wire.handshake_responder import Responder
 from coordlib.wire.keys import ClusterKeys
 from coordlib.wire.schema import decode_messages, encode_messages
 from coordlib.wire.transport import (

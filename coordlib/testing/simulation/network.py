@@ -35,7 +35,8 @@ from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.choices import Choices, RandomStream
 from coordlib.testing.simulation.surroundings import QUANTILES, ClockProfile, DiskProfile, NetworkProfile, quantiles
 from coordlib.testing.simulation.violation import Violation
-from coordlib.wire.channel import ChannelIdentity, Initiator
+from coordlib.wire.channel import ChannelIdentity
+from coordlib.wire.handshake_initiator import Initiator
 from coordlib.wire.keys import ClusterKeys, generate_secret
 from coordlib.wire.transport import ConnectionDown, ConnectionUp, FrameReceived, Lane, TransportEvent
 

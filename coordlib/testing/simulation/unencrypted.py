@@ -21,8 +21,10 @@ from zlib import crc32
 from cryptography.exceptions import InvalidTag
 
 from coordlib.node.network.links import Links
-from coordlib.wire.channel import Channel, HelloAccepted, Initiator, Opened, RejectFrame, Responder
+from coordlib.wire.channel import Channel, Opened
 from coordlib.wire.cose import TAG_SIZE
+from coordlib.wire.handshake_initiator import Initiator
+from coordlib.wire.handshake_responder import HelloAccepted, RejectFrame, Responder
 
 __all__ = ["CLUSTER", "PlainLinks"]
 

@@ -16,7 +16,7 @@ from coordlib import TransactionAborted, TransactionRefused, UsageError
 from coordlib.api.context.deferral import check_not_deferred, defer
 from coordlib.databases import SQLAlchemy
 from coordlib.errors import ConfigError, FlavourError, ResourceNotTwoPhase
-from coordlib.txn.transaction import BRANCHES_MAX
+from coordlib.txn.work import BRANCHES_MAX
 from coordlib.types import RefusalReason
 from tests.support.engines import Application, save
 from tests.support.resources import Store

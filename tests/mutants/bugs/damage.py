@@ -130,7 +130,7 @@ MUTANTS = (
         unit_test("wire/test_channel.py", "test_another_cluster_name_is_explained"),
         [
             Edit(
-                "coordlib.wire.channel:Responder._receive_hello",
+                "coordlib.wire.handshake_responder:Responder._receive_hello",
                 "if hello.cluster != ours.cluster:",
                 "if hello.cluster != ours.cluster and not _mutant_hit():",
             )
@@ -142,13 +142,13 @@ MUTANTS = (
         unit_test("wire/test_channel.py", "test_a_welcome_to_an_older_hello_is_ignored"),
         [
             Edit(
-                "coordlib.wire.channel:Initiator._receive_welcome",
-                "if pending is None or welcome.digest != _digest(pending.frame):",
-                "if pending is None or (welcome.digest != _digest(pending.frame) and not _mutant_hit()):",
+                "coordlib.wire.handshake_initiator:Initiator._receive_welcome",
+                "if pending is None or welcome.digest != frame_digest(pending.frame):",
+                "if pending is None or (welcome.digest != frame_digest(pending.frame) and not _mutant_hit()):",
             ),
             Edit(
-                "coordlib.wire.channel:Initiator._receive_welcome",
-                "        open_mac0(pending.epoch.handshake_mac, frame[_HEAD_SIZE:], _welcome_aad(pending.frame))\n",
+                "coordlib.wire.handshake_initiator:Initiator._receive_welcome",
+                "        open_mac0(pending.epoch.handshake_mac, frame[HEAD_SIZE:], welcome_aad(pending.frame))\n",
                 "",
             ),
         ],

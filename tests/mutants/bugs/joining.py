@@ -109,7 +109,7 @@ MUTANTS = (
             _ESCAPING_WRITES,
             "test_a_job_that_writes_aborts_its_transaction_even_if_its_error_is_never_read[map-psycopg]",
         ),
-        [Edit("coordlib.txn.transaction:Work.refuse", "self.doom(why)", "_mutant_hit()")],
+        [Edit("coordlib.txn.work:Work.refuse", "self.doom(why)", "_mutant_hit()")],
     ),
     # 3. Sessions take turns.
     Mutant(
@@ -209,6 +209,6 @@ MUTANTS = (
             "web/test_refusals.py",
             "test_the_reason_reaches_the_initiator_and_is_logged_once[two-phase commit-True-http]",
         ),
-        [Edit("coordlib.txn.transaction:Work.log_refusal", "warn_of_refusal(", "_mutant_hit() or warn_of_refusal(")],
+        [Edit("coordlib.txn.work:Work.log_refusal", "warn_of_refusal(", "_mutant_hit() or warn_of_refusal(")],
     ),
 )

@@ -25,18 +25,10 @@ from coordlib.raft.messages import (
 )
 from coordlib.testing.simulation.network import NetworkHost, SimulatedTransport
 from coordlib.testing.simulation.world import World
-from coordlib.wire.channel import (
-    Channel,
-    ChannelIdentity,
-    HelloAccepted,
-    Initiator,
-    Opened,
-    RehelloWanted,
-    Rejected,
-    RejectFrame,
-    Responder,
-)
+from coordlib.wire.channel import Channel, ChannelIdentity, Opened
 from coordlib.wire.faults import UnknownSession
+from coordlib.wire.handshake_initiator import Initiator, RehelloWanted, Rejected
+from coordlib.wire.handshake_responder import HelloAccepted, RejectFrame, Responder
 from coordlib.wire.messages import (
     Announce,
     EventsChunk,

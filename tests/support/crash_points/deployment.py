@@ -34,7 +34,7 @@ from coordlib.databases.mariadb import resource as mariadb
 from coordlib.databases.mariadb.resource import MariaDB
 from coordlib.machine.transactions import Transactions
 from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
-from coordlib.txn import recovery, service_branches
+from coordlib.txn import recovery, service_record
 from coordlib.wire.messages import RequestKind
 from tests.support.remote_members import Links, RemoteMembers
 
@@ -67,7 +67,7 @@ class Bounds:
     answer = Timing().request_timeout_ms / 1000
     poll = agent.POLL_SECONDS
     search = SEARCH_EVERY_MS / 1000 + poll
-    ask = service_branches.ASK_EVERY_MS_MAX / 1000 + poll
+    ask = service_record.ASK_EVERY_MS_MAX / 1000 + poll
     detached = mariadb._WAIT_AFTER_CLOSE_S + search  # MariaDB needs one more recovery scan
     decided = max(ask, search + detached) + answer
     undecided = SESSION_TTL_SECONDS + decided

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from coordlib.wire.channel import Channel, ChannelIdentity, Initiator, Opened, Responder
+from coordlib.wire.channel import Channel, ChannelIdentity, Opened
+from coordlib.wire.handshake_initiator import Initiator
+from coordlib.wire.handshake_responder import Responder
 
 
 class Received(NamedTuple):

@@ -24,7 +24,7 @@ from coordlib.operations.request import OpGen, run
 from coordlib.operations.tasks import arun
 from coordlib.txn.reservations import SlotState
 from coordlib.txn.service import ServiceCall, Verb
-from coordlib.txn.service_branches import ServiceBranch
+from coordlib.txn.service_record import ServiceBranch
 from coordlib.txn.transaction import TransactionRecord
 
 pytestmark = pytest.mark.anyio

@@ -20,7 +20,8 @@ from coordlib.txn.branches import BranchHeuristic, Finish
 from coordlib.txn.commit import commit_gen
 from coordlib.txn.gtid import mint_ms_of
 from coordlib.txn.recovery import complete_gen
-from coordlib.txn.transaction import BRANCHES_MAX, CommitResult
+from coordlib.txn.transaction import CommitResult
+from coordlib.txn.work import BRANCHES_MAX
 from tests.support.harnesses.commit import Choices, CommitWorld, Crashed, explore
 
 

@@ -35,8 +35,10 @@ from coordlib.txn.service import (
     decode_service_call,
     decode_service_reply,
 )
-from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
-from coordlib.txn.transaction import BRANCHES_MAX, CommitResult
+from coordlib.txn.service_branches import ServiceBranches
+from coordlib.txn.service_record import ServiceBranch
+from coordlib.txn.transaction import CommitResult
+from coordlib.txn.work import BRANCHES_MAX
 from coordlib.wire.messages import RequestKind
 from tests.support.harnesses.commit import Choices, CommitWorld, Crashed, ModelBranch, explore
 

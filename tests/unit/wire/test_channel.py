@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from coordlib import cbor
 from coordlib.errors import AuthenticationError, ForkedError, ProtocolError, RemoteProtocolError, UsageError
-from coordlib.wire import channel, cose
-from coordlib.wire.channel import Channel, ChannelIdentity, HelloAccepted, RehelloWanted, Rejected, RejectFrame
+from coordlib.wire import cose, handshake_initiator
+from coordlib.wire.channel import Channel, ChannelIdentity
 from coordlib.wire.faults import (
     MalformedFrame,
     ReplayedFrame,
@@ -22,7 +22,11 @@ from coordlib.wire.faults import (
     WrongPeer,
     WrongSecret,
 )
-from coordlib.wire.keys import ClusterKeys, generate_secret, hkdf
+from coordlib.wire.handshake import HANDSHAKE_SIZE_MAX, HELLO_AAD, frame_digest, welcome_aad
+from coordlib.wire.handshake_initiator import RehelloWanted, Rejected
+from coordlib.wire.handshake_responder import HelloAccepted, RejectFrame
+from coordlib.wire.keys import ClusterKeys, generate_secret
+from coordlib.wire.primitives import hkdf
 from tests.support.harnesses.handshake import Accepting, Dialing, Received
 
 fuzz = settings(max_examples=150)
@@ -186,11 +190,11 @@ def test_a_session_needs_new_keys_after_many_messages_or_an_hour() -> None:
     assert not left.needs_rekey(3599)
     assert left.needs_rekey(3600)
     assert left.channel is not None
-    left.channel.sealer.counter = channel.REKEY_MESSAGES
+    left.channel.sealer.counter = handshake_initiator.REKEY_MESSAGES
     assert left.needs_rekey()
     handshake(left, right, is_rekey=True)
     assert not left.needs_rekey()
-    left.channel.opener.highest = channel.REKEY_MESSAGES
+    left.channel.opener.highest = handshake_initiator.REKEY_MESSAGES
     assert left.needs_rekey()
     assert not initiator().needs_rekey(10_000)
 
@@ -366,8 +370,8 @@ def test_an_unknown_wire_version_is_answered_with_the_supported_ones() -> None:
 
 def test_version_ranges_without_overlap_are_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     left, right = initiator(), responder()
-    monkeypatch.setattr(channel, "WIRE_VERSION_MIN", 2)
-    monkeypatch.setattr(channel, "WIRE_VERSION_MAX", 3)
+    monkeypatch.setattr(handshake_initiator, "WIRE_VERSION_MIN", 2)
+    monkeypatch.setattr(handshake_initiator, "WIRE_VERSION_MAX", 3)
     hello = left.hello()
     monkeypatch.undo()
     rejected = left.receive(rejection(right, hello).reply_frame)
@@ -379,7 +383,7 @@ def test_version_ranges_without_overlap_are_explained(monkeypatch: pytest.Monkey
 
 def test_two_nodes_choose_the_highest_common_version(monkeypatch: pytest.MonkeyPatch) -> None:
     left, right = initiator(), responder()
-    monkeypatch.setattr(channel, "WIRE_VERSION_MAX", 3)
+    monkeypatch.setattr(handshake_initiator, "WIRE_VERSION_MAX", 3)
     hello = left.hello()
     monkeypatch.undo()
     assert isinstance(right.receive(ROUTE, hello), HelloAccepted)
@@ -426,7 +430,7 @@ def test_invalid_refusals_are_malformed(fields: tuple[object, ...]) -> None:
 
 def test_an_unknown_refusal_code_is_shown_verbatim() -> None:
     left = initiator()
-    digest = channel._digest(left.hello())
+    digest = frame_digest(left.hello())
     rejected = left.receive(b"\xc1\x00" + cbor.encode((3, digest, "moon-phase", "b", "shop", 1, 2, [])))
     assert isinstance(rejected, Rejected)
     assert rejected.message == "node 'b' refused us: 'moon-phase'"
@@ -444,7 +448,7 @@ def test_an_authentic_welcome_with_another_version_or_cluster_is_refused(
     correct = welcome(responder(), hello)
     fields = list(cbor.decode(cose.peek_mac0(correct[2:])[1]))
     fields[position] = value
-    wrong = cose.make_mac0(epoch.handshake_mac, cbor.encode(fields), channel._welcome_aad(hello), kid=epoch.key_id)
+    wrong = cose.make_mac0(epoch.handshake_mac, cbor.encode(fields), welcome_aad(hello), kid=epoch.key_id)
     with pytest.raises(error, match=text):
         left.receive(correct[:2] + wrong)
     assert left.receive(correct).peer == B
@@ -484,7 +488,7 @@ def test_a_frame_that_is_neither_sealed_nor_a_handshake_is_malformed(third: int)
 def test_an_oversize_handshake_is_refused_before_decoding() -> None:
     """A node must not decode megabytes from unknown senders."""
     left, right = connected()
-    for frame in (b"\xc1\x01\x84" + bytes(channel.HANDSHAKE_SIZE_MAX), b"\xc1\x00\x84" + bytes(5000)):
+    for frame in (b"\xc1\x01\x84" + bytes(HANDSHAKE_SIZE_MAX), b"\xc1\x00\x84" + bytes(5000)):
         with pytest.raises(MalformedFrame):
             right.receive(ROUTE, frame)
         with pytest.raises(MalformedFrame):
@@ -651,7 +655,7 @@ def test_a_hello_without_the_secret_gets_no_reply() -> None:
 def test_an_ephemeral_key_of_low_order_is_refused() -> None:
     """A low-order key would make the shared secret predictable."""
     payload = cbor.encode((1, 1, 1, "shop", "a", 1, True, b"", "b", bytes(32), bytes(16), b"kidk"))
-    mac = cose.make_mac0(KEYS.epochs[0].handshake_mac, payload, channel._HELLO_AAD, kid=KEYS.epoch_ids[0])
+    mac = cose.make_mac0(KEYS.epochs[0].handshake_mac, payload, HELLO_AAD, kid=KEYS.epoch_ids[0])
     with pytest.raises(SealBroken):
         responder().receive(ROUTE, b"\xc1\x01" + mac)
 
@@ -681,7 +685,7 @@ def test_an_ephemeral_key_of_low_order_is_refused() -> None:
 def test_an_authenticated_hello_with_a_wrong_field_is_malformed(position: int, value: object) -> None:
     fields: list[object] = [1, 1, 1, "shop", "a", 1, True, b"", "b", bytes(range(32)), bytes(16), b"kidk"]
     fields[position] = value
-    mac = cose.make_mac0(KEYS.epochs[0].handshake_mac, cbor.encode(fields), channel._HELLO_AAD, kid=KEYS.epoch_ids[0])
+    mac = cose.make_mac0(KEYS.epochs[0].handshake_mac, cbor.encode(fields), HELLO_AAD, kid=KEYS.epoch_ids[0])
     with pytest.raises(MalformedFrame):
         responder().receive(ROUTE, b"\xc1\x01" + mac)
 

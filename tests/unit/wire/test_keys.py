@@ -10,7 +10,8 @@ import zmq
 from zmq.utils import z85
 
 from coordlib.errors import ConfigError, ForkedError
-from coordlib.wire.keys import ClusterKeys, generate_secret, hkdf
+from coordlib.wire.keys import ClusterKeys, generate_secret
+from coordlib.wire.primitives import hkdf
 
 SECRET = generate_secret(lambda size: bytes(range(100, 100 + size)))
 

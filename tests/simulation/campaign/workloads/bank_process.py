@@ -36,7 +36,8 @@ from coordlib.txn.gtid import GtidMinter, node_tag
 from coordlib.txn.journal import JournalBranch, JournalResource
 from coordlib.txn.recovery import InDoubt, complete_gen, recover_gen, sweep_gen
 from coordlib.txn.service import RemoteParticipant, ServiceCall, Status, Verb, decode_service_call, decode_service_reply
-from coordlib.txn.service_branches import BranchState, ServiceBranch, ServiceBranches
+from coordlib.txn.service_branches import ServiceBranches
+from coordlib.txn.service_record import BranchState, ServiceBranch
 from coordlib.txn.transaction import StateChange, TransactionRecord
 from coordlib.wire.messages import CallStatus, RequestKind
 from tests.simulation.campaign.workloads.bank_stores import BALANCE, Connection, Ledger, LedgerHandler, Part

@@ -9,7 +9,9 @@ import pytest
 
 from coordlib.node.network import acceptor
 from coordlib.node.network.links import Links
-from coordlib.wire.channel import REKEY_AGE_SECONDS, Channel, ChannelIdentity, HelloAccepted, RehelloWanted
+from coordlib.wire.channel import Channel, ChannelIdentity
+from coordlib.wire.handshake_initiator import REKEY_AGE_SECONDS, RehelloWanted
+from coordlib.wire.handshake_responder import HelloAccepted
 from coordlib.wire.keys import ClusterKeys
 from coordlib.wire.messages import Requests, StatusQuery, StatusReply
 from coordlib.wire.schema import BATCH_BYTES_MAX, decode_messages, encode_messages

@@ -18,8 +18,9 @@ from coordlib.machine.transactions import Transactions
 from coordlib.node.network.links import Links
 from coordlib.node.network.permissions import MESSAGE_ROLES, REQUEST_ROLES, screen
 from coordlib.wire import messages as wire
-from coordlib.wire.channel import Channel, ChannelIdentity, Rejected
+from coordlib.wire.channel import Channel, ChannelIdentity
 from coordlib.wire.faults import SealBroken
+from coordlib.wire.handshake_initiator import Rejected
 from coordlib.wire.keys import CLIENT_KEY_PREFIX, Claims, ClusterKeys, generate_secret
 from coordlib.wire.messages import RequestKind, Requests, WireRequest
 from coordlib.wire.schema import KINDS, encode_messages

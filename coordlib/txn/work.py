@@ -1,0 +1,300 @@
+"""One process's share of a transaction."""
+
+from __future__ import annotations
+
+import logging
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final, Literal
+
+from coordlib.errors import AbortReason, TransactionAborted
+from coordlib.timeouts import describe_times
+from coordlib.txn.aborts import TransactionFault, abort_error, describe_abort
+from coordlib.txn.advisory import AdvisoryLocks
+from coordlib.txn.branches import Branch, Recoverable
+from coordlib.txn.calls import CallHistory
+from coordlib.txn.gtid import text_of
+from coordlib.txn.participants import Participant
+from coordlib.txn.reservations import Reservations
+from coordlib.txn.service import RemoteParticipant
+
+__all__ = ["BRANCHES_MAX", "Stage", "Work", "warn_of_refusal"]
+
+log = logging.getLogger("coordlib")
+
+_LOGGED_MAX: Final = 16  # the size of `Work.logged`; a reason that has dropped out of it can be logged again
+
+BRANCHES_MAX: Final = 64
+"""
+The maximum number of branches in a transaction.
+
+It must not exceed the number that a decision can list (`tx_participants_max`), and must fit in one byte of a bqual.
+"""
+
+Stage = Literal["active", "preparing", "prepared", "one-phase", "deciding", "committed", "aborted", "unknown", "ended"]
+"""The values of `State`, and of a callee's `BranchState`."""
+
+
+def warn_of_refusal(gtid: bytes, why: str) -> None:
+    name = text_of(gtid)
+    log.warning("refused in transaction %s: %s", name, why, extra={"event": "transaction.refused", "gtid": name})
+
+
+class Work(ABC):
+    """
+    The base class for one process's share of a transaction.
+
+    This is a `TransactionRecord` on the initiator, and a `ServiceBranch` on a callee.
+
+    Something that goes wrong before the commit can be recorded in three ways. `doomed` prevents the commit. `veto` and
+    `fault` keep the original cause for the report of the abort, because the application may catch or wrap the first
+    error. An initiator also refuses to commit once its `fault` is a timeout. Choose a method by what has happened:
+
+    * `doom` prevents the commit and does nothing else. `fail` does the same, and also accepts an exception.
+    * `refuse` is for an operation that coordlib does not allow. It dooms, sets the veto, and logs a warning.
+    * `abort_later` is for an operation that has failed, for example by timing out. It dooms, sets the fault, and
+      returns the error to raise. The rollback itself comes later.
+    * `note_veto`, `note_fault` and `note_expiry` record a cause without dooming.
+
+    Its identity and its time:
+        gtid: The global id of the transaction, or b"" while an initiator has not needed one.
+        local_id: The id under which a failure is reported if there is no gtid, or b"". See `identify`.
+        node, node_tag: The name under which the decision lists this process, and its short hash for use in bquals.
+        deadline_ms: The latest transaction time at which the transaction can commit, as estimated when it began.
+        expires_ms: The same deadline on this process's monotonic clock.
+        timeout_ms: The time that the transaction was given. In a callee, this is the time that its caller had left.
+
+    What takes part in it:
+        participants: The database branches, and the services and callees that have been called.
+        services: The participants that are services, by name.
+        calls: The calls that have been made, for detecting a call that cannot see the uncommitted writes of another.
+        calls_in_progress: A marker for each service that is being called, because calls to one service must not
+            overlap.
+        advisory_locks: The session-level database locks that the application has used.
+        is_exported: Whether callees may have branches that this process is unaware of, which rules out a direct commit.
+        has_pins: Whether the cluster may have *pinned* locks for the transaction, which keeps them from passing to
+            their next holders. If so, this process must report each finished branch at once, to free the locks.
+        has_orm: Whether an ORM has taken part. A rollback does not restore an ORM's objects, so the transaction is then
+            not retried by default.
+        written_databases: The SQLAlchemy engines and Django aliases through which an ORM may have written. Each maps to
+            the address of its database, if that is known.
+
+    Why it cannot commit:
+        doomed: The reason why the transaction cannot commit, or "".
+        veto: The text of the first refusal by coordlib or by a callee, or "". It is reported along with any other
+            failure, which is often just a framework's wrapper for it.
+        fault: The first timeout or failure of a callee, which is reported even if the application catches its error.
+        missing_vote: A description of the callee that answered without a vote, or "".
+        logged: The latest reasons for not committing that have been logged, so that they are not logged twice.
+        is_declined: Whether a service has raised an exception that it has declared with `@raises`. That service votes
+            NO, but its vote is then not reported as a fault.
+
+    How it has ended:
+        has_committed: None until this process has finished its share, and then whether that is known to have committed.
+        observers: Functions that are called once `has_committed` is set. They must not block or raise.
+        unfinished: The labels of the participants that the commit could not finish in time.
+
+    Its share of this process's database connections, and the application's data:
+        rank: Its priority when it queues for those connections. Higher ranks go first. See `api.context.ranks`.
+        reservations: The capacity that it has been granted, and must give back.
+        notes: The application's own data.
+    """
+
+    def __init__(
+        self, gtid: bytes, node: str, node_tag: bytes, deadline_ms: int, expires_ms: int, timeout_ms: int
+    ) -> None:
+        # Its identity and its time.
+        self.gtid = gtid
+        self.local_id = b""
+        self.node = node
+        self.node_tag = node_tag
+        self.deadline_ms = deadline_ms
+        self.expires_ms = expires_ms
+        self.timeout_ms = timeout_ms
+        self._began_ms = expires_ms - timeout_ms
+        self._waits_ms: dict[str, int] = {}  # the time spent waiting, by what was awaited
+
+        # What takes part in it.
+        self.participants: list[Participant] = []
+        self.services: dict[str, RemoteParticipant] = {}
+        self.calls = CallHistory()
+        self.calls_in_progress: dict[str, object] = {}
+        self.advisory_locks = AdvisoryLocks()
+        self.is_exported = False
+        self.has_pins = False
+        self.has_orm = False
+        self.written_databases: dict[object, object] = {}
+        self._branch_count = 0  # the number of database branches that have been named
+
+        # Why it cannot commit.
+        self.doomed = ""
+        self.veto = ""
+        self.missing_vote = ""
+        self.fault: TransactionFault | None = None
+        self.logged: deque[str] = deque(maxlen=_LOGGED_MAX)
+        self.is_declined = False
+
+        # How it has ended.
+        self.has_committed: bool | None = None
+        self.observers: list[Callable[[], object]] = []
+        self.unfinished: tuple[str, ...] = ()
+
+        # Its share of this process's capacity, and the application's data.
+        self.rank = 0
+        self.reservations = Reservations()
+        self.notes: dict[Any, Any] = {}
+
+    @property
+    @abstractmethod
+    def stage(self) -> Stage:
+        """The name of the current state in the commit protocol, such as "active"."""
+
+    @abstractmethod
+    def name_branch(self, resource_tag: bytes) -> bytes:
+        """Return a bqual for a new database branch. Raise `UsageError` if the transaction has too many branches."""
+
+    @abstractmethod
+    def check_can_enlist(self, resource: Recoverable) -> None:
+        """Raise `ResourceNotTwoPhase` if adding `resource` requires two-phase commit and any resource lacks it."""
+
+    @abstractmethod
+    def enlist(self, branch: Branch[Any]) -> None:
+        """Add a local branch as a participant. This raises the same errors as `name_branch` and `check_can_enlist`."""
+
+    def identify(self) -> bytes:
+        """Return the id under which a failure of this transaction is reported."""
+        return self.gtid
+
+    def describe_end(self) -> str:
+        """Return a word or two for error messages about how the transaction has ended."""
+        return self.stage
+
+    def conclude(self, *, has_committed: bool) -> None:
+        """Record that this process has finished its share, and call each of the `observers` once."""
+        self.has_committed = has_committed
+        while self.observers:
+            observer = self.observers.pop()
+            observer()
+
+    # -- recording why the transaction cannot commit; the docstring of the class compares these methods
+
+    def doom(self, why: str) -> None:
+        """Mark the transaction as unable to commit. If this is called more than once, the first reason is kept."""
+        if not self.doomed:
+            self.doomed = why
+
+    def refuse(self, why: str) -> None:
+        """Prevent the commit, for a reason that must reach both the log and the initiator."""
+        self.note_veto(why)
+        self.doom(why)
+        # Logging can be slow, so it comes last. Otherwise another thread could commit before `doom` is called.
+        self.log_refusal(why)
+
+    def log_refusal(self, why: str) -> None:
+        """Log `why`, unless it has been logged already."""
+        if why not in self.logged.copy():  # another thread may be appending to it
+            self.logged.append(why)
+            warn_of_refusal(self.identify(), why)
+
+    def note_veto(self, why: str) -> None:
+        """Record `why` as the `veto`, unless there is one already."""
+        if not self.veto:
+            self.veto = why
+
+    def with_veto(self, failure: str) -> str:
+        """
+        Add the veto to the description of a failure, unless the veto is empty or the description contains it already.
+
+        The veto goes first, because the end of the text may be cut off when it is sent in a vote.
+        """
+        return failure if self.veto in failure else f"{self.veto}. Also, {failure}"
+
+    def fail(self, why: BaseException | str) -> None:
+        """Prevent the commit because of an exception in an inner block, or for the reason that is given as text."""
+        self.doom(why if isinstance(why, str) else f"an inner block raised {type(why).__name__}")
+
+    def fail_request(self, error: Exception) -> None:
+        """Record that a web view has raised `error`, which its framework may turn into an ordinary response."""
+        self.doom(f"a view raised {type(error).__name__}")
+
+    @property
+    def has_timed_out(self) -> bool:
+        """True if an operation has failed because of the timeout."""
+        return self.fault is not None and self.fault.reason == "deadline"
+
+    def note_fault(self, fault: TransactionFault) -> None:
+        """Record `fault`, unless there is one already."""
+        if self.fault is None:
+            self.fault = fault
+
+    def note_wait(self, awaited: str, duration_ms: int) -> None:
+        """Record a finished wait for a lock or a callee, in case the transaction later runs out of time."""
+        if duration_ms:
+            self._waits_ms[awaited] = self._waits_ms.get(awaited, 0) + duration_ms
+
+    def describe_abort(self, reason: AbortReason, now_ms: int) -> str:
+        """Return the sentence that follows the cause in the report of an abort."""
+        sentence = describe_abort(self.identify(), reason)
+        return f"{sentence} {self._describe_times(now_ms)}" if reason == "deadline" else sentence
+
+    def error_for(
+        self, fault: TransactionFault, now_ms: int, kind: type[TransactionAborted] | None = None
+    ) -> TransactionAborted:
+        """
+        Return the error that reports `fault` to the application. This does not prevent the commit.
+
+        `kind` is the class of the error. By default, the class follows from the reason of the fault.
+        """
+        times = self._describe_times(now_ms) if fault.reason == "deadline" else ""
+        return abort_error(self.identify(), fault, times, kind)
+
+    def abort_later(
+        self,
+        reason: AbortReason,
+        why: str,
+        now_ms: int,
+        kind: type[TransactionAborted] | None = None,
+        *,
+        since_ms: int | None = None,
+    ) -> TransactionAborted:
+        """
+        Mark the transaction as unable to commit, and return the error to raise to the application.
+
+        See `error_for` for `kind`, and `timeout_fault` for `since_ms`.
+        """
+        fault = self.timeout_fault(why, since_ms) if reason == "deadline" else TransactionFault(reason, why)
+        self.doom(why)
+        self.note_fault(fault)
+        return self.error_for(fault, now_ms, kind)
+
+    def timeout_fault(self, why: str = "", since_ms: int | None = None) -> TransactionFault:
+        """
+        Return the cause of a timeout.
+
+        The operation that was running when the time ran out may not be to blame. If an earlier wait or earlier work has
+        used more than half of the time, the cause therefore names that first.
+
+        Args:
+            why: What the transaction was waiting for when the time ran out, if anything.
+            since_ms: When that wait began, if this is known.
+        """
+        waits = self._waits_ms.copy().items()  # other threads may be adding waits
+        awaited, longest_wait_ms = max(waits, key=lambda wait: wait[1], default=("", 0))
+        half_ms = self.timeout_ms / 2
+        if longest_wait_ms > half_ms:
+            why = f"waiting for {awaited} took {longest_wait_ms / 1000:.2f} s, and then {why or 'the time ran out'}"
+        elif since_ms is not None:
+            earlier_work_ms = since_ms - self._began_ms
+            if earlier_work_ms > half_ms:
+                why = f"earlier work took {earlier_work_ms / 1000:.2f} s, and then {why}"
+        return TransactionFault("deadline", why or "the application's own code and queries used up the time")
+
+    def note_expiry(self, why: str = "") -> TransactionFault:
+        """Record that the deadline has passed outside of any wait, and return the cause to report for that."""
+        if self.fault is None:
+            self.fault = self.timeout_fault(why)
+        return self.fault._replace(reason="deadline")
+
+    def _describe_times(self, now_ms: int) -> str:
+        return describe_times(now_ms - self._began_ms, self.timeout_ms)
