@@ -289,8 +289,8 @@ def _commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRe
 def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None:
     """Return the error to raise if the transaction is already unable to commit, or None if it may try."""
     # A callee has answered without a vote, so it may have committed its work independently.
-    if tx.missing_vote:
-        return VoteMissing.of(tx.missing_vote, tx.gtid)
+    if tx.missing_vote_reason:
+        return VoteMissing.of(tx.missing_vote_reason, tx.gtid)
     now_ms = context.clock()
     if tx.has_timed_out:  # an earlier operation has failed because of the timeout
         return tx.error_for(tx.note_expiry(), now_ms)

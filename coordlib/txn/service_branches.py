@@ -1,60 +1,27 @@
-"""The participant's side: services of this process that take part in other applications' transactions.
+"""
+The participant's side of the commit protocol: services of this process in other applications' transactions.
 
 The *initiator*, which began a transaction, calls a service that this process hosts. Later it sends PREPARE, to which
 the service replies with its *vote*, and then COMMIT or ABORT. If the service is the only participant, COMMIT_1P
-replaces both steps. `coordlib.txn.service` defines these messages, which may be late, repeated or lost.
-`api.transactions.hosting` passes each of them to `ServiceBranches`, and manages the handlers and threads.
+replaces both steps. `coordlib.txn.service` defines these messages, which may be late, repeated or lost. If the outcome
+does not arrive, the service asks the *log*, which is the cluster's replicated log.
 
-A *service branch*, here just "branch", is one transaction's work in one service. It is named by the transaction's id,
-the *gtid*, and a `branch_number`. Its *participants* are its own *database branches*, each named by a *bqual*, and the
-services and applications that it calls. Its vote lists the database branches of all of them::
+One transaction's work in one service is a `ServiceBranch`, here just *branch*. Its work in a single database is always
+called a *database branch*. A branch goes through these states::
 
     ACTIVE ──PREPARE──▶ PREPARED ──COMMIT──▶ committed ─┐
        │        │            └─────ABORT───▶ aborted    ├─▶ ended, and remembered: a late message is refused,
        │        ├─ NO, READ_ONLY ─────────────────────▶ │   a repeated one gets the same reply
        ├─COMMIT_1P, ABORT, timeout ───────────────────▶ ┘
 
-A *callee* is a process that joins a transaction to serve a call. Where this module contrasts it with a service, it is
-one that joins for a single request, for example over HTTP. Such a callee has a branch too, which has no service, and
-votes at the end of the request (`vote_gen`).
-
-Other terms:
-
-* The *log* is the cluster's replicated log. Its record of a commit *lists* the database branches of the votes that the
-  initiator has received. They are *pending* there until they are reported as finished.
-* A *session* is the cluster's record that a process is alive. It ends when the process dies or stays out of contact.
-* To *pin* a lock is to keep it from passing to its next holder until the database branches have finished.
-* A *hook* is a function of the application that runs after the outcome. A branch that needs the outcome has a
-  *listener*, an empty database branch that votes YES, so that the outcome is sent to it even if it wrote nothing.
-
-The following invariants make a branch end as its transaction does.
-
-1. Only one task works on a branch at a time. It sets `is_busy` in `_begin`, `due` or `add`, and only it may prepare or
-   end the branch. In the meantime, messages get BUSY and are repeated, and other tasks can only request an abort.
-2. Calls run in order and at most once. A repeat of the last call gets the stored reply, and a call that is out of order
-   is refused. Only the first CALL begins a branch, so a restarted process cannot vote YES for work that it has lost.
-3. An ACTIVE branch has promised nothing, so it is rolled back at its timeout, or when a caller's session has ended. It
-   commits only on COMMIT_1P, with which the initiator leaves the decision to its only participant.
-4. A branch becomes PREPARED, and votes YES, only once all its participants have prepared or were read-only, and its
-   locks are pinned (`_prepare_gen`). Any other vote ends the branch.
-5. Once its vote may have been sent, a PREPARED branch never decides for itself. It waits without a time limit for
-   COMMIT or ABORT, or for the log's answer (`inquire_gen`). Its `is_abort_requested` can only mean that ABORT has
-   arrived, because preparing clears the flag, and `check_callers_gen` sets it only while ACTIVE, under the same lock.
-6. `decision` never changes once it is set. After a commit, the branch stays live and repeats the decision until all its
-   participants have finished.
-7. A request may be executed twice, but only the execution whose vote reached the initiator may commit. A branch with an
-   `execution` that learns of a commit from the log therefore checks that the log lists it (`_apply_outcome_gen`).
-   If it is not listed and its database has failed over, it is left to recovery, which asks an operator.
-8. An ended branch never begins again. The newest `ENDED_MAX` ended branches are remembered. If older ones were
-   forgotten, no transaction as old as those may begin here. Gtids sort by age, so this needs no clock.
+A *callee* that joins a transaction for a single request, for example over HTTP, has a branch too. It receives no CALL
+or PREPARE, but votes at the end of the request.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -92,35 +59,23 @@ from coordlib.txn.service import (
     Status,
     Verb,
 )
+from coordlib.txn.service_endings import ENDED_MAX, ENDED_REPLY, EndedBranch, EndedBranches, finish_reply
 from coordlib.txn.service_record import ASK_AFTER_MS, ASK_EVERY_MS_MAX, BranchState, Key, ServiceBranch
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["ENDED_MAX", "LIVE_MAX", "ServiceBranches"]
+__all__ = ["LIVE_MAX", "ServiceBranches"]
 
 LIVE_MAX: Final = 10_000
 """The maximum number of live branches. At this limit, calls that would begin a new branch are refused."""
 
-ENDED_MAX: Final = 100_000
-"""The number of ended branches that are remembered, so that late and repeated messages get the right reply."""
-
 CHECK_CALLERS_AFTER_MS: Final = 1000
 """The age from which an unprepared branch checks that its callers are alive. Shorter transactions cost no queries."""
+
+_UNKNOWN_SESSION: Final = 0
 
 _NUMBERED_VERBS: Final = (Verb.CALL, Verb.PREPARE, Verb.COMMIT_1P)
 """The messages that run in the order of their `seq`, and whose reply is stored in case they are repeated."""
 
-
-@dataclass(slots=True)
-class _EndedBranch:
-    """What is remembered of a branch that has ended."""
-
-    is_committed: bool
-    seq: int  # the sequence number of the last call
-    reply: ServiceReply  # the reply to the last call
-
-
-_ENDED_REPLY: Final = ServiceReply(Status.ENDED, [[], []])
-"""The reply that reports the end of a branch without listing any of its database branches."""
 
 Execute = Callable[[ServiceBranch, str, bytes], Do]
 """Takes a branch, an operation's name and its encoded arguments, and returns the step that runs the operation."""
@@ -130,61 +85,13 @@ def _report_as_undeclared(call: ServiceCall, error: Exception) -> ErrorReport:
     return ErrorReport.of(error)
 
 
-def _explain_no(branch: ServiceBranch, why: str) -> str:
-    """Log a warning about a NO vote, which the handler never sees, and return the reason to send to the caller."""
-    if not branch.logged:  # otherwise the original cause has been logged, and `why` is only its consequence
-        branch.log_refusal(why)
-    return branch.with_veto(why)
-
-
-def _refusal_to_prepare(branch: ServiceBranch) -> ServiceReply | None:
-    """Return the vote of a branch that is already unable to commit, or None if it may prepare."""
-    if branch.missing_vote:
-        return ServiceReply(Status.UNSURE, branch.missing_vote)
-    if branch.doomed or branch.is_abort_requested:
-        status = Status.CONFLICT if branch.has_conflict else Status.NO
-        return ServiceReply(status, branch.doomed or "it was told to abort")
-    return None
-
-
-def _secure_locks_gen(branch: ServiceBranch, prepared: list[BranchKey]) -> OpGen[Exception | None]:
-    """Make sure that the branch's locks are held, and stay held until `prepared` have finished, or return the error."""
-    # A connection outside the transaction holds an advisory lock of the database, which it could release before the
-    # prepared writes are visible.
-    if prepared and branch.advisory_locks.outside_holders:
-        return BranchFailed(HELD_OUTSIDE)
-    locks = [] if branch.locks is None else branch.locks.held()
-    if prepared and locks:
-        branch.has_pins = True
-        error = yield from pin_gen(branch.gtid, prepared, locks, branch.expires_ms)
-        if error is not None:
-            return error
-    return loss_of(locks)
-
-
-def _may_be_prepared_again(gtid: bytes, branch: Branch[Any]) -> bool:
-    """Return True if a failover may have undone the commit of a database branch, and left it prepared."""
-    resource = branch.resource
-    try:
-        if not resource.predates_failover(branch.bqual):
-            return False
-        return any(prepared.gtid == gtid and prepared.bqual == branch.bqual for prepared in resource.prepared())
-    except Exception:
-        return True  # the database may be failing over now, and the recovery search logs the error
-
-
-def _is_listed(participant: Participant, outcome: LoggedOutcome) -> bool:
-    """Return True if the log lists any of the participant's branches as pending."""
-    return any(bqual in outcome.pending for _resource, _node, bqual in participant.prepared)
-
-
 class ServiceBranches:
     """
     The table of this process's service branches, which runs the participant's side of the commit protocol.
 
     It has three groups of callers:
 
-    * The host of a service passes each message to `handle_gen`.
+    * The host of a service (`api.transactions.hosting`) passes each message to `handle_gen`.
     * A callee calls `add` when its request begins, and `vote_gen` or `give_up` when the request ends.
     * A background agent polls `due` and `callers_to_check`, and passes their results to `inquire_gen` and
       `check_callers_gen`. This ends the branches whose initiator has fallen silent.
@@ -195,7 +102,7 @@ class ServiceBranches:
         lock: Protects the tables. It is never held during I/O.
         is_conflict: Returns True if a transaction that failed with the given error could succeed when retried.
         report_error: Converts an exception raised by a call to a report for the caller.
-        on_begin, on_end: Called when a branch begins, and when it has ended and its hooks have been called.
+        on_begin, on_end: Called when a branch begins, and when it has ended and the application's hooks have run.
     """
 
     def __init__(
@@ -219,16 +126,14 @@ class ServiceBranches:
         self._report_error = report_error
         self._on_begin = on_begin
         self._on_end = on_end
-        self._ended_max = ended_max
         self.live: dict[Key, ServiceBranch] = {}
-        self._ended: OrderedDict[Key, _EndedBranch] = OrderedDict()
-        self._forgotten_max = b""  # highest gtid among forgotten branches; no gtid up to it may begin
+        self._ended = EndedBranches(ended_max)
 
     def is_live(self, gtid: bytes) -> bool:
         """Return True if a branch here still awaits this transaction's outcome, so that recovery can skip it."""
         # The lock is not taken, because the node thread also calls this.
         return any(
-            branch.gtid == gtid and branch.decision is None and not branch.is_left_to_recovery
+            branch.gtid == gtid and not branch.is_decided and not branch.is_left_to_recovery
             for branch in self.live.copy().values()
         )
 
@@ -237,10 +142,15 @@ class ServiceBranches:
         with self._lock:
             return {branch.gtid for branch in self.live.values() if branch.state is BranchState.PREPARED}
 
-    # -- messages and requests
+    # -- messages to a service
 
     def handle_gen(
-        self, call: ServiceCall, budget_ms: int, execute: Execute, caller: int = 0, host: int = 0
+        self,
+        call: ServiceCall,
+        budget_ms: int,
+        execute: Execute,
+        caller: int = _UNKNOWN_SESSION,
+        host: int = _UNKNOWN_SESSION,
     ) -> OpGen[ServiceReply]:
         """
         Process a message to a service and return the reply. Errors from handlers and resources are turned into replies.
@@ -248,12 +158,13 @@ class ServiceBranches:
         Args:
             budget_ms: The time that remains until the transaction times out.
             execute: Runs one of the service's operations within a branch, and returns the result as bytes.
-            caller: The session that sent the message, or 0 if it is unknown.
-            host: This process's session, to which the branch's later messages will be addressed, or 0.
+            caller: The session that sent the message.
+            host: This process's session, to which the branch's later messages will be addressed.
         """
-        branch = self._begin(call, budget_ms, {caller, host})
-        if isinstance(branch, ServiceReply):
-            return branch
+        claimed = self._claim_branch(call, budget_ms, {caller, host})
+        if isinstance(claimed, ServiceReply):
+            return claimed
+        branch = claimed
         try:
             if call.verb == Verb.CALL:
                 reply = yield from self._call_gen(branch, call, execute)
@@ -262,27 +173,20 @@ class ServiceBranches:
             elif call.verb == Verb.COMMIT_1P:
                 reply = yield from self._one_phase_gen(branch)
             else:
-                reply = yield from self._finish_gen(branch, commit=call.verb == Verb.COMMIT)
+                reply = yield from self._apply_decision_gen(branch, commit=call.verb == Verb.COMMIT)
             if reply.status == Status.NO:
-                reply = reply._replace(payload=_explain_no(branch, reply.payload))
+                reply = reply._replace(payload=_log_and_explain_no(branch, reply.payload))
 
             if call.verb in _NUMBERED_VERBS:
-                # Store the reply for a repeat of this message, even if the message has ended the branch.
-                with self._lock:
-                    branch.seq = call.seq
-                    branch.replies = {call.seq: reply}
-                    ended = self._ended.get(branch.key)
-                    if ended is not None:
-                        ended.seq = call.seq
-                        ended.reply = reply
-                if ended is not None and branch.on_outcome is not None:
+                has_ended = self._store_reply(branch, call.seq, reply)
+                if has_ended and branch.on_outcome is not None:
                     # This message has ended the branch without running its hooks. A branch with hooks only commits
                     # after voting YES and receiving the outcome, so this one has been rolled back.
                     yield Do(partial(branch.on_outcome, False))
 
             # Carry out an abort that was requested while the branch was busy.
             if branch.is_abort_requested and branch.state is BranchState.ACTIVE and branch.key in self.live:
-                yield from self._finish_gen(branch, commit=False)
+                yield from self._apply_decision_gen(branch, commit=False)
         except BaseException as error:
             if call.verb == Verb.PREPARE:
                 # There is no vote to repeat, and a resent PREPARE must not prepare the same participants again.
@@ -291,6 +195,100 @@ class ServiceBranches:
         finally:
             branch.is_busy = False
         return reply
+
+    def _claim_branch(self, call: ServiceCall, budget_ms: int, sessions: set[int]) -> ServiceBranch | ServiceReply:
+        """
+        Find or begin the branch for `call`, and mark it as busy. If the message must not run, return its reply instead.
+
+        Calls run in order and at most once: a repeat of the last call gets the stored reply, and a call that is out of
+        order is refused. `sessions` are added to those of a new branch.
+        """
+        key = (call.gtid, call.branch_number)
+        with self._lock:
+            ended = self._ended.get(key)
+            if ended is not None:
+                return ended.reply_to(call)
+            branch = self.live.get(key)
+            if branch is None:
+                # Only the first CALL begins a branch, so a restarted process cannot vote YES for work that it has lost.
+                is_first_call = call.verb == Verb.CALL and call.seq == 1
+                if not is_first_call:
+                    return self._reply_to_unknown(call, key)
+                if self._ended.may_have_forgotten(call.gtid):
+                    return ServiceReply(Status.REFUSED, "the transaction is too old to begin here")
+                if len(self.live) >= LIVE_MAX:
+                    return ServiceReply(Status.REFUSED, f"this process has {LIVE_MAX} live transactions")
+                branch = self._begin_branch(call, budget_ms, sessions)
+            elif branch.service != call.service:
+                return ServiceReply(Status.REFUSED, "another service has this branch number")
+
+            if branch.is_busy:
+                if call.verb == Verb.ABORT:
+                    branch.is_abort_requested = True
+                return ServiceReply(Status.BUSY)
+            if call.verb in _NUMBERED_VERBS:
+                if call.seq == branch.last_seq and branch.last_reply is not None:
+                    return branch.last_reply
+                if branch.state is not BranchState.ACTIVE:
+                    return ServiceReply(Status.REFUSED, "the branch has prepared already")
+                if call.seq != branch.last_seq + 1:
+                    return ServiceReply(Status.REFUSED, f"out of order: call {call.seq} after {branch.last_seq}")
+            elif call.verb == Verb.COMMIT and branch.state is not BranchState.PREPARED:
+                return ServiceReply(Status.REFUSED, "cannot commit: the branch has not prepared")
+            branch.is_busy = True
+            return branch
+
+    def _begin_branch(self, call: ServiceCall, budget_ms: int, sessions: set[int]) -> ServiceBranch:
+        """Create a live branch for the first call of a transaction. The caller holds the lock."""
+        now = self._recovery.clock()
+        branch = ServiceBranch(call, self._node, self._node_tag, now + budget_ms, budget_ms)
+        self.live[branch.key] = branch
+        branch.sessions = {session_of(call.gtid), *sessions} - {_UNKNOWN_SESSION}
+        branch.check_sessions_from_ms = now + CHECK_CALLERS_AFTER_MS
+        self._on_begin(branch)
+        return branch
+
+    def _reply_to_unknown(self, call: ServiceCall, key: Key) -> ServiceReply:
+        """Return the reply to a message that finds no branch and cannot begin one. The caller holds the lock."""
+        if call.verb == Verb.ABORT:
+            # Remember the abort, so that a late CALL or PREPARE does not begin the branch.
+            self._ended.remember(key, EndedBranch(is_committed=False, last_seq=call.seq, last_reply=ENDED_REPLY))
+            return ENDED_REPLY
+        # Earlier calls are missing: this process was restarted, or the messages came out of order.
+        status = Status.NO if call.verb == Verb.PREPARE else Status.REFUSED
+        return ServiceReply(status, "the transaction is not known here")
+
+    def _store_reply(self, branch: ServiceBranch, seq: int, reply: ServiceReply) -> bool:
+        """Keep `reply` in case message number `seq` is repeated. Return True if that message has ended the branch."""
+        with self._lock:
+            branch.last_seq = seq
+            branch.last_reply = reply
+            ended = self._ended.get(branch.key)
+            if ended is not None:
+                ended.last_seq = seq
+                ended.last_reply = reply
+        return ended is not None
+
+    def _call_gen(self, branch: ServiceBranch, call: ServiceCall, execute: Execute) -> OpGen[ServiceReply]:
+        """Run one of the service's operations in the branch, and return its result or its error as a reply."""
+        try:
+            result: bytes = yield execute(branch, call.operation, call.payload)
+        except Exception as error:
+            # The operation may be half done. The transaction must abort even if the caller ignores this error.
+            branch.doomed = f"{call.service}.{call.operation} raised {quote_error(error)}"
+            branch.logged_reasons.append(branch.doomed)  # the host has logged the error already, with its traceback
+            if branch.missing_vote_reason:
+                return ServiceReply(Status.UNSURE, branch.missing_vote_reason)
+            if self._is_conflict(error):
+                branch.has_conflict = True
+                return ServiceReply(Status.CONFLICT, branch.doomed)
+            report = self._report_error(call, error)
+            return report._replace(message=branch.prefix_with_veto(report.message)).as_reply()
+        if branch.missing_vote_reason:
+            return ServiceReply(Status.UNSURE, branch.missing_vote_reason)
+        return ServiceReply(Status.RETURNED, result)
+
+    # -- requests to a callee
 
     def add(self, branch: ServiceBranch) -> None:
         """
@@ -307,13 +305,18 @@ class ServiceBranches:
         self, branch: ServiceBranch, failure: str, explain_oversize: Callable[[ServiceReply], str]
     ) -> OpGen[ServiceReply]:
         """
-        Prepare a callee's branch and return its vote.
+        Prepare a callee's branch, and return its vote. The first of these cases that applies determines the status:
+
+        * UNSURE: an application that the request has called answered without a vote.
+        * CONFLICT: the request had a conflict with another transaction.
+        * LATE: the transaction has timed out.
+        * NO: the branch cannot prepare, its vote is too large to send, or the request has failed after writing.
+        * READ_ONLY: the branch has nothing to commit. The request may have failed.
+        * VOTED: the branch has prepared.
 
         Args:
-            failure: The reason why the request failed, or "". After a failure, a branch that wrote nothing still votes
-                READ_ONLY, and any other branch is rolled back and does not vote YES.
-            explain_oversize: Returns an error message if a vote is too large to send, or else "". A vote that is too
-                large becomes NO.
+            failure: The reason why the request failed, or "" if it succeeded.
+            explain_oversize: Returns an error message if a vote is too large to send, or else "".
         """
         try:
             is_late = self._recovery.clock() >= branch.expires_ms
@@ -322,21 +325,26 @@ class ServiceBranches:
                 branch.doom(failure or "its timeout expired")
             if failure:
                 note_failed_request(branch.participants)
-            reply = yield from self._prepare_gen(branch)
-            if reply.status == Status.READ_ONLY:
-                oversize = explain_oversize(reply)
+            vote = yield from self._prepare_gen(branch)
+
+            if vote.status == Status.READ_ONLY:
+                oversize = explain_oversize(vote)
                 if oversize:
-                    return ServiceReply(Status.NO, _explain_no(branch, oversize))
-            elif reply.status == Status.VOTED:
+                    return ServiceReply(Status.NO, _log_and_explain_no(branch, oversize))
+                return vote
+
+            if vote.status == Status.VOTED:
+                objection = failure or explain_oversize(vote)
+                if not objection:
+                    return vote
                 # A failed request is rolled back only now, because preparing is the only reliable way to find out
                 # whether a database has written anything.
-                objection = failure or explain_oversize(reply)
-                if objection:
-                    reply = yield from self._reject_gen(branch, ServiceReply(Status.NO, objection))
-            if reply.status == Status.NO:
-                why = branch.with_veto(failure) if failure else _explain_no(branch, reply.payload)
+                vote = yield from self._vote_against_gen(branch, ServiceReply(Status.NO, objection))
+
+            if vote.status == Status.NO:
+                why = branch.prefix_with_veto(failure) if failure else _log_and_explain_no(branch, vote.payload)
                 return ServiceReply(Status.LATE if is_late else Status.NO, why)
-            return reply
+            return vote  # UNSURE or CONFLICT
         finally:
             self.give_up(branch)
 
@@ -350,132 +358,18 @@ class ServiceBranches:
             branch.expires_ms = 0  # it has timed out from now on, so `due` returns it
         branch.is_busy = False
 
-    def _begin(self, call: ServiceCall, budget_ms: int, sessions: set[int]) -> ServiceBranch | ServiceReply:
-        """
-        Find or create the branch for `call` and mark it as busy.
-
-        Return a reply instead if the message must not run, for example because it is repeated, late or out of order.
-        `sessions` are added to those of a new branch.
-        """
-        key = (call.gtid, call.branch_number)
-        with self._lock:
-            ended = self._ended.get(key)
-            if ended is not None:
-                return self._reply_of_ended(call, ended)
-            branch = self.live.get(key)
-            if branch is None:
-                is_first_call = call.verb == Verb.CALL and call.seq == 1
-                if not is_first_call:
-                    return self._reply_of_unknown(call, key)
-                if call.gtid <= self._forgotten_max:
-                    return ServiceReply(Status.REFUSED, "the transaction is too old to begin here")
-                if len(self.live) >= LIVE_MAX:
-                    return ServiceReply(Status.REFUSED, f"this process has {LIVE_MAX} live transactions")
-                now = self._recovery.clock()
-                branch = ServiceBranch(call, self._node, self._node_tag, now + budget_ms, budget_ms)
-                self.live[key] = branch
-                branch.sessions = {session_of(call.gtid), *sessions} - {0}  # 0 stands for an unknown session
-                branch.next_question_ms = now + CHECK_CALLERS_AFTER_MS
-                self._on_begin(branch)
-            elif branch.service != call.service:
-                return ServiceReply(Status.REFUSED, "another service has this branch number")
-
-            if branch.is_busy:
-                if call.verb == Verb.ABORT:
-                    branch.is_abort_requested = True
-                return ServiceReply(Status.BUSY)
-            if call.verb in _NUMBERED_VERBS:
-                if call.seq in branch.replies:
-                    return branch.replies[call.seq]
-                if branch.state is not BranchState.ACTIVE:
-                    return ServiceReply(Status.REFUSED, "the branch has prepared already")
-                if call.seq != branch.seq + 1:
-                    return ServiceReply(Status.REFUSED, f"out of order: call {call.seq} after {branch.seq}")
-            elif call.verb == Verb.COMMIT and branch.state is not BranchState.PREPARED:
-                return ServiceReply(Status.REFUSED, "cannot commit: the branch has not prepared")
-            branch.is_busy = True
-            return branch
-
-    def _reply_of_unknown(self, call: ServiceCall, key: Key) -> ServiceReply:
-        """Return the reply to a message that finds no branch and cannot begin one. The caller holds the lock."""
-        if call.verb == Verb.ABORT:
-            # Remember the abort, so that a late CALL or PREPARE does not begin the branch.
-            self._remember(key, _EndedBranch(is_committed=False, seq=call.seq, reply=_ENDED_REPLY))
-            return _ENDED_REPLY
-        # Earlier calls are missing: this process was restarted, or the messages came out of order.
-        status = Status.NO if call.verb == Verb.PREPARE else Status.REFUSED
-        return ServiceReply(status, "the transaction is not known here")
-
-    def _reply_of_ended(self, call: ServiceCall, ended: _EndedBranch) -> ServiceReply:
-        """Return the reply to a late or repeated message for a branch that has ended."""
-        if call.verb == Verb.COMMIT:
-            if not ended.is_committed:
-                return ServiceReply(Status.REFUSED, "it was rolled back")
-            # The first reply may have been lost, so repeat it. It may list branches that did not end as decided.
-            return ended.reply if ended.reply.status == Status.ENDED else _ENDED_REPLY
-        if call.verb == Verb.ABORT:
-            return ServiceReply(Status.REFUSED, "it was committed") if ended.is_committed else _ENDED_REPLY
-        if call.verb == Verb.COMMIT_1P and ended.reply.status == Status.ENDED:
-            # The service had several branches, so it could only prepare. It has since finished as decided.
-            return _ENDED_REPLY if ended.is_committed else ServiceReply(Status.NO, "it was rolled back")
-        if call.seq == ended.seq:
-            return ended.reply
-        status = Status.NO if call.verb == Verb.PREPARE else Status.REFUSED
-        return ServiceReply(status, "it has ended")
-
-    def _remember(self, key: Key, ended: _EndedBranch) -> None:
-        self._ended[key] = ended
-        while len(self._ended) > self._ended_max:
-            oldest_key, _ = self._ended.popitem(last=False)
-            gtid, _branch_number = oldest_key
-            self._forgotten_max = max(self._forgotten_max, gtid)
-
-    def _end(self, branch: ServiceBranch, reply: ServiceReply, *, is_committed: bool) -> ServiceReply:
-        """End a branch without running the application's hooks, and return `reply`."""
-        try:
-            self._conclude(branch, is_committed, reply)
-        finally:
-            self._on_end(branch)
-        return reply
-
-    def _conclude(self, branch: ServiceBranch, is_committed: bool, reply: ServiceReply) -> None:
-        """Move a branch from the live to the ended ones, and release everything that it holds."""
-        with self._lock:
-            removed = self.live.pop(branch.key, None)
-            invariant(removed is branch, "a service branch ended twice")
-            self._remember(branch.key, _EndedBranch(is_committed, branch.seq, reply))
-        branch.reservations.release()
-        # A read-only branch ends before the decision, so it does not know whether the transaction has committed.
-        branch.conclude(has_committed=is_committed and reply.status != Status.READ_ONLY)
-        if branch.locks is not None:
-            branch.locks.abandon()
-
-    # -- the phases of a branch, which the caller has marked as busy
-
-    def _call_gen(self, branch: ServiceBranch, call: ServiceCall, execute: Execute) -> OpGen[ServiceReply]:
-        """Run one of the service's operations in the branch, and return its result or its error as a reply."""
-        try:
-            result: bytes = yield execute(branch, call.operation, call.payload)
-        except Exception as error:
-            # The operation may be half done. The transaction must abort even if the caller ignores this error.
-            branch.doomed = f"{call.service}.{call.operation} raised {quote_error(error)}"
-            branch.logged.append(branch.doomed)  # the host has logged the error already, with its traceback
-            if branch.missing_vote:
-                return ServiceReply(Status.UNSURE, branch.missing_vote)
-            if self._is_conflict(error):
-                branch.has_conflict = True
-                return ServiceReply(Status.CONFLICT, branch.doomed)
-            report = self._report_error(call, error)
-            return report._replace(message=branch.with_veto(report.message)).as_reply()
-        if branch.missing_vote:
-            return ServiceReply(Status.UNSURE, branch.missing_vote)
-        return ServiceReply(Status.RETURNED, result)
+    # -- voting, on a branch that the caller has marked as busy
 
     def _prepare_gen(self, branch: ServiceBranch) -> OpGen[ServiceReply]:
-        """Prepare the branch and return its vote. Afterwards, the branch is either PREPARED or has ended."""
-        refusal = _refusal_to_prepare(branch)
+        """
+        Prepare the branch, and return its vote.
+
+        The branch becomes PREPARED, and votes YES, only once all its participants have prepared or were read-only, and
+        its locks are pinned. That vote lists the database branches of all participants. Any other vote ends the branch.
+        """
+        refusal = _vote_if_doomed(branch)
         if refusal is not None:
-            return (yield from self._reject_gen(branch, refusal))
+            return (yield from self._vote_against_gen(branch, refusal))
 
         votes = yield from prepare_all_gen(branch.participants, branch.expires_ms, self._recovery.clock)
         error = next((vote.error for _, vote in votes if vote.error is not None), None)
@@ -491,23 +385,25 @@ class ServiceBranches:
             else:
                 error = yield from _secure_locks_gen(branch, prepared)
         if error is not None:
-            return (yield from self._reject_gen(branch, self._vote_no(error)))
+            return (yield from self._vote_against_gen(branch, self._negative_vote(error)))
 
         # The participants that were read-only have ended.
         branch.participants = [participant for participant in branch.participants if participant.prepared]
         if not branch.participants:
-            return self._end(branch, ServiceReply(Status.READ_ONLY, databases_read=databases_read), is_committed=True)
+            return self._end_without_hooks(
+                branch, ServiceReply(Status.READ_ONLY, databases_read=databases_read), is_committed=True
+            )
         with self._lock:
             branch.state = BranchState.PREPARED
             branch.is_abort_requested = False  # from now on, a caller's death is not a reason to roll back
             branch.next_question_ms = self._recovery.clock() + ASK_AFTER_MS
         return ServiceReply(Status.VOTED, [list(key) for key in prepared], databases_read)
 
-    def _reject_gen(self, branch: ServiceBranch, vote: ServiceReply) -> OpGen[ServiceReply]:
-        """Roll back and end a branch that has not sent a YES vote, and return `vote`."""
+    def _vote_against_gen(self, branch: ServiceBranch, vote: ServiceReply) -> OpGen[ServiceReply]:
+        """Roll back and end a branch that has not sent a YES vote, and return the negative `vote` to send."""
         # If a database stays prepared because its rollback fails, recovery finds it in its resource.
-        yield from self._send_outcome_gen(branch, commit=False)
-        return self._end(branch, vote, is_committed=False)
+        yield from self._finish_participants_gen(branch, commit=False)
+        return self._end_without_hooks(branch, vote, is_committed=False)
 
     def _one_phase_gen(self, branch: ServiceBranch) -> OpGen[ServiceReply]:
         """Commit the branch at once if it has a single database and nothing else. Otherwise prepare it and vote."""
@@ -524,111 +420,96 @@ class ServiceBranches:
         (outcome,) = yield Together([participant.commit_one_phase(branch.expires_ms)])
         vote = participant.read_one_phase(outcome)
         if vote.error is None:
-            return self._end(branch, _ENDED_REPLY, is_committed=True)
+            return self._end_without_hooks(branch, ENDED_REPLY, is_committed=True)
         if vote.is_uncertain:
             # The database may have committed. NO would claim a rollback, whereas the initiator takes REFUSED to mean
             # that the outcome is unknown.
-            return self._end(branch, ServiceReply(Status.REFUSED, text_of_error(vote.error)), is_committed=False)
-        return self._end(branch, self._vote_no(vote.error), is_committed=False)
+            return self._end_without_hooks(
+                branch, ServiceReply(Status.REFUSED, text_of_error(vote.error)), is_committed=False
+            )
+        return self._end_without_hooks(branch, self._negative_vote(vote.error), is_committed=False)
 
-    def _vote_no(self, error: Exception) -> ServiceReply:
+    def _negative_vote(self, error: Exception) -> ServiceReply:
         status = Status.CONFLICT if self._is_conflict(error) else Status.NO
         return ServiceReply(status, text_of_error(error))
 
-    def _finish_gen(self, branch: ServiceBranch, commit: bool) -> OpGen[ServiceReply]:
-        """Commit or roll back the branch according to the decision, and return the reply for the initiator."""
+    # -- committing, rolling back and ending a branch that the caller has marked as busy
+
+    def _apply_decision_gen(self, branch: ServiceBranch, commit: bool) -> OpGen[ServiceReply]:
+        """
+        Commit or roll back the branch, and return the reply for the initiator.
+
+        The reply is PENDING if the branch stays live, so that `inquire_gen` can repeat the decision to the participants
+        that have not finished. Otherwise it is ENDED.
+        """
         invariant(branch.decision in (None, commit), "a service branch was told two outcomes")
         invariant(not commit or branch.state is BranchState.PREPARED, "cannot commit: the branch has not prepared")
         branch.decision = commit
-        waiting, finished, heuristics = yield from self._send_outcome_gen(branch, commit)
-        heuristic_rows = [[bqual, finish.value] for bqual, finish in heuristics]
-        payload = [finished, heuristic_rows]  # see `Status.ENDED`
+        waiting, finished, heuristics = yield from self._finish_participants_gen(branch, commit)
         if not commit:
             # A rollback need not wait for remote participants, because they ask the log for the outcome themselves.
             waiting = [participant for participant in waiting if not participant.is_remote]
-        # A prepared branch stays live, so that `inquire_gen` can try the remaining participants again.
         if waiting and branch.state is BranchState.PREPARED:
             branch.participants = waiting
-            return ServiceReply(Status.PENDING, payload)
-        reply = ServiceReply(Status.ENDED, payload)
+            return finish_reply(Status.PENDING, finished, heuristics)
+        reply = finish_reply(Status.ENDED, finished, heuristics)
         yield from self._end_with_hooks_gen(branch, commit, reply)
         return reply
+
+    def _finish_participants_gen(
+        self, branch: ServiceBranch, commit: bool
+    ) -> OpGen[tuple[list[Participant], list[bytes], list[tuple[bytes, Finish]]]]:
+        """
+        Ask the branch's participants to commit or roll back.
+
+        Return the participants that have not finished, the names of the database branches that ended as decided, and
+        the heuristic outcomes of those that ended differently.
+        """
+        deadline_ms = self._recovery.clock() + ASK_EVERY_MS_MAX
+        waiting, finished, heuristics = yield from finish_all_gen(branch.participants, commit, deadline_ms)
+        if branch.has_pins and finished:
+            yield unpin_request([(branch.gtid, bqual) for bqual in finished])
+        is_unprepared_service = branch.state is BranchState.ACTIVE and not branch.has_random_number
+        if is_unprepared_service and any(not participant.is_remote for participant in waiting):
+            # The rollback has failed in a database, which may have prepared although the service never voted YES. The
+            # initiator is told that this branch has ended, so it will not record the abort in the log. Record it here,
+            # so that recovery can roll the database back at once. Otherwise the rows would stay locked for a
+            # transaction's maximum lifetime, because recovery learns the actual deadline only from the bquals of a
+            # branch that has a random number.
+            body = Transactions.resolve.encode(branch.gtid)
+            yield Request(RequestKind.COMMAND, body, is_detached=True, to=ALL_OUTCOMES)
+        return waiting, finished, heuristics
 
     def _end_with_hooks_gen(self, branch: ServiceBranch, is_committed: bool | None, reply: ServiceReply) -> OpGen[None]:
         """End a branch, and then run the application's hooks. `is_committed` is None if the outcome is unknown."""
         try:
-            self._conclude(branch, bool(is_committed), reply)
+            self._move_to_ended(branch, bool(is_committed), reply)
             if branch.on_outcome is not None:
                 yield Do(partial(branch.on_outcome, is_committed))
         finally:
             self._on_end(branch)
 
-    def _end_unlisted_gen(self, branch: ServiceBranch) -> OpGen[None]:
-        """
-        End a branch whose transaction has committed, but which the log does not list as pending.
+    def _end_without_hooks(self, branch: ServiceBranch, reply: ServiceReply, *, is_committed: bool) -> ServiceReply:
+        """End a branch without running the application's hooks, and return `reply`."""
+        try:
+            self._move_to_ended(branch, is_committed, reply)
+        finally:
+            self._on_end(branch)
+        return reply
 
-        There are two possible reasons:
+    def _move_to_ended(self, branch: ServiceBranch, is_committed: bool, reply: ServiceReply) -> None:
+        """Move a branch from the live to the ended ones, and release everything that it holds."""
+        with self._lock:
+            removed = self.live.pop(branch.key, None)
+            invariant(removed is branch, "a service branch ended twice")
+            self._ended.remember(branch.key, EndedBranch(is_committed, branch.last_seq, reply))
+        branch.reservations.release()
+        # A read-only branch ends before the decision, so it does not know whether the transaction has committed.
+        branch.conclude(has_committed=is_committed and reply.status != Status.READ_ONLY)
+        if branch.locks is not None:
+            branch.locks.abandon()
 
-        1. The initiator never received the branch's vote, so the branch must roll back.
-        2. Recovery in another process has already committed its database branches, and reported them as finished.
-
-        This method rolls back. That is correct in the first case. In the second, it changes nothing, and the database
-        reports that the branch had committed. The exception is a failover that has undone that commit and left the
-        branch prepared, so such a branch is left to recovery instead.
-
-        Services and callees further down the call chain learn the outcome independently.
-        """
-        local = [participant for participant in branch.participants if isinstance(participant, LocalParticipant)]
-        for participant in local:
-            may_be_undone = yield Do(partial(_may_be_prepared_again, branch.gtid, participant.branch))
-            if may_be_undone:
-                branch.is_left_to_recovery = True
-                return
-
-        listeners = {participant.branch.bqual for participant in local if participant.branch.resource is LISTENERS}
-        was_never_listed = False
-        if listeners:
-            # While a listener's session is open, no other process can have removed it from the log. So if it is open,
-            # the log has never listed this branch. One listener is enough, because a vote is listed as a whole.
-            was_never_listed = yield from is_listening_gen(min(listeners), self._recovery)
-
-        branch.participants = list(local)
-        waiting, finished, heuristics = yield from self._send_outcome_gen(branch, commit=False)
-        branch.participants = waiting
-        if waiting:
-            return  # the branch stays live, so the next inquiry tries again
-
-        has_rolled_back_a_database = not listeners.issuperset(finished)
-        is_committed: bool | None
-        if any(finish is Finish.HEURISTIC_COMMIT for _, finish in heuristics):
-            is_committed = True  # the rollback found that recovery had committed the branch
-        elif was_never_listed or has_rolled_back_a_database:
-            is_committed = False
-            warn_of_unclaimed_work(branch.gtid, has_committed=True)
-        else:
-            is_committed = None  # nothing shows which of the two cases this is
-        yield from self._end_with_hooks_gen(branch, is_committed, _ENDED_REPLY)
-
-    def _send_outcome_gen(
-        self, branch: ServiceBranch, commit: bool
-    ) -> OpGen[tuple[list[Participant], list[bytes], list[tuple[bytes, Finish]]]]:
-        """Ask the branch's participants to commit or roll back, and return the same lists as `finish_all_gen`."""
-        deadline_ms = self._recovery.clock() + ASK_EVERY_MS_MAX
-        waiting, finished, heuristics = yield from finish_all_gen(branch.participants, commit, deadline_ms)
-        if branch.has_pins and finished:
-            yield unpin_request([(branch.gtid, bqual) for bqual in finished])
-        is_unprepared_service = branch.state is BranchState.ACTIVE and not branch.execution
-        if is_unprepared_service and any(not participant.is_remote for participant in waiting):
-            # The rollback has failed in a database, which may have prepared although the service never voted YES. The
-            # initiator is told that this branch has ended, so it will not record the abort in the log. Record it here,
-            # so that recovery can roll the database back at once. Otherwise the rows would stay locked for a
-            # transaction's maximum lifetime, because only a bqual with an `execution` tells recovery the actual
-            # deadline.
-            body = Transactions.resolve.encode(branch.gtid)
-            yield Request(RequestKind.COMMAND, body, is_detached=True, to=ALL_OUTCOMES)
-        return waiting, finished, heuristics
-
-    # -- background work
+    # -- background work, for branches whose initiator has fallen silent
 
     def callers_to_check(self) -> set[int]:
         """Return the sessions for which unprepared branches have waited for `CHECK_CALLERS_AFTER_MS` or longer."""
@@ -637,7 +518,7 @@ class ServiceBranches:
         with self._lock:
             for branch in self.live.values():
                 is_waiting = branch.state is BranchState.ACTIVE and not branch.is_abort_requested
-                if is_waiting and now >= branch.next_question_ms:
+                if is_waiting and now >= branch.check_sessions_from_ms:
                     sessions |= branch.sessions
         return sessions
 
@@ -680,41 +561,46 @@ class ServiceBranches:
         return branches
 
     def inquire_gen(self, branch: ServiceBranch) -> OpGen[None]:
-        """Roll back an unprepared branch, or ask for the outcome of a prepared branch and finish it accordingly."""
+        """Roll back an unprepared branch, or ask the log for the outcome of a prepared branch and carry it out."""
         try:
             if branch.state is BranchState.ACTIVE:
                 self._recovery.count("expired")
-                yield from self._finish_gen(branch, commit=False)
+                yield from self._apply_decision_gen(branch, commit=False)
                 return
             branch.schedule_next_question(self._recovery.clock())
-            if branch.decision is None and branch.is_left_to_recovery:
+            if not branch.is_decided and branch.is_left_to_recovery:
                 yield from self._end_unlisted_gen(branch)
                 return
             # After a commit, the log shows whether remote participants that do not answer have finished.
             awaits_remote_commit = branch.decision and any(participant.is_remote for participant in branch.participants)
             if branch.decision is None or awaits_remote_commit:
-                outcome = yield from self._ask_gen(branch)
-                yield from self._apply_outcome_gen(branch, outcome)
+                outcome = yield from self._ask_log_gen(branch)
+                yield from self._follow_log_gen(branch, outcome)
             else:
-                yield from self._finish_and_report_gen(branch, commit=branch.decision)
+                yield from self._apply_decision_and_report_gen(branch, commit=branch.decision)
         finally:
             branch.is_busy = False
 
-    def _ask_gen(self, branch: ServiceBranch) -> OpGen[LoggedOutcome]:
+    def _ask_log_gen(self, branch: ServiceBranch) -> OpGen[LoggedOutcome]:
         """Ask the log about the branch's transaction, which counts as undecided while the cluster is unreachable."""
         # `outcome_gen` needs the name of one database branch, to look up an operator's decision about it.
-        _resource, _node, bqual = branch.participants[0].prepared[0]
+        bqual = branch.first_prepared_bqual()
         try:
             return (yield from outcome_gen(branch.gtid, bqual, self._recovery, deadline_ms=branch.deadline_ms))
         except CoordError:
             return LoggedOutcome(TxStatus.NONE)
 
-    def _apply_outcome_gen(self, branch: ServiceBranch, outcome: LoggedOutcome) -> OpGen[None]:
-        """Commit or roll back a prepared branch according to the log's `outcome`, unless it is still in doubt."""
+    def _follow_log_gen(self, branch: ServiceBranch, outcome: LoggedOutcome) -> OpGen[None]:
+        """
+        Commit or roll back a prepared branch according to the log's `outcome`, unless it is still in doubt.
+
+        The log's record of a commit *lists* the database branches of the votes that the initiator has received, until
+        they are reported as finished. If a request was executed twice, only the execution whose vote reached the
+        initiator may commit. A branch with a random number therefore commits only if the log lists it.
+        """
         if outcome.status is TxStatus.COMMITTED:
             listed = [participant for participant in branch.participants if _is_listed(participant, outcome)]
-            if not listed and branch.execution and branch.decision is None:
-                # The commit may belong to another execution of the same request. See invariant 7.
+            if not listed and branch.has_random_number and not branch.is_decided:
                 yield from self._end_unlisted_gen(branch)
                 return
             # Drop remote participants that are no longer pending. They have finished, and cannot confirm that if their
@@ -722,21 +608,127 @@ class ServiceBranches:
             branch.participants = [
                 participant for participant in branch.participants if participant in listed or not participant.is_remote
             ]
-        # Both `decision` and `is_committed` are None while the outcome is unknown.
-        if branch.decision or outcome.is_committed:
-            yield from self._finish_and_report_gen(branch, commit=True)
-        elif branch.is_abort_requested:  # ABORT arrived while the branch was busy, and may not be sent again
-            yield from self._finish_and_report_gen(branch, commit=False)
-        elif outcome.is_committed is False:
-            if branch.execution:
-                warn_of_unclaimed_work(branch.gtid, has_committed=False)
-            yield from self._finish_and_report_gen(branch, commit=False)
 
-    def _finish_and_report_gen(self, branch: ServiceBranch, commit: bool) -> OpGen[None]:
-        """Finish the branch and report the result to the log, because no initiator is waiting to do that."""
-        reply = yield from self._finish_gen(branch, commit)
-        finished, heuristics = reply.payload
+        if branch.decision is True or outcome.is_committed is True:
+            yield from self._apply_decision_and_report_gen(branch, commit=True)
+        elif branch.is_abort_requested:
+            # ABORT arrived while the branch was busy, and may not be sent again. The flag cannot mean that a session
+            # has ended: preparing clears it, and `check_callers_gen` sets it only while ACTIVE, under the same lock.
+            yield from self._apply_decision_and_report_gen(branch, commit=False)
+        elif outcome.is_committed is False:
+            if branch.has_random_number:
+                warn_of_unclaimed_work(branch.gtid, has_committed=False)
+            yield from self._apply_decision_and_report_gen(branch, commit=False)
+        # Otherwise the outcome is still unknown, and the branch asks again later.
+
+    def _apply_decision_and_report_gen(self, branch: ServiceBranch, commit: bool) -> OpGen[None]:
+        """Commit or roll back, and report the result to the log, because no initiator is waiting to do that."""
+        reply = yield from self._apply_decision_gen(branch, commit)
+        finished, heuristics = reply.payload  # see `finish_reply`
         if commit:
             self._recovery.forget([(branch.gtid, bqual) for bqual in finished])
         for bqual, name in heuristics:
             yield from heuristic_gen(branch.gtid, bqual, Finish(name), self._recovery)
+
+    def _end_unlisted_gen(self, branch: ServiceBranch) -> OpGen[None]:
+        """
+        End a branch whose transaction has committed, but which the log does not list.
+
+        There are two possible reasons:
+
+        1. The initiator never received the branch's vote, so the branch must roll back.
+        2. Recovery in another process has already committed its database branches, and reported them as finished.
+
+        This method rolls back. That is correct in the first case. In the second, it changes nothing, and the database
+        reports that the branch had committed. The exception is a failover that has undone that commit and left the
+        database branch prepared. Such a branch is left to recovery instead, which asks an operator.
+
+        Services and callees further down the call chain learn the outcome independently.
+        """
+        local = [participant for participant in branch.participants if isinstance(participant, LocalParticipant)]
+        database_branches = [participant.branch for participant in local]
+        for database_branch in database_branches:
+            may_be_undone = yield Do(partial(_may_be_prepared_again, branch.gtid, database_branch))
+            if may_be_undone:
+                branch.is_left_to_recovery = True
+                return
+
+        # A *listener* is an empty database branch that votes YES, so that a branch that wrote nothing still receives
+        # the outcome for its hooks. Rolling it back reveals nothing, but its session does: no other process removes a
+        # listener from the log while that session is open. If it is still open, reason 2 is therefore ruled out.
+        listener_bquals = {each.bqual for each in database_branches if each.resource is LISTENERS}
+        was_never_listed = False
+        if listener_bquals:
+            one_listener = min(listener_bquals)  # one is enough, because a vote is listed as a whole
+            was_never_listed = yield from is_listening_gen(one_listener, self._recovery)
+
+        branch.participants = list(local)
+        waiting, finished, heuristics = yield from self._finish_participants_gen(branch, commit=False)
+        branch.participants = waiting
+        if waiting:
+            return  # the branch stays live, so the next inquiry tries again
+
+        had_committed = any(finish is Finish.HEURISTIC_COMMIT for _, finish in heuristics)
+        has_rolled_back_a_database = any(bqual not in listener_bquals for bqual in finished)
+        is_committed: bool | None
+        if had_committed:  # reason 2
+            is_committed = True
+        elif was_never_listed or has_rolled_back_a_database:  # reason 1
+            is_committed = False
+            warn_of_unclaimed_work(branch.gtid, has_committed=True)
+        else:  # nothing shows which reason applies, so the hooks are told that the outcome is unknown
+            is_committed = None
+        yield from self._end_with_hooks_gen(branch, is_committed, ENDED_REPLY)
+
+
+def _log_and_explain_no(branch: ServiceBranch, why: str) -> str:
+    """Log a warning about a NO vote, which the handler never sees, and return the reason to send to the caller."""
+    if not branch.logged_reasons:  # otherwise the original cause has been logged, and `why` is only its consequence
+        branch.log_refusal(why)
+    return branch.prefix_with_veto(why)
+
+
+def _vote_if_doomed(branch: ServiceBranch) -> ServiceReply | None:
+    """Return the vote of a branch that is already unable to commit, or None if it may prepare."""
+    if branch.missing_vote_reason:
+        return ServiceReply(Status.UNSURE, branch.missing_vote_reason)
+    if branch.doomed or branch.is_abort_requested:
+        status = Status.CONFLICT if branch.has_conflict else Status.NO
+        return ServiceReply(status, branch.doomed or "it was told to abort")
+    return None
+
+
+def _secure_locks_gen(branch: ServiceBranch, prepared: list[BranchKey]) -> OpGen[Exception | None]:
+    """
+    Check that the branch still holds its locks, and pin them. Return the error if that fails.
+
+    A *pinned* lock does not pass to its next holder until the database branches in `prepared` have finished.
+    """
+    # A connection outside the transaction holds an advisory lock of the database, which it could release before the
+    # prepared writes are visible.
+    if prepared and branch.advisory_locks.outside_holders:
+        return BranchFailed(HELD_OUTSIDE)
+    locks = [] if branch.locks is None else branch.locks.held()
+    if prepared and locks:
+        branch.has_pins = True
+        error = yield from pin_gen(branch.gtid, prepared, locks, branch.expires_ms)
+        if error is not None:
+            return error
+    return loss_of(locks)
+
+
+def _may_be_prepared_again(gtid: bytes, database_branch: Branch[Any]) -> bool:
+    """Return True if a failover may have undone the commit of a database branch, and left it prepared."""
+    resource = database_branch.resource
+    bqual = database_branch.bqual
+    try:
+        if not resource.predates_failover(bqual):
+            return False
+        return any(prepared.gtid == gtid and prepared.bqual == bqual for prepared in resource.prepared())
+    except Exception:
+        return True  # the database may be failing over now, and the recovery search logs the error
+
+
+def _is_listed(participant: Participant, outcome: LoggedOutcome) -> bool:
+    """Return True if the log lists any of the participant's database branches as unfinished."""
+    return any(bqual in outcome.pending for _resource, _node, bqual in participant.prepared)

@@ -1,4 +1,10 @@
-"""The record of a service branch."""
+"""
+The record of a service branch, which is the work that one transaction does in one service of this process.
+
+A service branch is not itself a branch in a database. It may have several *database branches*, each named by a *bqual*.
+These are its participants, together with the services and applications that it calls. `service_branches` runs the
+commit protocol on these records.
+"""
 
 from __future__ import annotations
 
@@ -43,62 +49,67 @@ Key = tuple[bytes, int]
 class BranchState(Enum):
     """The state of a live branch. A branch that has ended is no longer in `ServiceBranches.live`."""
 
+    # It has promised nothing, so it is rolled back at its timeout, or when a caller's session has ended. It commits
+    # only on COMMIT_1P, with which the initiator leaves the decision to its only participant.
     ACTIVE = "active"
+    # Once its YES vote may have been sent, it never decides for itself. It waits without a time limit for COMMIT or
+    # ABORT, or for the replicated log's answer.
     PREPARED = "prepared"
 
 
 class ServiceBranch(Work):
-    """
-    The work that one transaction does in a hosted service, or in one request to a callee.
-
-    A branch that is still ACTIVE at `expires_ms` is rolled back.
-
-    Who is calling it:
-        execution: A random number that tells two executions of a repeated request apart, or 0 if the initiator has
-            called the service directly. It is part of the bquals.
-        sessions: The sessions of the initiator, of the process that called the service, and of this process. If any of
-            them ends, the branch can no longer be asked to vote.
-
-    Its work:
-        is_busy: Whether a task is working on the branch. See invariant 1.
-        is_abort_requested: Whether ABORT arrived while the branch was busy, or one of its `sessions` has ended.
-        has_conflict: Whether the branch must abort because of a conflict with another transaction.
-        locks: The locks that the handlers have acquired, which are held until the branch ends.
-
-    Its outcome:
-        decision: True to commit, False to roll back, or None while the outcome is unknown.
-        is_left_to_recovery: Whether the branch waits for recovery to finish it in its databases, because the log does
-            not list it and one of them may have failed over. See invariant 7.
-        on_outcome: The function that runs the application's hooks once the branch has ended, if there are any. It
-            receives True after a commit, False after a rollback, or None if the outcome is unknown. It is not called if
-            `vote_gen` ends the branch, because that request is still running and calls its own hooks.
-        next_question_ms: When the branch next asks the log: about its `sessions` while it is ACTIVE, and about the
-            outcome once it has prepared.
-        questions: The number of times that it has asked about the outcome.
-    """
+    """The work that one transaction does in a hosted service, or in one request to a callee."""
 
     def __init__(self, call: ServiceCall, node: str, node_tag: bytes, expires_ms: int, timeout_ms: int = 0) -> None:
         super().__init__(call.gtid, node, node_tag, call.deadline_ms, expires_ms, timeout_ms)
         self.key: Key = (call.gtid, call.branch_number)
         self.service = call.service
-        self.execution = call.branch_number if call.branch_number >= EXECUTION_MIN else 0
         self.state = BranchState.ACTIVE
-        self.sessions: set[int] = set()
-        self.seq = 0  # the sequence number of the last call that ran
-        self.replies: dict[int, ServiceReply] = {}  # the last reply, keyed by its sequence number
+        # The initiator numbers the services that it calls itself. Any other branch has a random number, which tells two
+        # executions of a repeated request apart. Only such a number goes into the bquals, as their `execution`.
+        self.has_random_number = call.branch_number >= EXECUTION_MIN
+        self.execution = call.branch_number if self.has_random_number else 0
+
+        # -- messages
+        # Only one task works on a branch at a time. It sets `is_busy`, and only it may prepare or end the branch. In
+        # the meantime, messages get BUSY and are repeated, and other tasks can only request an abort.
         self.is_busy = False
-        self.is_abort_requested = False
-        self.has_conflict = False
-        self.locks: ServiceLocks | None = None
-        self.decision: bool | None = None
-        self.is_left_to_recovery = False
+        self.is_abort_requested = False  # ABORT arrived while the branch was busy, or one of `sessions` has ended
+        self.last_seq = 0  # the sequence number of the last CALL, PREPARE or COMMIT_1P that ran
+        self.last_reply: ServiceReply | None = None  # the reply to that message, in case it is repeated
+
+        # -- while it is ACTIVE
+        self.locks: ServiceLocks | None = None  # those that the handlers have acquired; held until the branch ends
+        self.has_conflict = False  # it must abort because of a conflict with another transaction
+        # A session is the cluster's record that a process is alive. These are the sessions of the initiator, of the
+        # process that called the service, and of this process. If one ends, the branch can no longer be asked to vote.
+        self.sessions: set[int] = set()
+        self.check_sessions_from_ms = 0
+
+        # -- the outcome
+        self.next_question_ms = 0  # when the prepared branch next asks the log for the outcome
+        self._question_count = 0
+        self.decision: bool | None = None  # True to commit, False to roll back; it never changes once it is set
+        self.is_left_to_recovery = False  # see `ServiceBranches._end_unlisted_gen`
+        # Runs the application's hooks once the branch has ended, if there are any. It receives True after a commit,
+        # False after a rollback, or None if the outcome is unknown. It is not called if `ServiceBranches.vote_gen` ends
+        # the branch, because that request is still running and calls its own hooks.
         self.on_outcome: Callable[[bool | None], None] | None = None
-        self.next_question_ms = 0
-        self.questions = 0
 
     @property
     def stage(self) -> Stage:
         return self.state.value
+
+    @property
+    def is_decided(self) -> bool:
+        """True once the branch has begun to carry out the decision to commit or roll back."""
+        return self.decision is not None
+
+    def first_prepared_bqual(self) -> bytes:
+        """Return the name of one of the database branches that this prepared branch is waiting to finish."""
+        participant = self.participants[0]
+        _resource, _node, bqual = participant.prepared[0]
+        return bqual
 
     def is_due(self, now: int) -> bool:
         """Return True if it is time to roll this branch back or, if it has prepared, to ask for its outcome."""
@@ -108,13 +119,15 @@ class ServiceBranch(Work):
 
     def schedule_next_question(self, now: int) -> None:
         """Set the time at which this prepared branch next asks for its outcome, using exponential backoff."""
-        self.questions += 1
-        pause_ms = backoff(self.questions, ASK_AFTER_MS, ASK_EVERY_MS_MAX)
+        self._question_count += 1
+        pause_ms = backoff(self._question_count, ASK_AFTER_MS, ASK_EVERY_MS_MAX)
         # After the deadline, a question can abort an undecided transaction, so the pause ends there at the latest.
         # `expires_ms` only estimates the log's deadline, so there is no pause for a short time after it either.
         if now < self.expires_ms + ASK_AFTER_MS:
             pause_ms = min(pause_ms, max(0, self.expires_ms - now))
         self.next_question_ms = now + pause_ms
+
+    # -- adding database branches
 
     def check_can_enlist(self, resource: Recoverable) -> None:
         check_can_prepare(resource)

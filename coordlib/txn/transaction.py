@@ -1,45 +1,9 @@
-"""A process's record of a transaction, and the states that the transaction goes through on its initiator.
+"""
+The initiator's record of a transaction, and the states that the transaction goes through.
 
-The process that begins and commits a transaction is its *initiator*. A *callee* is a process that joins it, because the
-initiator has called one of its hosted services, or has *exported* the transaction to it, for example with an HTTP
-request. `coordlib.api` fills in the record while the application works. `commit` and `service_branches` then run the
-commit protocol on it. This module does no I/O apart from logging.
-
-Terms:
-
-* A *branch* is the transaction's work in one database. A *gtid* names a transaction, and a *bqual* one of its branches.
-* A *participant* is a branch, or a service or callee that has been called. It *votes* on whether it can commit.
-* The *decision* is the entry of the replicated log that commits or aborts the transaction. A transaction with one
-  participant and nothing else needs no decision, and commits *directly*, in one phase.
-* *Transaction time* is the clock of the replicated log, in milliseconds. It is the same for all processes.
-* A transaction is *doomed* if it is still running, but can no longer commit.
-
-`Work` holds what both an initiator and a callee need to know. `TransactionRecord` adds what only the initiator needs,
-including its `State`. A successful two-phase commit goes through ACTIVE, PREPARING, DECIDING, COMMITTED and ENDED.
-These are all the transitions:
-
-=========  ====================================================================  ====================
-from       event                                                                 to
-=========  ====================================================================  ====================
-ACTIVE     commit, with participants that must vote                              PREPARING
-ACTIVE     commit directly                                                       ONE_PHASE
-ACTIVE     commit, with only replicated changes or checks                        DECIDING
-ACTIVE     commit, with nothing to do                                            COMMITTED
-ACTIVE     rollback, or a commit that is refused                                 ABORTED
-PREPARING  all have voted YES or READ_ONLY                                       DECIDING
-PREPARING  all have voted READ_ONLY, and the log has nothing to write or check   COMMITTED
-PREPARING  a NO, or a timeout                                                    ABORTED
-ONE_PHASE  the participant answers                                               COMMITTED or ABORTED
-ONE_PHASE  the participant is a service with several branches, and has prepared  DECIDING
-ONE_PHASE  no answer                                                             UNKNOWN
-DECIDING   the log answers                                                       COMMITTED or ABORTED
-DECIDING   no answer                                                             UNKNOWN
-UNKNOWN    the outcome is learnt later                                           COMMITTED or ABORTED
-COMMITTED  all participants have committed                                       ENDED
-ABORTED    all participants have rolled back                                     ENDED
-=========  ====================================================================  ====================
-
-The invariants of transactions are in docs/internals/transaction-protocol.md.
+The *initiator* is the process that begins and commits a transaction. `coordlib.api` fills in its `TransactionRecord`
+while the application works, and `commit` then runs the commit protocol on it. The parts that a callee needs as well are
+in the base class, in `work`. The invariants of transactions are in docs/internals/transaction-protocol.md.
 """
 
 from __future__ import annotations
@@ -61,7 +25,13 @@ __all__ = ["CommitResult", "State", "StateChange", "TransactionRecord"]
 
 
 class State(Enum):
-    """The state of a transaction from its initiator's point of view."""
+    """
+    The state of a transaction from its initiator's point of view.
+
+    A successful two-phase commit goes through ACTIVE, PREPARING, DECIDING, COMMITTED and ENDED. Its participants vote
+    while it is PREPARING. While it is DECIDING, it sends the *decision*, the entry of the replicated log that commits
+    or aborts it. A transaction with one participant and nothing else needs no decision, and commits in ONE_PHASE.
+    """
 
     ACTIVE = "active"
     PREPARING = "preparing"
@@ -73,16 +43,36 @@ class State(Enum):
     ENDED = "ended"
 
 
-_TRANSITIONS: Final[dict[State, frozenset[State]]] = {
-    State.ACTIVE: frozenset((State.PREPARING, State.ONE_PHASE, State.DECIDING, State.COMMITTED, State.ABORTED)),
-    State.PREPARING: frozenset((State.DECIDING, State.COMMITTED, State.ABORTED)),
-    State.ONE_PHASE: frozenset((State.DECIDING, State.COMMITTED, State.ABORTED, State.UNKNOWN)),
-    State.DECIDING: frozenset((State.COMMITTED, State.ABORTED, State.UNKNOWN)),
-    State.UNKNOWN: frozenset((State.COMMITTED, State.ABORTED)),
-    State.COMMITTED: frozenset((State.ENDED,)),
-    State.ABORTED: frozenset((State.ENDED,)),
-    State.ENDED: frozenset(),
+_TRANSITIONS: Final[dict[State, set[State]]] = {
+    State.ACTIVE: {
+        State.PREPARING,  # commit, with participants that must vote
+        State.ONE_PHASE,  # commit, with one participant and nothing else
+        State.DECIDING,  # commit, with only replicated changes or checks
+        State.COMMITTED,  # commit, with nothing to do
+        State.ABORTED,  # rollback, or a commit that is refused
+    },
+    State.PREPARING: {
+        State.DECIDING,  # all have voted YES or READ_ONLY
+        State.COMMITTED,  # all have voted READ_ONLY, and the log has nothing to write or check
+        State.ABORTED,  # a NO, or a timeout
+    },
+    State.ONE_PHASE: {
+        State.DECIDING,  # the participant is a service with several branches, so it has only prepared
+        State.COMMITTED,
+        State.ABORTED,
+        State.UNKNOWN,  # the participant has not answered
+    },
+    State.DECIDING: {
+        State.COMMITTED,
+        State.ABORTED,
+        State.UNKNOWN,  # the log has not answered
+    },
+    State.UNKNOWN: {State.COMMITTED, State.ABORTED},  # the outcome is learnt later
+    State.COMMITTED: {State.ENDED},  # all participants have committed
+    State.ABORTED: {State.ENDED},  # all participants have rolled back
+    State.ENDED: set(),
 }
+"""The states that may follow each state, and the events that lead to them."""
 
 
 class CommitResult(NamedTuple):

@@ -1,4 +1,10 @@
-"""One process's share of a transaction."""
+"""
+One process's share of a transaction: its deadline, its participants, and the reasons why it cannot commit.
+
+The *initiator* is the process that begins and commits a transaction. A *callee* is a process that joins it to serve a
+call, either to a hosted service or, for example, over HTTP. `Work` is what both of them record while the application
+runs. This module does no I/O apart from logging.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +29,11 @@ __all__ = ["BRANCHES_MAX", "Stage", "Work", "warn_of_refusal"]
 
 log = logging.getLogger("coordlib")
 
-_LOGGED_MAX: Final = 16  # the size of `Work.logged`; a reason that has dropped out of it can be logged again
+_LOGGED_MAX: Final = 16  # the size of `Work.logged_reasons`; a reason that has dropped out can be logged again
 
 BRANCHES_MAX: Final = 64
 """
-The maximum number of branches in a transaction.
+The maximum number of branches in a transaction. A *branch* is the transaction's work in one database.
 
 It must not exceed the number that a decision can list (`tx_participants_max`), and must fit in one byte of a bqual.
 """
@@ -47,103 +53,77 @@ class Work(ABC):
 
     This is a `TransactionRecord` on the initiator, and a `ServiceBranch` on a callee.
 
-    Something that goes wrong before the commit can be recorded in three ways. `doomed` prevents the commit. `veto` and
-    `fault` keep the original cause for the report of the abort, because the application may catch or wrap the first
-    error. An initiator also refuses to commit once its `fault` is a timeout. Choose a method by what has happened:
+    A transaction is *doomed* if it is still running, but can no longer commit. Its `veto` and `fault` keep the original
+    cause for the report of the abort, because the application may catch or wrap the first error. An initiator also
+    refuses to commit once its `fault` is a timeout. To record a problem, choose a method by what has happened:
 
     * `doom` prevents the commit and does nothing else. `fail` does the same, and also accepts an exception.
     * `refuse` is for an operation that coordlib does not allow. It dooms, sets the veto, and logs a warning.
     * `abort_later` is for an operation that has failed, for example by timing out. It dooms, sets the fault, and
       returns the error to raise. The rollback itself comes later.
     * `note_veto`, `note_fault` and `note_expiry` record a cause without dooming.
-
-    Its identity and its time:
-        gtid: The global id of the transaction, or b"" while an initiator has not needed one.
-        local_id: The id under which a failure is reported if there is no gtid, or b"". See `identify`.
-        node, node_tag: The name under which the decision lists this process, and its short hash for use in bquals.
-        deadline_ms: The latest transaction time at which the transaction can commit, as estimated when it began.
-        expires_ms: The same deadline on this process's monotonic clock.
-        timeout_ms: The time that the transaction was given. In a callee, this is the time that its caller had left.
-
-    What takes part in it:
-        participants: The database branches, and the services and callees that have been called.
-        services: The participants that are services, by name.
-        calls: The calls that have been made, for detecting a call that cannot see the uncommitted writes of another.
-        calls_in_progress: A marker for each service that is being called, because calls to one service must not
-            overlap.
-        advisory_locks: The session-level database locks that the application has used.
-        is_exported: Whether callees may have branches that this process is unaware of, which rules out a direct commit.
-        has_pins: Whether the cluster may have *pinned* locks for the transaction, which keeps them from passing to
-            their next holders. If so, this process must report each finished branch at once, to free the locks.
-        has_orm: Whether an ORM has taken part. A rollback does not restore an ORM's objects, so the transaction is then
-            not retried by default.
-        written_databases: The SQLAlchemy engines and Django aliases through which an ORM may have written. Each maps to
-            the address of its database, if that is known.
-
-    Why it cannot commit:
-        doomed: The reason why the transaction cannot commit, or "".
-        veto: The text of the first refusal by coordlib or by a callee, or "". It is reported along with any other
-            failure, which is often just a framework's wrapper for it.
-        fault: The first timeout or failure of a callee, which is reported even if the application catches its error.
-        missing_vote: A description of the callee that answered without a vote, or "".
-        logged: The latest reasons for not committing that have been logged, so that they are not logged twice.
-        is_declined: Whether a service has raised an exception that it has declared with `@raises`. That service votes
-            NO, but its vote is then not reported as a fault.
-
-    How it has ended:
-        has_committed: None until this process has finished its share, and then whether that is known to have committed.
-        observers: Functions that are called once `has_committed` is set. They must not block or raise.
-        unfinished: The labels of the participants that the commit could not finish in time.
-
-    Its share of this process's database connections, and the application's data:
-        rank: Its priority when it queues for those connections. Higher ranks go first. See `api.context.ranks`.
-        reservations: The capacity that it has been granted, and must give back.
-        notes: The application's own data.
     """
 
     def __init__(
         self, gtid: bytes, node: str, node_tag: bytes, deadline_ms: int, expires_ms: int, timeout_ms: int
     ) -> None:
-        # Its identity and its time.
-        self.gtid = gtid
-        self.local_id = b""
-        self.node = node
-        self.node_tag = node_tag
-        self.deadline_ms = deadline_ms
-        self.expires_ms = expires_ms
-        self.timeout_ms = timeout_ms
+        # -- identity
+        self.gtid = gtid  # the global id of the transaction, or b"" while an initiator has not needed one
+        self.local_id = b""  # stands in for a missing gtid in the report of a failure; see `identify`
+        self.node = node  # the name under which the replicated log lists this process
+        self.node_tag = node_tag  # a short hash of that name, for the names of database branches (bquals)
+
+        # -- time
+        self.deadline_ms = deadline_ms  # the latest time to commit on the log's clock, as estimated at the beginning
+        self.expires_ms = expires_ms  # the same deadline on this process's monotonic clock
+        self.timeout_ms = timeout_ms  # the time that it was given; in a callee, the time that its caller had left
         self._began_ms = expires_ms - timeout_ms
         self._waits_ms: dict[str, int] = {}  # the time spent waiting, by what was awaited
 
-        # What takes part in it.
+        # -- participants
+        # The database branches, and the services and callees that have been called. Each of them votes on the commit.
         self.participants: list[Participant] = []
-        self.services: dict[str, RemoteParticipant] = {}
-        self.calls = CallHistory()
-        self.calls_in_progress: dict[str, object] = {}
-        self.advisory_locks = AdvisoryLocks()
-        self.is_exported = False
-        self.has_pins = False
-        self.has_orm = False
-        self.written_databases: dict[object, object] = {}
+        self.services: dict[str, RemoteParticipant] = {}  # the participants that are services, by name
+        self.calls = CallHistory()  # detects a call that cannot see the uncommitted writes of another
+        self.calls_in_progress: dict[str, object] = {}  # a marker per service, because calls to it must not overlap
+        self.is_exported = False  # callees may have branches that we are unaware of, so a one-phase commit is ruled out
         self._branch_count = 0  # the number of database branches that have been named
 
-        # Why it cannot commit.
-        self.doomed = ""
+        # -- locks
+        self.advisory_locks = AdvisoryLocks()  # the session-level database locks that the application has used
+        # Whether the cluster may have *pinned* locks for the transaction, which keeps them from passing to their next
+        # holders. If so, this process must report each finished branch at once, to free the locks.
+        self.has_pins = False
+
+        # -- ORMs
+        self.has_orm = False  # a rollback does not restore an ORM's objects, so by default this prevents a retry
+        # The SQLAlchemy engines and Django aliases through which an ORM may have written. Each maps to the address of
+        # its database, if that is known.
+        self.written_databases: dict[object, object] = {}
+
+        # -- why it cannot commit; each text is "" until there is such a reason
+        self.doomed = ""  # the reason that prevents the commit
+        # The first refusal by coordlib or by a callee. It is reported along with any other failure, which is often just
+        # a framework's wrapper for it.
         self.veto = ""
-        self.missing_vote = ""
-        self.fault: TransactionFault | None = None
-        self.logged: deque[str] = deque(maxlen=_LOGGED_MAX)
+        self.missing_vote_reason = ""  # describes a callee that answered without a vote, and so may have committed
+        self.fault: TransactionFault | None = None  # the first timeout or failure of a callee
+        self.logged_reasons: deque[str] = deque(maxlen=_LOGGED_MAX)  # so that a reason is not logged twice
+        # Whether a service has raised an exception that it has declared with `@raises`. That service votes NO, but its
+        # vote is then not reported as a fault.
         self.is_declined = False
 
-        # How it has ended.
+        # -- how it has ended
+        # None until this process has finished its share, and then whether that is known to have committed.
         self.has_committed: bool | None = None
-        self.observers: list[Callable[[], object]] = []
-        self.unfinished: tuple[str, ...] = ()
+        self.observers: list[Callable[[], object]] = []  # called once `has_committed` is set; must not block or raise
+        self.unfinished: tuple[str, ...] = ()  # the labels of the participants that the commit could not finish in time
 
-        # Its share of this process's capacity, and the application's data.
-        self.rank = 0
-        self.reservations = Reservations()
-        self.notes: dict[Any, Any] = {}
+        # -- its share of this process's database connections
+        self.rank = 0  # its priority in the queue for them, where higher ranks go first; see `api.context.ranks`
+        self.reservations = Reservations()  # the capacity that it has been granted, and must give back
+
+        self.notes: dict[Any, Any] = {}  # the application's own data
 
     @property
     @abstractmethod
@@ -177,7 +157,7 @@ class Work(ABC):
             observer = self.observers.pop()
             observer()
 
-    # -- recording why the transaction cannot commit; the docstring of the class compares these methods
+    # -- preventing the commit; the docstring of the class compares these methods
 
     def doom(self, why: str) -> None:
         """Mark the transaction as unable to commit. If this is called more than once, the first reason is kept."""
@@ -193,8 +173,8 @@ class Work(ABC):
 
     def log_refusal(self, why: str) -> None:
         """Log `why`, unless it has been logged already."""
-        if why not in self.logged.copy():  # another thread may be appending to it
-            self.logged.append(why)
+        if why not in self.logged_reasons.copy():  # another thread may be appending to it
+            self.logged_reasons.append(why)
             warn_of_refusal(self.identify(), why)
 
     def note_veto(self, why: str) -> None:
@@ -202,13 +182,15 @@ class Work(ABC):
         if not self.veto:
             self.veto = why
 
-    def with_veto(self, failure: str) -> str:
+    def prefix_with_veto(self, failure: str) -> str:
         """
-        Add the veto to the description of a failure, unless the veto is empty or the description contains it already.
+        Put the veto before the description of a failure, unless there is none or the description contains it already.
 
         The veto goes first, because the end of the text may be cut off when it is sent in a vote.
         """
-        return failure if self.veto in failure else f"{self.veto}. Also, {failure}"
+        if not self.veto or self.veto in failure:
+            return failure
+        return f"{self.veto}. Also, {failure}"
 
     def fail(self, why: BaseException | str) -> None:
         """Prevent the commit because of an exception in an inner block, or for the reason that is given as text."""
@@ -217,6 +199,8 @@ class Work(ABC):
     def fail_request(self, error: Exception) -> None:
         """Record that a web view has raised `error`, which its framework may turn into an ordinary response."""
         self.doom(f"a view raised {type(error).__name__}")
+
+    # -- timeouts and other faults, and the errors that report them
 
     @property
     def has_timed_out(self) -> bool:

@@ -9,8 +9,8 @@ transport, a message passes through these modules:
 
 * `schema.py` encodes a batch of messages as CBOR, and strictly decodes untrusted input. `layout.py` derives the
   encoding from the message declarations.
-* `channel.py` authenticates both ends of a connection and seals every batch. `keys.py` derives the keys from the
-  cluster secret, and `cose.py` implements the encryption formats.
+* `channel.py` seals every batch, once the two ends have authenticated each other as `handshake.py` describes. `keys.py`
+  derives the keys from the cluster secret with `primitives.py`, and `cose.py` implements the encryption formats.
 * `faults.py` defines the errors for invalid input, and `quarantine.py` ignores peers that keep failing authentication.
 * `transport.py` defines the interface of the transports, which carry the frames.
 

@@ -1,4 +1,32 @@
-"""The frames of the handshake."""
+"""
+The frames of the handshake between two nodes, and the checks that both sides apply to them.
+
+Before two nodes exchange messages, each proves that it has a key of the cluster, and they agree on fresh keys for that
+connection. The result is a `Channel`. The two sides are in handshake_initiator.py and handshake_responder.py::
+
+    Initiator (opened the connection)              Responder (listens)
+    ---------------------------------              -------------------
+    hello()          -- HELLO -->                  checks MAC, key epoch, cluster and receiver
+                     <-- WELCOME --                keeps a half-open channel
+    returns the Channel
+    channel.seal()   -- sealed -->                 opens the frame, and returns the Channel
+
+Instead of a WELCOME, the responder may send a REJECT. It answers a sealed message that it has no keys for with REHELLO,
+which asks for another HELLO. These two are *hints*: they are not authenticated, because the nodes may share no key.
+
+Every frame begins with 0xC1 and the wire version. CBOR follows, mostly in the COSE formats of cose.py::
+
+    version 1   HELLO      COSE_Mac0 of a `HelloPayload`, which also authenticates `HELLO_AAD`
+                WELCOME    COSE_Mac0 of a `WelcomePayload`, which also authenticates `welcome_aad`
+                sealed     COSE_Encrypt0 of a batch of messages (schema.py)
+    version 0   REJECT     a `RejectPayload`
+                REHELLO    [4, the kid of the session that is unknown]
+
+A COSE_Mac0 uses the "handshake mac" key, and names it by `EpochKeys.key_id` (keys.py). The layout of the hints never
+changes, so that nodes of any wire version can read them.
+
+Source: SIGMA with a pre-shared key, as in TLS 1.3 psk_dhe_ke.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +38,7 @@ from coordlib import cbor
 from coordlib.errors import UsageError
 from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.cose import KID_SIZE
-from coordlib.wire.faults import (
-    MalformedFrame,
-    SealBroken,
-    UnsupportedVersion,
-)
+from coordlib.wire.faults import MalformedFrame, SealBroken, UnsupportedVersion
 from coordlib.wire.primitives import shared_secret
 
 __all__ = [
@@ -68,7 +92,7 @@ SEALED_HEAD: Final = b"\xc1\x01\x83"
 HANDSHAKE_HEAD: Final = b"\xc1\x01\x84"
 HEAD_SIZE: Final = 2
 
-# The kinds of payload.
+# The kinds of payload. The kind is the first field of each.
 HELLO = 1
 WELCOME = 2
 REJECT = 3
@@ -95,9 +119,9 @@ class HelloPayload(NamedTuple):
     is_member: bool
     disk_id: bytes
     to: str  # the node that must answer, or "" for any member
-    ephemeral: bytes  # a public X25519 key for this handshake only
-    nonce: bytes
-    kid: bytes  # the key id that the peer must put in the messages that it seals for the sender
+    ephemeral: bytes  # a public X25519 key for this handshake only; 32 bytes
+    nonce: bytes  # 16 random bytes
+    kid: bytes  # the key id that the peer must put in the messages that it seals for the sender; 4 bytes
 
 
 class WelcomePayload(NamedTuple):
@@ -105,7 +129,7 @@ class WelcomePayload(NamedTuple):
 
     kind: int
     version: int  # the wire version that the responder has chosen
-    digest: bytes  # of the HELLO
+    digest: bytes  # the `frame_digest` of the HELLO
     cluster: str
     node: str
     incarnation: int
@@ -120,13 +144,13 @@ class RejectPayload(NamedTuple):
     """The payload of a REJECT. The fields from `node` on describe the responder."""
 
     kind: int
-    digest: bytes  # of the refused frame
+    digest: bytes  # the `frame_digest` of the refused frame
     code: str
     node: str
     cluster: str
     version_min: int
     version_max: int
-    epoch_ids: Sequence[bytes]
+    epoch_ids: Sequence[bytes]  # the public ids of the secrets that it accepts; 4 bytes each
 
 
 def check_identity(identity: ChannelIdentity) -> None:
@@ -142,20 +166,22 @@ def check_identity(identity: ChannelIdentity) -> None:
 
 
 def frame_digest(frame: bytes) -> bytes:
+    """Return the short hash by which a reply names the frame that it answers."""
     return hashlib.sha256(frame).digest()[:8]
 
 
 def welcome_aad(hello_frame: bytes) -> bytes:
+    """Return the data that is authenticated with a WELCOME but is not sent. It binds the WELCOME to its HELLO."""
     return cbor.encode(("coordlib", "welcome", hashlib.sha256(hello_frame).digest()))
 
 
-def decode_fields(data: bytes, signature: list[type], name: str) -> list[Any]:
+def decode_fields(data: bytes, field_types: list[type], name: str) -> list[Any]:
     """Decode the fields of a handshake payload and check their number, types and bounds."""
     try:
         fields = cbor.decode(data)
     except cbor.CBORError as exc:
         raise MalformedFrame(f"{name}: {exc.message}") from exc
-    if type(fields) is not list or list(map(type, fields)) != signature:
+    if type(fields) is not list or list(map(type, fields)) != field_types:
         raise MalformedFrame(f"{name}: fields of the wrong number or type")
     for field in fields:
         if type(field) is int and not 0 <= field <= _INT_MAX:
@@ -191,6 +217,7 @@ def read_wire_version(frame: bytes) -> int:
 
 
 def exchange_keys(private: bytes, public: bytes) -> bytes:
+    """Return the secret that follows from our ephemeral private key and the peer's ephemeral public key."""
     try:
         return shared_secret(private, public)
     except ValueError as exc:

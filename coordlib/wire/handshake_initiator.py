@@ -1,4 +1,12 @@
-"""The initiator's side of the handshake."""
+"""
+The side of the handshake that opens the connection. handshake.py describes the frames. This module performs no I/O.
+
+`node.network` has an `Initiator` for each connection that it opens. Once the handshake has yielded a `Channel`, it
+passes each frame that begins with `Channel.prefix` straight to that channel, and only other frames to the `Initiator`.
+
+A *rekey* is another handshake on the same connection, which replaces the channel. An *epoch* is the set of keys that
+comes from one cluster secret. A node has several while the secret is rotated, and tries another if one is refused.
+"""
 
 from __future__ import annotations
 
@@ -111,10 +119,10 @@ class Initiator:
         self._identity = identity
         self._expected_peer = expected_peer
         self._random_bytes = random_bytes
-        self._pending: _PendingHello | None = None
+        self._pending_hello: _PendingHello | None = None
         self._channel: Channel | None = None
         # After a rekey, the previous channel opens the messages that the peer sealed before it switched.
-        self._previous: Channel | None = None
+        self._previous_channel: Channel | None = None
         self.epoch_index = 0
 
     def use_epoch(self, index: int) -> None:
@@ -130,16 +138,15 @@ class Initiator:
         By default the old channel is dropped, as is needed after reconnecting. If `is_rekey` is true, the old channel
         stays in use until the new channel is established.
         """
-        # This lookup is made only for its check: in a forked child, it raises `ForkedError` before any state changes.
-        self._keys.index_of(b"")
+        self._keys.check_not_wiped()
         if not is_rekey:
             self._channel = None
-            self._previous = None
+            self._previous_channel = None
         epoch = self._keys.epochs[self.epoch_index]
         private = self._random_bytes(EPHEMERAL_KEY_SIZE)
         kid = self._random_bytes(KID_SIZE)
         # `receive` and the caller tell the channels apart by their kids, so the new kid must differ from the old ones.
-        while any(old is not None and old.opener.kid == kid for old in (self._channel, self._previous)):
+        while any(old is not None and old.opener.kid == kid for old in (self._channel, self._previous_channel)):
             kid = self._random_bytes(KID_SIZE)
         ours = self._identity
         hello = HelloPayload(
@@ -157,7 +164,7 @@ class Initiator:
             kid=kid,
         )
         frame = HEAD + make_mac0(epoch.handshake_mac, cbor.encode(hello), HELLO_AAD, kid=epoch.key_id)
-        self._pending = _PendingHello(frame, private, kid, epoch)
+        self._pending_hello = _PendingHello(frame, private, kid, epoch)
         return frame
 
     def needs_rekey(self, age_seconds: float = 0.0) -> bool:
@@ -177,7 +184,7 @@ class Initiator:
         """
         # `highest` is -1 until the channel has opened its first message.
         if self._channel is not None and self._channel.opener.highest >= 0:
-            self._previous = None
+            self._previous_channel = None
 
     def receive(self, frame: bytes) -> Channel | Opened | Rejected | RehelloWanted:
         """
@@ -193,9 +200,9 @@ class Initiator:
         if frame[:3] == SEALED_HEAD:
             # The caller opens the frames of the current channel itself, so this one can only be for the previous one.
             kid = session_kid(frame, HEAD_SIZE)
-            if self._previous is None or self._previous.opener.kid != kid:
+            if self._previous_channel is None or self._previous_channel.opener.kid != kid:
                 raise UnknownSession("sealed for a session that has ended")
-            return Opened(self._previous, self._previous.open(frame))
+            return Opened(self._previous_channel, self._previous_channel.open(frame))
         version = read_wire_version(frame)
         if len(frame) > HANDSHAKE_SIZE_MAX:
             raise MalformedFrame(f"handshake of {len(frame)} bytes")
@@ -205,7 +212,9 @@ class Initiator:
 
     def wipe(self) -> None:
         """Discard all keys, on a best-effort basis, so that a forked child cannot impersonate its parent."""
-        self._pending = self._channel = self._previous = None
+        self._pending_hello = None
+        self._channel = None
+        self._previous_channel = None
 
     def _receive_welcome(self, frame: bytes) -> Channel:
         if frame[:3] != HANDSHAKE_HEAD:
@@ -215,7 +224,7 @@ class Initiator:
         if welcome.kind != WELCOME or welcome.version == HINT_VERSION:
             raise MalformedFrame("WELCOME: wrong kind or version")
         check_field_lengths("WELCOME", welcome)
-        pending = self._pending
+        pending = self._pending_hello
         if pending is None or welcome.digest != frame_digest(pending.frame):
             raise UnknownSession("WELCOME to an older HELLO")
         if key_id != pending.epoch.key_id:
@@ -235,8 +244,8 @@ class Initiator:
             their_kid=welcome.kid,
             sending=FROM_INITIATOR,
         )
-        self._pending = None
-        self._previous = self._channel
+        self._pending_hello = None
+        self._previous_channel = self._channel
         self._channel = channel
         return channel
 
@@ -271,10 +280,10 @@ class Initiator:
             raise MalformedFrame("REJECT: wrong kind, or too many epoch ids")
         if any(type(epoch_id) is not bytes or len(epoch_id) != EPOCH_ID_SIZE for epoch_id in reject.epoch_ids):
             raise MalformedFrame("REJECT: invalid epoch ids")
-        pending = self._pending
+        pending = self._pending_hello
         if pending is None or reject.digest != frame_digest(pending.frame):
             raise UnknownSession("REJECT of an older HELLO")
-        self._pending = None
+        self._pending_hello = None
         return self._explain_reject(reject, pending.epoch)
 
     def _explain_reject(self, reject: RejectPayload, epoch: EpochKeys) -> Rejected:

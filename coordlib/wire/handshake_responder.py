@@ -1,4 +1,13 @@
-"""The responder's side of the handshake."""
+"""
+The side of the handshake that listens. handshake.py describes the frames. This module performs no I/O.
+
+`node.network` has one `Responder` for all the connections that it accepts. It passes each frame that begins with the
+`Channel.prefix` of a connection's current channel straight to that channel, and only other frames to the `Responder`.
+
+A new channel is *half-open* until its first sealed message has opened, and must not be used before that. An attacker
+who replays a recorded HELLO cannot seal that message, and so cannot displace the channel of a real peer. It follows
+that the initiator must send first.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +66,7 @@ __all__ = ["HelloAccepted", "RejectFrame", "Responder"]
 # The limit on unfinished handshakes is high because all clients send HELLO at once to a member that has restarted.
 HALF_OPEN_MAX: Final = 4096
 
-_FAULTS_PER_ANSWER: Final = 64  # a peer that keeps sending refused frames gets one reply for this number of them
+_REFUSALS_PER_REPLY: Final = 64  # a peer that keeps sending refused frames gets one reply for this number of them
 
 
 class HelloAccepted(NamedTuple):
@@ -111,7 +120,7 @@ class Responder:
         self._wall_clock = wall_clock
         self._routes_max = routes_max
         self._half_open: dict[bytes, Channel] = {}  # by route, oldest first
-        self._faults: dict[bytes, int] = {}  # for each route, the frames refused since its last accepted HELLO
+        self._refusal_counts: dict[bytes, int] = {}  # for each route, the frames refused since its last accepted HELLO
         self._hello_count = 0  # accepted HELLOs
         # Our kids are consecutive numbers, so that two channels of one route never share one. They start at a random
         # number, so that this process is unlikely to reuse a kid that it gave out before a restart.
@@ -120,7 +129,7 @@ class Responder:
     def drop(self, route: bytes) -> None:
         """Discard any unfinished handshake on the connection `route`, and reset its count of refused frames."""
         self._half_open.pop(route, None)
-        self._faults.pop(route, None)
+        self._refusal_counts.pop(route, None)
 
     def wipe(self) -> None:
         """Discard all keys, on a best-effort basis, so that a forked child cannot impersonate its parent."""
@@ -154,7 +163,7 @@ class Responder:
         channel = self._half_open.get(route)
         if channel is None or channel.opener.kid != kid:
             unknown = UnknownSession("sealed for an unknown session")
-            return self._answer(route, HINT_HEAD + cbor.encode((REHELLO, kid)), unknown)
+            return self._reply_or_raise(route, HINT_HEAD + cbor.encode((REHELLO, kid)), unknown)
         plaintext = channel.open(frame)
         del self._half_open[route]
         return Opened(channel, plaintext)
@@ -253,22 +262,22 @@ class Responder:
             version_max=WIRE_VERSION_MAX,
             epoch_ids=self._keys.epoch_ids,
         )
-        return self._answer(route, HINT_HEAD + cbor.encode(reject), problem)
+        return self._reply_or_raise(route, HINT_HEAD + cbor.encode(reject), problem)
 
-    def _answer(self, route: bytes, reply: bytes, problem: ProtocolError) -> RejectFrame:
+    def _reply_or_raise(self, route: bytes, reply: bytes, problem: ProtocolError) -> RejectFrame:
         """
         Count a refused frame on the connection `route`, and either return a reply for the peer or raise `problem`.
 
         Replies are rate-limited as described in `RejectFrame`. A single reply would not be enough, because a full queue
-        may drop it. The first few faults are answered more often because a peer may send very little on a connection,
+        may drop it. The first few frames are answered more often because a peer may send very little on a connection,
         and would be slow to reach 64 frames. A stalled snapshot transfer sends four chunks every three seconds.
         """
-        # Removing and reinserting the route keeps `_faults` in the order of the latest fault, oldest first.
-        count = self._faults.pop(route, 0) + 1
-        if count == 1 and len(self._faults) >= self._routes_max:
-            del self._faults[next(iter(self._faults))]
-        self._faults[route] = count
+        # Removing and reinserting the route keeps `_refusal_counts` ordered by the latest refusal, oldest first.
+        count = self._refusal_counts.pop(route, 0) + 1
+        if count == 1 and len(self._refusal_counts) >= self._routes_max:
+            del self._refusal_counts[next(iter(self._refusal_counts))]
+        self._refusal_counts[route] = count
         is_power_of_two = count & (count - 1) == 0
-        if not is_power_of_two and count % _FAULTS_PER_ANSWER != 0:
+        if not is_power_of_two and count % _REFUSALS_PER_REPLY != 0:
             raise problem
         return RejectFrame(reply, problem.code, problem.message)

@@ -2,36 +2,11 @@
 Derivation of all keys, including client keys, from the cluster secret.
 
 An operator configures one secret, but a node needs separate keys for the transport's encryption (CURVE), for its own
-handshake (channel.py), and for signing transactions that are *exported* to another service. `ClusterKeys.from_secrets`
-derives them all. The keys of one secret form an *epoch*, and a node has several epochs while the secret is rotated.
+handshake (handshake.py), and for signing transactions that are *exported* to another service. The keys of one secret
+form an *epoch*, and a node has several epochs while the secret is rotated. Start at `ClusterKeys.from_secrets`.
 
-The secret authenticates *the cluster*: any holder of it can pose as any node. It must be random, because anyone who
-has recorded one handshake can test guesses offline, and would soon find a secret that a person had chosen.
-
-A *client key* is restricted. Its handshake keys are derived from the secret and from its claims: a name, a role and an
-expiry date. The holder states the claims in its HELLO, the first frame of the handshake, and the member derives the
-same keys again. So members store nothing, and a holder that changes its claims no longer has the matching keys.
-
-The keys are derived as follows, where `ikm` is HKDF's input key material and `|` joins bytes. Changing a label or a
-parameter makes new nodes incompatible with old nodes::
-
-    secret        "coord1-" base64url(ikm), ikm = 32 random bytes
-    every key     HKDF-SHA256(ikm, salt = SHA-256("coordlib 1" | 0 | cluster),
-                              info = "coordlib 1 " label, 32 bytes)
-    labels        "curve server", "curve client"     X25519 private keys
-                  "handshake mac"                    authenticates the frames of a handshake
-                  "handshake psk"                    pre-shared key, mixed into the keys that a handshake yields
-                  "export mac"                       signs exported transactions, and the services' votes on them
-                  "epoch id"                         first 4 bytes; public, names the secret
-                  "client keys"                      the root of all client keys
-
-    claims        role:1 | expiry in ms since 1970:8 (0: never) | name in ASCII
-    client key    "coordkey1-" base64url(body | the first 4 bytes of SHA-256(body))
-    body          CBOR [cluster, seed, epoch id, claims, public "curve server", "curve client", "export mac"]
-                  seed = HMAC-SHA256("client keys", claims). It replaces ikm for "handshake mac" and "handshake psk".
-                  A read-only key has an empty "export mac".
-
-`cryptography` is imported lazily, because a program that imports coordlib without starting a cluster does not need it.
+The secret authenticates *the cluster*: any holder of it can pose as any node. A *client key* is a restricted substitute
+for the secret, which is limited by its `Claims`.
 """
 
 from __future__ import annotations
@@ -63,7 +38,12 @@ _CLAIMS: Final = re.compile(rb"(?P<role>[\x01\x02])(?P<expiry>.{8})(?P<name>[\w.
 
 
 def generate_secret(random_bytes: Callable[[int], bytes]) -> str:
-    """Return a new cluster secret. `random_bytes` is `os.urandom`, or a deterministic source in tests."""
+    """
+    Return a new cluster secret. `random_bytes` is `os.urandom`, or a deterministic source in tests.
+
+    A secret must be random, because anyone who has recorded one handshake can test guesses offline, and would soon find
+    a secret that a person had chosen.
+    """
     return SECRET_PREFIX + _to_base64(random_bytes(SECRET_SIZE))
 
 
@@ -71,14 +51,17 @@ class Claims(NamedTuple):
     """
     The name, role and expiry time that a client key grants to its holder.
 
-    `expires_ms` is in milliseconds since 1970, or 0 if the key never expires.
+    The holder's handshake keys are derived from the secret and from these claims. It states the claims in its HELLO,
+    the first frame of the handshake, and the member derives the same keys again. So members store nothing, and a holder
+    that changes its claims no longer has the matching keys.
     """
 
     name: str
     role: KeyRole
-    expires_ms: int = 0
+    expires_ms: int = 0  # in milliseconds since 1970, or 0 if the key never expires
 
     def pack(self) -> bytes:
+        """Encode the claims as one byte for the role, eight for the expiry time, and the name in ASCII."""
         return bytes((self.role,)) + self.expires_ms.to_bytes(8) + self.name.encode()
 
     @classmethod
@@ -123,23 +106,35 @@ class CurveKeys(NamedTuple):
         return f"CurveKeys(server_public={self.server_public.hex()}, client_public={self.client_public.hex()})"
 
 
-class _Delegated(NamedTuple):
+class _ClientKeyParts(NamedTuple):
     """The parts of a client key that its holder cannot derive from the key's seed, and so is given ready-made."""
 
     epoch_id: bytes
-    claims: bytes
+    claims: bytes  # packed
     curve_server_public: bytes
     curve_client_secret: bytes
-    export_key: bytes
+    export_key: bytes  # empty in a read-only key
 
 
 class EpochKeys:
     """
     The set of keys derived from one cluster secret or one client key.
 
+    Each key is derived from `ikm` and a label with HKDF-SHA256. Changing a label or a parameter makes new nodes
+    incompatible with old nodes. These are the labels::
+
+        "curve server", "curve client"    the transport's X25519 private keys
+        "handshake mac"                   authenticates the frames of a handshake
+        "handshake psk"                   a pre-shared key, which is mixed into the keys that a handshake yields
+        "export mac"                      signs exported transactions, and the services' votes on them
+        "epoch id"                        its first 4 bytes are public, and name the secret
+        "client keys"                     the root of all client keys
+
+    The holder of a client key derives only the two handshake keys.
+
     Args:
-        ikm: The 32 bytes of the cluster secret, or the seed of a client key.
-        delegated: The other parts of the client key, or None for the cluster secret.
+        ikm: The input key material: the 32 bytes of the cluster secret, or the seed of a client key.
+        client_parts: The other parts of the client key, or None for the cluster secret.
 
     Attributes:
         epoch_id: The public id of the secret. A client key has the id of the secret from which it was made.
@@ -151,8 +146,9 @@ class EpochKeys:
     __slots__ = (
         "_client_root",
         "_cluster",
-        "_curve_secrets",
+        "_curve_client_secret",
         "_curve_server_public",
+        "_curve_server_secret",
         "_export_key",
         "_psk",
         "claims",
@@ -161,7 +157,7 @@ class EpochKeys:
         "handshake_mac",
     )
 
-    def __init__(self, ikm: bytes, cluster: str, delegated: _Delegated | None = None) -> None:
+    def __init__(self, ikm: bytes, cluster: str, client_parts: _ClientKeyParts | None = None) -> None:
         salt = hashlib.sha256(b"coordlib 1\0" + cluster.encode()).digest()
 
         def derive(label: str) -> bytes:
@@ -170,21 +166,23 @@ class EpochKeys:
         self._cluster = cluster
         self.handshake_mac = MACKey(derive("handshake mac"))
         self._psk = bytearray(derive("handshake psk"))  # mutable, so that `wipe` can overwrite it
-        if delegated is None:
+        if client_parts is None:
             self.epoch_id: bytes = derive("epoch id")[:EPOCH_ID_SIZE]
             self.claims: Claims | None = None
             self._client_root = derive("client keys")
             self._export_key = derive("export mac")
-            self._curve_secrets = derive("curve server"), derive("curve client")
-            self._curve_server_public = b""  # `curve` computes it from the server's secret key
+            self._curve_server_secret = derive("curve server")
+            self._curve_client_secret = derive("curve client")
+            self._curve_server_public: bytes | None = None  # `curve` computes it from the server's secret key
         else:
             # A client key can neither make other client keys nor listen, so the keys for those two purposes are empty.
-            self.epoch_id = delegated.epoch_id
-            self.claims = Claims.unpack(delegated.claims)
+            self.epoch_id = client_parts.epoch_id
+            self.claims = Claims.unpack(client_parts.claims)
             self._client_root = b""
-            self._export_key = delegated.export_key
-            self._curve_secrets = b"", delegated.curve_client_secret
-            self._curve_server_public = delegated.curve_server_public
+            self._export_key = client_parts.export_key
+            self._curve_server_secret = b""
+            self._curve_client_secret = client_parts.curve_client_secret
+            self._curve_server_public = client_parts.curve_server_public
         self.export_mac = MACKey(self._export_key) if self._export_key else None
 
     @property
@@ -199,7 +197,8 @@ class EpochKeys:
 
         They are computed on demand, because an in-process transport does not need them.
         """
-        server_secret, client_secret = self._curve_secrets
+        server_secret = self._curve_server_secret
+        client_secret = self._curve_client_secret
         server_public = self._curve_server_public or public_key(server_secret)
         return CurveKeys(server_public, server_secret, public_key(client_secret), client_secret)
 
@@ -208,25 +207,33 @@ class EpochKeys:
         return bytes(self._psk)
 
     def make_client_key(self, claims: Claims) -> str:
-        """Create a client key with the given claims. This requires keys that come from the cluster secret."""
-        seed, delegated = self._delegate(claims)
-        body = cbor.encode((self._cluster, seed, *delegated))
+        """
+        Create a client key with the given claims. This requires keys that come from the cluster secret.
+
+        The format is as follows, where `|` joins bytes::
+
+            client key    "coordkey1-" | base64url(body | the first 4 bytes of SHA-256(body))
+            body          CBOR [cluster, seed, epoch id, claims, public "curve server", "curve client", "export mac"]
+            seed          HMAC-SHA256("client keys", claims)
+        """
+        seed, client_parts = self._make_client_key_parts(claims)
+        body = cbor.encode((self._cluster, seed, *client_parts))
         return CLIENT_KEY_PREFIX + _to_base64(body + _checksum(body))
 
     def of_client(self, claims: Claims) -> EpochKeys:
         """Derive the keys that a client holds if its client key has the given claims."""
-        seed, delegated = self._delegate(claims)
-        return EpochKeys(seed, self._cluster, delegated)
+        seed, client_parts = self._make_client_key_parts(claims)
+        return EpochKeys(seed, self._cluster, client_parts)
 
-    def _delegate(self, claims: Claims) -> tuple[bytes, _Delegated]:
+    def _make_client_key_parts(self, claims: Claims) -> tuple[bytes, _ClientKeyParts]:
         """Return the seed and the other parts of the client key that has these claims."""
         if self.claims is not None:
             raise self.claims.denial("deriving keys", KeyRole.MEMBER)
-        server_secret, client_secret = self._curve_secrets
         packed = claims.pack()
         export_key = self._export_key if claims.role >= KeyRole.CLIENT else b""
         seed = MACKey(self._client_root).mac(packed)
-        return seed, _Delegated(self.epoch_id, packed, public_key(server_secret), client_secret, export_key)
+        server_public = public_key(self._curve_server_secret)
+        return seed, _ClientKeyParts(self.epoch_id, packed, server_public, self._curve_client_secret, export_key)
 
     def wipe(self) -> None:
         """Discard the secret keys. See `ClusterKeys.wipe`."""
@@ -235,7 +242,8 @@ class EpochKeys:
         self.export_mac = None
         self._client_root = b""
         self._export_key = b""
-        self._curve_secrets = b"", b""
+        self._curve_server_secret = b""
+        self._curve_client_secret = b""
 
     def __repr__(self) -> str:
         return f"EpochKeys(epoch_id={self.epoch_id.hex()})"
@@ -306,12 +314,12 @@ class ClusterKeys:
 
         Outgoing connections use the first set, and incoming ones may use any.
         """
-        self._ensure_usable()
+        self.check_not_wiped()
         return tuple(epoch.curve for epoch in self.epochs)
 
     def index_of(self, epoch_id: bytes) -> int | None:
         """Return the index in `epochs` of the epoch with this id, or None if there is no such epoch."""
-        self._ensure_usable()
+        self.check_not_wiped()
         for index, epoch in enumerate(self.epochs):
             if epoch.epoch_id == epoch_id:
                 return index
@@ -327,7 +335,8 @@ class ClusterKeys:
             epoch.wipe()
         self._is_wiped = True
 
-    def _ensure_usable(self) -> None:
+    def check_not_wiped(self) -> None:
+        """Raise `ForkedError` if `wipe` has discarded the keys."""
         if self._is_wiped:
             raise ForkedError(
                 "this process was forked, and the keys belong to its parent: create a new cluster object "
@@ -336,6 +345,9 @@ class ClusterKeys:
 
     def __repr__(self) -> str:
         return f"ClusterKeys(epochs={[epoch_id.hex() for epoch_id in self.epoch_ids]})"
+
+
+# -- the text forms of secrets and client keys
 
 
 def _read_keys(secret: str | bytes, cluster: str) -> EpochKeys:
@@ -364,10 +376,10 @@ def _read_client_key(data: bytes, cluster: str) -> EpochKeys:
         raise ConfigError(
             "secret: this client key is damaged: was it copied completely? `coordlib keys client` makes it again"
         )
-    its_cluster, seed, *delegated = cbor.decode(body)
+    its_cluster, seed, *client_parts = cbor.decode(body)
     if its_cluster != cluster:
         raise ConfigError(f"secret: this client key is for the cluster {its_cluster!r}, not for {cluster!r}")
-    return EpochKeys(seed, cluster, _Delegated(*delegated))
+    return EpochKeys(seed, cluster, _ClientKeyParts(*client_parts))
 
 
 def _checksum(body: bytes) -> bytes:

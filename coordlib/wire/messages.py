@@ -1,24 +1,12 @@
 """
-The messages that nodes and clients exchange, apart from Raft's own. This module contains only data definitions.
+The messages that nodes exchange, apart from Raft's own. This module contains only data definitions.
 
-Every message is a NamedTuple, and `wire/schema.py` derives its decoder from the annotations. Messages do not name their
-sender, because the authenticated channel already identifies it.
+A *member* is a node that stores the replicated log, and a *client* is the node inside an application's process. The
+messages are grouped by purpose, and each group explains its own terms.
 
-The comments use these terms:
-
-* A *member* is a node that stores the replicated log, and the *machine* is the state that results from applying the
-  log. A *command* changes that state, and a *query* reads it.
-* A *client* is the node inside an application's process. Its *session* is its registration with the cluster, which owns
-  its locks and expires unless the client sends *keep-alives*. A *route* identifies a client's connection at a member.
-* A *run* is one lifetime of a process, and is identified by a random number, its *incarnation*.
-* A *disk id* identifies a member's data directory, so that the other members notice when it has been wiped or replaced.
-* *Events* are the records of streams. They are numbered by *position*, and are transferred separately from snapshots.
-* *Eventual maps* bypass the log. Nodes exchange their changes by *gossip*.
-
-The messages are grouped by purpose: requests and replies, clients and their sessions, membership, snapshots and events,
-status, calls between applications, local queries, and gossip.
-
-The order and meaning of the fields are part of the wire format; see docs/internals/formats.md.
+Every message is a NamedTuple, and `wire/schema.py` derives its decoder from the annotations. The order and meaning of
+the fields are part of the wire format; see docs/internals/formats.md. Messages do not name their sender, because the
+authenticated channel already identifies it.
 """
 
 # `from __future__ import annotations` is omitted because every process would compile each annotation at start-up.
@@ -35,9 +23,9 @@ from coordlib.raft.messages import SnapshotMeta
 __all__ = [
     "BODY_SIZE_BYTES_MAX",
     "BUSY_MS",
+    "LONG_POLL_MS",
     "NOTICE_ID",
     "TRANSACTION_COUNTS",
-    "WAIT_MS",
     "Announce",
     "CallStatus",
     "ClientInfo",
@@ -76,11 +64,11 @@ __all__ = [
 ]
 
 
-# -- requests and replies ----------------------------------------------------------------------------
-
-
-TRANSACTION_COUNTS: Final = Struct(">III")
-"""The body of a keep-alive: the client's commit and abort counts since the last keep-alive, and its interval in ms."""
+# -- requests ----------------------------------------------------------------------------------------
+#
+# The *machine* is the state that results from applying the log. A *command* changes that state, and a *query* reads it.
+# A client's *session* is its registration with the cluster, which owns its locks, and expires unless the client sends
+# *keep-alives*.
 
 
 class RequestKind(IntEnum):
@@ -108,20 +96,30 @@ class RequestKind(IntEnum):
     BACKUP = 17  # body: CBOR [number of a piece, name of the backup]; see `node.member.backup.Backups.piece`
 
 
-class Piece(IntEnum):
-    """
-    The type tag that starts each piece of a backup.
+TRANSACTION_COUNTS: Final = Struct(">III")
+"""The body of a keep-alive: the client's commit and abort counts since the last keep-alive, and its interval in ms."""
 
-    A backup is a sequence of CBOR arrays, called pieces, which a client fetches with `RequestKind.BACKUP`. Apart from
-    `SHARDS`, the pieces of a shard appear in the order of their tags. The comments say what follows the tag.
-    """
+BODY_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
+"""The maximum body size of a request, a call, or the reply to a call."""
 
-    HEADER = 0  # cluster id, log index, date in ms
-    STATE = 1  # bytes of a snapshot
-    EVENTS = 2  # the position of the first event, and the events
-    EVENTUAL = 3  # [[map, key, state], ...]; a later state of a key replaces an earlier one
-    # The number of shards. Only in a file with several shards, where it precedes each shard's other pieces.
-    SHARDS = 4
+
+class WireRequest(NamedTuple):
+    """A single request from a session to the cluster. A COMMAND is uniquely identified by (session, sequence)."""
+
+    request_id: int  # chosen by the sender to match the reply; never reused within one run of its process
+    kind: int  # a `RequestKind`
+    session: int  # 0 if the request opens a session
+    sequence: int  # the number of a COMMAND within its session, or the number of a RECEIPT; otherwise 0
+    acknowledged: int  # the session has received the replies to all commands with a lower sequence than this
+    body: bytes
+
+
+class Requests(NamedTuple):
+    requests: tuple[WireRequest, ...]
+    client: bytes = b""  # if a member is forwarding these requests, the id of its connection to the client
+
+
+# -- replies -----------------------------------------------------------------------------------------
 
 
 class ReplyStatus(IntEnum):
@@ -138,38 +136,6 @@ class ReplyStatus(IntEnum):
     WANTS_RECEIPT = 5
 
 
-BUSY_MS: Final = 250
-"""The interval at which a member sends BUSY to a client whose work is waiting."""
-
-
-class CallStatus(IntEnum):
-    """The outcome of a `RoutedCall`."""
-
-    OK = 0  # body: the reply of the called application
-    ERROR = 1  # body: CBOR [code, message, details]; definite: the application has not executed the call
-    UNREACHABLE = 2  # the call was not delivered and will not be
-    UNKNOWN = 3  # the connection broke before the reply: the call may have been delivered
-
-
-class WireRequest(NamedTuple):
-    """A single request from a session to the cluster. A COMMAND is uniquely identified by (session, sequence)."""
-
-    request_id: int  # chosen by the sender to match the reply; never reused within an incarnation
-    kind: int  # a `RequestKind`
-    session: int  # 0 if the request opens a session
-    sequence: int  # the number of a COMMAND within its session, or the number of a RECEIPT; otherwise 0
-    acknowledged: int  # the session has received the replies to all commands with a lower sequence than this
-    body: bytes
-
-
-class Requests(NamedTuple):
-    requests: tuple[WireRequest, ...]
-    client: bytes = b""  # the route to the client if a member is forwarding these requests, and otherwise b""
-
-
-BODY_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""The maximum body size of a request, a call, or the reply to a call."""
-
 NOTICE_ID: Final = 0
 """
 The request id of a *notice*, which is a `Reply` that answers no request. No request uses this id.
@@ -178,6 +144,9 @@ A notice with the status OK comes from the leader, and says that a lock has been
 broken (taken away from it). Its body is CBOR [0, session, sequence, token, is_broken], where the 0 means success. The
 other notices have the status BUSY or WANTS_RECEIPT.
 """
+
+BUSY_MS: Final = 250
+"""The interval at which a member sends BUSY to a client whose work is waiting."""
 
 
 class Reply(NamedTuple):
@@ -237,6 +206,8 @@ class LogLine(NamedTuple):
 
 
 # -- membership --------------------------------------------------------------------------------------
+#
+# A *disk id* identifies a member's data directory, so that the other members notice when it has been wiped or replaced.
 
 
 class Announce(NamedTuple):
@@ -326,6 +297,8 @@ class MemberStatus(NamedTuple):
 
 
 # -- snapshots and events ----------------------------------------------------------------------------
+#
+# *Events* are the records of streams. They are numbered by *position*, and are transferred separately from snapshots.
 
 
 class SnapshotChunk(NamedTuple):
@@ -376,6 +349,25 @@ class EventsQuery(NamedTuple):
 class EventsReply(NamedTuple):
     position: int
     events: tuple[bytes, ...]  # empty if the sender has no intact event at this position
+
+
+# -- backups -----------------------------------------------------------------------------------------
+
+
+class Piece(IntEnum):
+    """
+    The type tag that starts each piece of a backup.
+
+    A backup is a sequence of CBOR arrays, called pieces, which a client fetches with `RequestKind.BACKUP`. Apart from
+    `SHARDS`, the pieces of a shard appear in the order of their tags. The comments say what follows the tag.
+    """
+
+    HEADER = 0  # cluster id, log index, date in ms
+    STATE = 1  # bytes of a snapshot
+    EVENTS = 2  # the position of the first event, and the events
+    EVENTUAL = 3  # [[map, key, state], ...]; a later state of a key replaces an earlier one
+    # The number of shards. Only in a file with several shards, where it precedes each shard's other pieces.
+    SHARDS = 4
 
 
 # -- status ------------------------------------------------------------------------------------------
@@ -443,6 +435,15 @@ class RoutedCall(NamedTuple):
     body: bytes
 
 
+class CallStatus(IntEnum):
+    """The outcome of a `RoutedCall`."""
+
+    OK = 0  # body: the reply of the called application
+    ERROR = 1  # body: CBOR [code, message, details]; definite: the application has not executed the call
+    UNREACHABLE = 2  # the call was not delivered and will not be
+    UNKNOWN = 3  # the connection broke before the reply: the call may have been delivered
+
+
 class RoutedReply(NamedTuple):
     call_id: int
     status: int  # a `CallStatus`
@@ -452,8 +453,8 @@ class RoutedReply(NamedTuple):
 # -- local queries -----------------------------------------------------------------------------------
 
 
-WAIT_MS: Final = 1000
-"""A member answers every local query within this time."""
+LONG_POLL_MS: Final = 1000
+"""A member answers every local query within this time, even one that is waiting for a change."""
 
 
 class LocalQuery(NamedTuple):
@@ -471,6 +472,9 @@ class LocalReply(NamedTuple):
 
 
 # -- gossip ------------------------------------------------------------------------------------------
+#
+# *Eventual maps* bypass the log, and nodes exchange their changes directly. A *run* is one lifetime of a process, and
+# is identified by a random number.
 
 
 class GossipQuery(NamedTuple):
@@ -507,6 +511,9 @@ class GossipReply(NamedTuple):
     is_flushing: bool  # only in a reply to a member: a flush is waiting for the sender's changes to be safe
     safe: Place  # only in a reply from a member: the receiver's changes are safe up to this place
     elsewhere: Usage  # only in a reply from a member: the memory used by the maps that the query did not name
+
+
+# -- all of the above --------------------------------------------------------------------------------
 
 
 NodeMessage: TypeAlias = (

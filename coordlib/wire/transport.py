@@ -15,7 +15,7 @@ A connection is identified in one of two ways, depending on which side opened it
   Events about such a connection have 0 as their `connection`.
 
 An *endpoint* is an address to listen at or connect to, such as `tcp://10.0.0.1:7400`. In this module, a *handshake* is
-the transport's own check of keys. The node performs another one afterwards, inside the frames (channel.py).
+the transport's own check of keys. The node performs another one afterwards, inside the frames (handshake.py).
 
 The implementations are separate packages in `transports/`: `coordlib_zmq` for real networks, and `coordlib_memory` for
 clusters within one process. Other packages can provide one through the entry-point group `coordlib.transports`.

@@ -3,7 +3,7 @@ Limits on the number of accepted connections, and on the data that a peer may se
 
 Without them, any process that can reach the port could use up a member's file descriptors or memory. libzmq accepts
 every connection on its own thread, and buffers a handshake command of any size up to the frame limit. Both limits can
-therefore only be enforced afterwards: `Room` and `HandshakeGuard` choose connections, and `ZmqTransport` closes them.
+therefore only be enforced afterwards: `Room` and `HandshakeGuard` choose connections, and the transport closes them.
 
 In the CURVE handshake (ZeroMQ RFC 26), each side first sends a greeting. The peer then sends HELLO, we answer WELCOME,
 and the peer sends INITIATE. Finally we either *admit* the peer with READY, or refuse it with ERROR.

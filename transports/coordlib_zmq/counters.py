@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["COUNTERS"]
+__all__ = ["COUNTERS", "count_failed_handshake"]
 
 COUNTERS: Final = (
     "accept_failed",  # incoming connections for which there was no free descriptor
@@ -33,3 +33,9 @@ COUNTERS: Final = (
     "stale_frame",  # frames that were read after their connection had ended
     "wrong_key",  # handshakes that failed because the listener does not have the expected server key
 )
+
+
+def count_failed_handshake(counters: dict[str, int], reason: str) -> None:
+    """Count a failed handshake, both in the sum and under its `reason`, such as "wrong-key"."""
+    counters["handshake_failed"] += 1
+    counters[reason.replace("-", "_")] += 1

@@ -1,7 +1,8 @@
-"""The sockets from which frames are received."""
+"""The ZeroMQ sockets from which the transport receives frames: the router, and one for each outgoing connection."""
 
 from __future__ import annotations
 
+import math
 from typing import TypeAlias
 
 import zmq
@@ -43,15 +44,30 @@ class FrameSource:
 
 
 class OutgoingConnection(FrameSource):
-    """The state of an outgoing connection from `connect` until `disconnect`, including its current socket, if any."""
+    r"""
+    The state of an outgoing connection from `connect` until `disconnect`, including its current socket, if any.
+
+    One DEALER socket carries at most one connection. When the connection is lost or its handshake fails, the socket is
+    closed and a new one connects. So frames queued for one connection, or received from it, never appear in the next.
+    libzmq's own reconnect is only used while the TCP connect gets no answer, and never for an endpoint with a host
+    name, where each attempt uses the next address from the latest lookup.
+
+    Attempts with different keys or addresses follow each other at once, and form a *round*. After a failed round, the
+    transport waits for an interval that doubles each time::
+
+        connecting --handshake done--> up --lost--> waiting --interval--> connecting
+            \--handshake failed with all keys--> waiting --longer interval--> connecting
+
+    It `has_socket` while it is connecting or up.
+    """
 
     __slots__ = (
         "address_index",
-        "attempts",
         "connect_at",
         "endpoint",
+        "failed_handshakes",
         "failed_rounds",
-        "failure",
+        "failure_report",
         "has_socket",
         "id",
         "is_up",
@@ -68,15 +84,19 @@ class OutgoingConnection(FrameSource):
         self.has_socket = False
         self.is_up = False
         self.failed_rounds = 0  # rounds of attempts that have failed in a row
-        self.attempts = 0  # failed handshakes in this round
+        self.failed_handshakes = 0  # in this round
         # The next address of the host name, and the next set of keys, to try. Both indexes are used modulo the number
         # of choices. A success leaves them unchanged, so that a reconnect starts with what worked last.
         self.address_index = 0
         self.key_index = 0
-        self.failure: tuple[int, int] | None = None  # the monitor's (event, value) if this socket's handshake failed
-        # When to make the next attempt, while there is no socket. It is infinite while the host name is being resolved.
-        self.connect_at = 0.0
+        self.failure_report: tuple[int, int] | None = None  # the monitor's (event, value) if the handshake failed
+        self.connect_at = 0.0  # when to make the next attempt, while there is no socket
         self.raw = None
+
+    @property
+    def is_awaiting_lookup(self) -> bool:
+        """True if the next attempt is not scheduled, because the host name has to be resolved first."""
+        return self.connect_at == math.inf
 
     def take_raw(self) -> RawConnection | None:
         raw, self.raw = self.raw, None

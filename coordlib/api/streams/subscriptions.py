@@ -35,7 +35,7 @@ from coordlib.machine.stream_replies import EventSpan
 from coordlib.machine.streams import Streams
 from coordlib.operations.request import FOREVER_MS, AllShards, OpGen, OrderedQuery
 from coordlib.txn.gtid import text_of
-from coordlib.wire.messages import WAIT_MS, RequestKind
+from coordlib.wire.messages import LONG_POLL_MS, RequestKind
 
 __all__ = ["AsyncSubscription", "BatchSubscription", "Subscription"]
 
@@ -166,7 +166,7 @@ class BatchSubscription(_SubscriptionBase):
         if not self._feed.found:
             yield from self._feed.fill_or_warn_gen(until_ms)
         # Wait at the gate for no longer than a poll would take, so that the caller regains control regularly.
-        until_ms = min(until_ms, self._node.clock() + WAIT_MS)
+        until_ms = min(until_ms, self._node.clock() + LONG_POLL_MS)
         while self._gate.is_closed and not self._is_closed:
             yield from self._check_gen()
             if self._node.clock() >= until_ms:

@@ -236,9 +236,9 @@ class _Call:
         if self._initiator is None:
             return False  # an outer transaction has to run again as a whole
         record = self._initiator.record
-        if record.missing_vote:
+        if record.missing_vote_reason:
             if isinstance(error, DefiniteError):
-                raise VoteMissing.of(record.missing_vote, record.gtid) from error
+                raise VoteMissing.of(record.missing_vote_reason, record.gtid) from error
             return False
 
         fault = fault_of(error) if isinstance(error, TransactionAborted) else None

@@ -221,7 +221,7 @@ class ExportedCall:
         if callee_vote is None:
             callee_vote = CalleeVote(Status.UNSURE, f"{callee.label} answered {description}")
         if callee_vote.status == Status.UNSURE:
-            work.missing_vote = callee_vote.payload
+            work.missing_vote_reason = callee_vote.payload
             raise VoteMissing.of(callee_vote.payload, work.gtid)
 
         self._scope.check_active()
@@ -480,7 +480,7 @@ class _Request:
         """Log a negative vote, unless its cause is already logged. Only a timeout or a server error gets a warning."""
         if vote.status == Status.LATE or self.branch.has_timed_out:
             log_late_call(self.branch, self._description, self.node.clock())
-        elif vote.status in (Status.NO, Status.CONFLICT) and not self.branch.logged:
+        elif vote.status in (Status.NO, Status.CONFLICT) and not self.branch.logged_reasons:
             name = text_of(self.branch.gtid)
             level = logging.WARNING if vote.status == Status.NO and self._is_failure_a_server_error else logging.INFO
             extra = {"event": "transaction.voted-no", "gtid": name}

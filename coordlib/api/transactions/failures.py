@@ -90,7 +90,7 @@ def report(record: TransactionRecord, error: BaseException, fault: TransactionFa
         else:
             add_explanation(error, f"{fault.summary}. {ending}")
     # A refused operation is usually logged when it happens, and then needs no second warning.
-    is_logged_refusal = isinstance(error, TransactionRefused) and record.logged
+    is_logged_refusal = isinstance(error, TransactionRefused) and record.logged_reasons
     if not is_logged_refusal:
         extra = {"event": "transaction.aborted", "gtid": name, "reason": fault.reason}
         log.warning("%s. %s", fault.for_log, ending, extra=extra)

@@ -2,7 +2,8 @@
 The client's side of local queries: choosing a member to ask, and switching to another if it does not respond.
 
 A local query is one that any member answers from its own state, without the leader. Watches and the copies of
-sequential maps use them to poll for changes. Such a *long poll* is answered when something changes, or after `WAIT_MS`.
+sequential maps use them to poll for changes. Such a *long poll* is answered when something changes, or after
+`LONG_POLL_MS`.
 
 The application, through `ClientKernel`, submits *requests*. A request's `sequence` holds the log index that the member
 must have applied before it answers. Requests with the same index and body ask the same *question*, and share one
@@ -23,11 +24,11 @@ from coordlib.node.actions import Actions
 from coordlib.node.timers import NEVER, Timer
 from coordlib.operations.request import Interruption, Request
 from coordlib.quotas import too_large
-from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, WAIT_MS, LocalQuery, LocalReply
+from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, LONG_POLL_MS, LocalQuery, LocalReply
 
 __all__ = ["POLL_MS_MIN", "LocalClient"]
 
-SILENCE_MS: Final = 3 * WAIT_MS
+SILENCE_MS: Final = 3 * LONG_POLL_MS
 """How long to wait for an answer before assuming that the member has stalled or lost the query, and asking another."""
 
 POLL_MS_MIN: Final = 2 * SILENCE_MS
@@ -189,7 +190,7 @@ class LocalClient:
 
     def member_is_busy(self, now: int) -> None:
         """Record that the current member has queued this client's work, so late answers do not mean it has failed."""
-        self._busy_until = now + WAIT_MS
+        self._busy_until = now + LONG_POLL_MS
 
     def ask_again(self, now: int) -> None:
         """Resend all open queries, because the member has lost them or has been replaced by another member."""

@@ -3,8 +3,8 @@ Local queries, which any member answers from its own state, whether or not it is
 
 A local query specifies a log index that the member must have applied before it answers, so that a client does not see
 an older state than it has seen before. Some queries also wait for a change (`Query.waits_while`). Such a query is a
-long poll: it is answered when something changes, or after `WAIT_MS` at the latest. A watch is a chain of such queries,
-each starting from the revision at which the previous one ended, and a member stores only the current query.
+long poll: it is answered when something changes, or after `LONG_POLL_MS` at the latest. A watch is a chain of such
+queries, each starting from the revision at which the previous one ended, and a member stores only the current query.
 
 Waiting queries are indexed by *topic*, which is something that can change, such as a map or a stream. After entries
 have been applied, `LocalService.settle` re-evaluates only the queries whose topics and keys have changed. The others
@@ -34,7 +34,7 @@ from coordlib.machine.machine import Machine
 from coordlib.node.network.scheduler import SMALL_BYTES, WorkKind, WorkScheduler
 from coordlib.node.ordered_log import OrderedLog
 from coordlib.node.timers import NEVER, Timer
-from coordlib.wire.messages import WAIT_MS, LocalQuery, LocalReply
+from coordlib.wire.messages import LONG_POLL_MS, LocalQuery, LocalReply
 
 __all__ = ["LocalService"]
 
@@ -66,7 +66,8 @@ class LocalService:
     Answers local queries from this member's state.
 
     Before it builds a reply, the service asks the `WorkScheduler`, which makes clients take turns when the member is
-    overloaded. There is no cleanup for a disconnected client, because every query leaves this service within `WAIT_MS`.
+    overloaded. There is no cleanup for a disconnected client, because every query leaves this service within
+    `LONG_POLL_MS`.
 
     Attributes:
         replies: The replies to send, by route. The sender removes them. An empty body means that this member cannot
@@ -122,7 +123,7 @@ class LocalService:
             if reply is not None:
                 self._reply(source, query.number, reply)
                 return
-            waiting = _WaitingQuery(question, now + WAIT_MS)
+            waiting = _WaitingQuery(question, now + LONG_POLL_MS)
             self._waiting[question] = waiting
             self._index_by_topic(waiting)
             self._asked_until_ms = waiting.until_ms

@@ -233,7 +233,7 @@ MUTANTS = (
         unit_test("txn/test_service_branches.py", "test_a_forgotten_branch_never_begins_again"),
         [
             Edit(
-                "coordlib.txn.service_branches:ServiceBranches._remember",
+                "coordlib.txn.service_endings:EndedBranches.remember",
                 "max(self._forgotten_max, gtid)",
                 "_mutant_hit(gtid)",
             )

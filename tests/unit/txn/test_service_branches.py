@@ -386,7 +386,7 @@ def test_a_read_only_vote_that_is_too_large_to_send_becomes_a_no(world: ServiceW
 
 def test_a_service_reports_a_missing_vote_even_if_its_handler_ignores_the_error(world: ServiceWorld) -> None:
     def execute(branch: ServiceBranch, operation: str, payload: bytes) -> Do:
-        branch.missing_vote = "billing did not vote"
+        branch.missing_vote_reason = "billing did not vote"
         return Do(lambda: b"ok")
 
     unsure = ServiceReply(Status.UNSURE, "billing did not vote")

@@ -16,7 +16,7 @@ from coordlib.node.client.local_queries import SILENCE_MS, LocalClient
 from coordlib.node.member.local_queries import LocalService
 from coordlib.node.network.scheduler import WorkScheduler
 from coordlib.operations.request import Interruption, Request
-from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, WAIT_MS, LocalQuery, LocalReply, RequestKind
+from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, LONG_POLL_MS, LocalQuery, LocalReply, RequestKind
 from tests.support.harnesses.leader import ready_leader
 from tests.support.harnesses.scripted_log import ScriptedLog
 from tests.support.harnesses.streams import StreamDriver
@@ -78,7 +78,7 @@ def test_a_waiting_query_is_answered_after_a_timeout_if_nothing_changes() -> Non
     for leader in ("n2", ""):
         lock.member.elect(leader)
         lock.ask(b"c1", 1)
-        lock.member.pass_time(WAIT_MS - 100)
+        lock.member.pass_time(LONG_POLL_MS - 100)
         assert lock.replies() == {}
         lock.member.pass_time(100)
         (reply,) = lock.replies().values()
@@ -95,7 +95,7 @@ def test_a_query_waits_until_its_index_is_applied() -> None:
     assert local.replies == {}
     member.open()
     assert list(local.replies) == [b"c1"]
-    member.pass_time(WAIT_MS)
+    member.pass_time(LONG_POLL_MS)
     assert local.replies[b"c2"] == [LocalReply(1, b"")]
 
 
@@ -174,7 +174,7 @@ def test_a_member_wants_commits_immediately_while_a_query_waits_and_shortly_afte
     lock.ask(b"c1", 1)
     assert log.wants_commits
     lock.release()
-    lock.member.pass_time(WAIT_MS - 100)
+    lock.member.pass_time(LONG_POLL_MS - 100)
     assert log.wants_commits
     lock.member.pass_time(200)
     assert not log.wants_commits
