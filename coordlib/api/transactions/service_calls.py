@@ -265,7 +265,7 @@ class ServiceCaller:
             work.doom(f"the host refused {self._name}.{operation}")
         elif answer.status == Status.UNSURE:
             # The service has called a further application, which did not vote and may have committed on its own.
-            work.missing_vote = answer.payload
+            work.missing_vote_reason = answer.payload
             raise VoteMissing.of(answer.payload, work.gtid)
         elif answer.status == Status.CONFLICT:
             raise participant.conflict(answer)
