@@ -720,7 +720,7 @@ def test_the_table_of_faults_is_bounded() -> None:
     left, _ = connected()
     for n in range(50):
         rejection(right, left.seal(b"x"), b"%d" % n)
-    assert len(right._faults) == 3
+    assert len(right._refusal_counts) == 3
 
 
 def test_dropping_a_route_ends_its_pending_handshake() -> None:
