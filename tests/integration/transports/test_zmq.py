@@ -23,6 +23,7 @@ from coordlib.errors import ConfigError, StartError
 from coordlib.system import Waker
 from coordlib.wire.transport import ConnectionDown, ConnectionUp, HandshakeFailed, TransportKeys, TransportSettings
 from coordlib_zmq import ZmqTransport, options
+from coordlib_zmq.incoming import RouterListeners
 from coordlib_zmq.listen import Endpoint, parse_endpoint
 from coordlib_zmq.names import Names
 from coordlib_zmq.raw import identify
@@ -258,7 +259,7 @@ def test_a_file_that_is_not_a_socket_is_kept(server: Station, tmp_path: Path) ->
 )
 def test_a_failed_bind_says_what_to_do_and_can_be_repeated(server: Station, code: int, advice: str) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ZmqTransport, "_bind_address", Mock(side_effect=zmq.ZMQError(code)))
+        patch.setattr(RouterListeners, "bind", Mock(side_effect=zmq.ZMQError(code)))
         with pytest.raises(StartError, match=advice):
             server.transport.bind("tcp://127.0.0.1:0")
     assert server.transport.bind("tcp://127.0.0.1:0").startswith("tcp://127.0.0.1:")
