@@ -27,7 +27,7 @@ from coordlib.errors import ConfigError, UsageError
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import Machine
 from coordlib.node.client.driver import ClientDriver
-from coordlib.node.process.directory import owner_problem
+from coordlib.node.process.owners import owner_problem
 from coordlib.node.process.restore import known_endpoints, load_directory
 from coordlib.sharding import check_count, endpoint_of, group_of
 from coordlib.storage.base import LogStorage

@@ -31,8 +31,9 @@ from coordlib.errors import ConfigError, FatalError, StartError
 from coordlib.node.client.driver import ClientDriver
 from coordlib.node.loop import monotonic_ms
 from coordlib.node.member.driver import STOP_SECONDS, ServerDriver
-from coordlib.node.process.directory import MemberDirectory, MemberVersion, Run
+from coordlib.node.process.directory import MemberDirectory, Run
 from coordlib.node.process.server import Server, driver_maker
+from coordlib.node.process.versions import MemberVersion
 from coordlib.storage.files import PosixLock
 from coordlib.storage.segments import directory_error
 from coordlib.system import fork

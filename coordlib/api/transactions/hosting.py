@@ -60,7 +60,7 @@ from coordlib.frameworks import like_a_request
 from coordlib.machine import commands
 from coordlib.machine.services import Services
 from coordlib.node.actions import InboundCall
-from coordlib.node.network.calls import WAIT_PERCENT
+from coordlib.node.network.call_client import WAIT_PERCENT
 from coordlib.operations.pool import WorkerPool
 from coordlib.operations.request import Do, OpGen, Pause, SessionState, SessionView
 from coordlib.operations.tasks import wait_in_loop

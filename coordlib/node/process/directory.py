@@ -28,14 +28,12 @@ and stops.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import json
 import os
 import shutil
 import time
-from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass, field, replace
-from functools import cache
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 from zlib import crc32
@@ -43,6 +41,8 @@ from zlib import crc32
 from coordlib import system
 from coordlib.config.model import MemberSettings, host_of
 from coordlib.errors import StartError
+from coordlib.node.process.owners import owner_problem
+from coordlib.node.process.versions import MemberVersion
 from coordlib.sharding import directory_of, place_of
 from coordlib.storage.base import check_identity
 from coordlib.storage.files import PosixFileSystem, PosixLock, describe_holder
@@ -50,129 +50,18 @@ from coordlib.storage.identity import IDENTITY_NAME, read_identity
 from coordlib.storage.segments import LOCK_NAME
 from coordlib.storage.shards import check_shards
 from coordlib.system import fork, ownership
-from coordlib.wire.keys import ClusterKeys
 
-__all__ = ["MemberDirectory", "MemberVersion", "Run", "owner_problem", "wanted"]
+__all__ = ["MemberDirectory", "Run"]
 
 RUN_NAME: Final = "member.json"
 ATTACHMENTS_LOCK_NAME: Final = "turns"  # processes of all versions must agree on this name
 ATTACHED_PREFIX: Final = "attached-"
 LOCK_WAIT_SECONDS_MAX: Final = 1.0  # see `MemberDirectory._locking_attachments`
 
-# These settings affect only clients, so they are no part of a `MemberVersion`.
-_CLIENT_TIMES: Final = ("session_ttl_ms", "request_timeout_ms", "start_timeout_ms", "transaction_timeout_ms")
-
 # The values of `MemberVersion.claim`, depending on whether a container owns the member's address. A container that
 # arrives after one with at least the same claim gets one less, so the full ranking is 3, 2, 1, 0.
 _CLAIM_WITH_ADDRESS: Final = 3
 _CLAIM_WITHOUT_ADDRESS: Final = 1
-
-
-@dataclass(frozen=True)
-class MemberVersion:
-    """
-    A fingerprint of the code, settings and secrets that a cluster object expects this host's member to run with.
-
-    Cluster objects with equal versions can share a member. Only the first three attributes count for equality.
-
-    Attributes:
-        digests: Hashes of the code, of the process's network, and of each setting that affects the member.
-        key_ids: The public ids of the secrets.
-        is_pinned: True if the version belongs to `coordlib serve`, whose member is never replaced by a cluster object.
-        made_ms: When the first cluster object with this version was created, on the host's monotonic clock.
-        has_failed: True if a member failed to start with this version.
-        claim: Matters only if containers with separate networks share the directory. The higher it is, the more likely
-            the other members are to reach a member in this version's container. See `MemberDirectory.version_for`.
-    """
-
-    digests: dict[str, str]
-    key_ids: list[str]
-    is_pinned: bool = False
-    made_ms: int = field(default=0, compare=False)
-    has_failed: bool = field(default=False, compare=False)
-    claim: int = field(default=0, compare=False)
-
-    @classmethod
-    def of(cls, settings: MemberSettings, made_ms: int, *, is_pinned: bool = False) -> MemberVersion:
-        """Return the version of this process's code with `settings`. Its `claim` is left at 0."""
-        values = asdict(settings)
-        values.update(values.pop("timing"))
-        values.update(values.pop("tuning"))
-        values["code"] = _code_digest()
-        values["network"] = system.identify_network()
-        # The secrets are represented by `key_ids` instead. `is_restart` differs from one start to the next, and the two
-        # paths only say where this directory is.
-        for name in ("secrets", "is_restart", "data_dir", "runtime_dir", *_CLIENT_TIMES):
-            del values[name]
-        keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster)
-        key_ids = [key_id.hex() for key_id in keys.epoch_ids]
-        keys.wipe()
-        digests = {name: _digest(value) for name, value in values.items()}
-        return cls(digests, key_ids, is_pinned, made_ms)
-
-    @fork.cached_property
-    def name(self) -> str:
-        """The part of the version's file name after `ATTACHED_PREFIX`. Equal versions have the same name."""
-        return _digest([self.digests, self.key_ids, self.is_pinned])
-
-    def shares_network(self, other: MemberVersion) -> bool:
-        return self.digests.get("network") == other.digests.get("network")
-
-    def differences(self, other: MemberVersion) -> str:
-        """Return a comma-separated list of the settings in which the two versions differ, or "" if there are none."""
-        names = {name for name, _ in self.digests.items() ^ other.digests.items()}
-        if self.key_ids != other.key_ids:
-            names.add("secret")
-        return ", ".join(sorted(names))
-
-
-def wanted(attached: Sequence[MemberVersion]) -> MemberVersion | None:
-    """
-    Choose which of the versions requested by this host's cluster objects the member should run with.
-
-    Only the versions with the highest `claim` are considered. Among them, the pinned version of `coordlib serve` wins,
-    and otherwise the newest one does. Return None if `attached` is empty.
-
-    A version is skipped if it shares no secret with an older one, because its secret may be wrong and the member would
-    then lock out the older cluster objects. A version that has failed to start is chosen only if there is no
-    alternative.
-    """
-    if not attached:
-        return None
-    strongest = max(version.claim for version in attached)
-    entitled = [version for version in attached if version.claim == strongest]
-    usable = [version for version in entitled if not version.has_failed] or entitled
-    oldest_first = sorted(usable, key=lambda version: (version.made_ms, version.name))
-    newest = None
-    for index, version in enumerate(oldest_first):
-        if version.is_pinned:
-            return version
-        if all(_share_a_secret(version, older) for older in oldest_first[:index]):
-            newest = version
-    return newest
-
-
-def _share_a_secret(version: MemberVersion, other: MemberVersion) -> bool:
-    return not set(version.key_ids).isdisjoint(other.key_ids)
-
-
-def _digest(value: object) -> str:
-    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]
-
-
-@cache
-def _code_digest() -> str:
-    """
-    Return a hash of coordlib's installed source files.
-
-    A forked child inherits the cached value along with the code.
-    """
-    digest = hashlib.sha256()
-    package_root = Path(__file__).parents[2]
-    for path in sorted(package_root.rglob("*.py")):
-        with contextlib.suppress(FileNotFoundError):  # the package is being reinstalled
-            digest.update(path.read_bytes())
-    return digest.hexdigest()
 
 
 @dataclass
@@ -476,47 +365,6 @@ class MemberDirectory:
             yield
         finally:
             lock.release()
-
-
-def owner_problem(data_dir: str) -> str:
-    """Return the reason why the current user must not create files in `data_dir`, or "" if there is none."""
-    owners = _owners(data_dir)
-    if other_users := owners - {os.geteuid()}:
-        owner = next(iter(other_users))
-        return (
-            f"{data_dir} belongs to the user {system.describe_user(owner)}, so only that user can run or change its "
-            f"member. Run this as that user. If the service runs as {system.describe_user(os.geteuid())}, run "
-            f"{ownership.chown_command(data_dir, os.geteuid())}"
-        )
-    try:
-        # Check that no other user could have planted the directory. One that has no member yet is checked more
-        # strictly.
-        if owners:
-            ownership.check_not_planted(data_dir)
-        else:
-            ownership.check_directory(data_dir)
-    except PermissionError as error:
-        return str(error.strerror)
-    return ""
-
-
-def _owners(data_dir: str) -> set[int]:
-    """
-    Return the ids of the users that own `data_dir` and its shards.
-
-    A directory without an identity file has no owner yet.
-    """
-    shards = []
-    with contextlib.suppress(OSError):
-        shards = [f"{data_dir}/{name}" for name in os.listdir(data_dir) if name.startswith("shard-")]
-    owners = set()
-    for directory in (data_dir, *shards):
-        with contextlib.suppress(OSError):
-            try:
-                owners.add(os.stat(f"{directory}/{IDENTITY_NAME}").st_uid)
-            except PermissionError:  # this user cannot look inside, so go by the owner of the directory
-                owners.add(os.stat(directory).st_uid)
-    return owners
 
 
 def _overwrite(descriptor: int, values: dict[str, Any]) -> None:

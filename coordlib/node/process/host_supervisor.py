@@ -44,7 +44,8 @@ from coordlib.errors import CoordError, StartError, StorageFailed
 from coordlib.machine import commands
 from coordlib.node.client.supervisor import END_SECONDS, Supervisor
 from coordlib.node.loop import log
-from coordlib.node.process.directory import MemberDirectory, MemberVersion, Run, wanted
+from coordlib.node.process.directory import MemberDirectory, Run
+from coordlib.node.process.versions import MemberVersion, wanted
 from coordlib.node.timers import NEVER
 from coordlib.operations.backoff import backoff
 from coordlib.storage.files import PosixLock

@@ -29,7 +29,8 @@ from coordlib.config.model import MemberSettings, Timing, Tuning
 from coordlib.errors import ConfigError, CoordError, FatalError, StartError, StorageFailed
 from coordlib.node.loop import log, monotonic_ms
 from coordlib.node.member.driver import STOP_SECONDS, MemberDriver, ServerDriver
-from coordlib.node.process.directory import MemberDirectory, MemberVersion, wanted
+from coordlib.node.process.directory import MemberDirectory
+from coordlib.node.process.versions import MemberVersion, wanted
 from coordlib.storage.eventual import EventualFile
 from coordlib.storage.files import PosixFileSystem, PosixLock
 from coordlib.storage.segments import SegmentStorage

@@ -442,7 +442,7 @@ def test_a_newer_cluster_object_replaces_the_member_until_it_is_closed(
     with coordlib.Cluster.from_env(environment) as old, old.lock("a") as grant:
         first = host_of(tmp_path / "d")
         if isinstance(change, str):
-            monkeypatch.setattr("coordlib.node.process.directory._code_digest", lambda: "newer")
+            monkeypatch.setattr("coordlib.node.process.versions._code_digest", lambda: "newer")
         with coordlib.Cluster.from_env(environment | ({} if isinstance(change, str) else change)):
             second = host_of(tmp_path / "d")
             assert second != first

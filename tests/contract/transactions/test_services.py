@@ -28,7 +28,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine.services import Services
-from coordlib.node.network.calls import WINDOW_CALLS
+from coordlib.node.network.call_client import WINDOW_CALLS
 from coordlib.operations.request import OpGen
 from coordlib.txn.branches import BranchFailed
 from coordlib.wire.keys import generate_secret

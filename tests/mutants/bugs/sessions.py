@@ -109,7 +109,7 @@ MUTANTS = (
         unit_test("node/network/test_calls.py", "test_a_call_is_delivered_once_and_only_to_its_session"),
         [
             Edit(
-                "coordlib.node.network.calls:_Numbered._is_new",
+                "coordlib.node.network.calls:CallTracker._is_new",
                 "        if call_id <= self._newest_from.get(source, 0):\n",
                 "        if call_id < self._newest_from.get(source, 0) + _mutant_hit(0):\n",
             )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.mutants.mutant import Edit, Mutant, Seeds, integration_test, unit_test
 
 _OVER_HTTP = "tests/simulation/test_web_services.py::test_transactions_over_http_keep_their_promises"
-_RELEASE = "coordlib.node.network.calls:CallRouter._release_if_committed"
+_RELEASE = "coordlib.node.network.call_router:CallRouter._release_if_committed"
 
 MUTANTS = (
     Mutant(
@@ -146,7 +146,7 @@ MUTANTS = (
         Seeds(5),
         [
             Edit(
-                "coordlib.node.network.calls:Calls._replied",
+                "coordlib.node.network.call_client:Calls._replied",
                 "not isinstance(call, EarlyCall)",
                 "not isinstance(call, EarlyCall) or _mutant_hit()",
             )

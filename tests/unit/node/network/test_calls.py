@@ -14,8 +14,9 @@ from coordlib.config.model import Tuning
 from coordlib.errors import CallLost, CallTimeout, ClusterClosed, Overloaded, ServiceUnreachable, UsageError
 from coordlib.machine import commands
 from coordlib.node.actions import Actions, InboundCall
-from coordlib.node.network import calls as module
-from coordlib.node.network.calls import CallRouter, Calls, check_answer
+from coordlib.node.network.call_client import SERVING_EVERY_MS, WINDOW_CALLS, Calls
+from coordlib.node.network.call_router import HOLD_MS, NOTICE_MS, CallRouter
+from coordlib.node.network.calls import BUDGET_MS_MAX, check_answer
 from coordlib.node.network.scheduler import WorkScheduler
 from coordlib.operations.request import EarlyCall, Interruption, QueuedCall, Request, ResumedCall
 from coordlib.testing.simulation.processes import ClientProcess
@@ -145,7 +146,7 @@ def test_an_early_call_that_was_given_back_is_never_forwarded(is_stopping: bool)
     if is_stopping:
         router.calls.begin_drain(router.now, router.now + 5000)
     else:
-        router.pass_time(module.HOLD_MS)
+        router.pass_time(HOLD_MS)
     assert (ANOTHER, RoutedReply(1, CallStatus.UNREACHABLE, b"")) in router.sent()
     router.committed.add(BRANCH)
     router.calls.release_held(router.now)
@@ -211,7 +212,7 @@ def queue_calls(caller: CallClient, count: int, body: bytes = b"body", service: 
     return calls
 
 
-@pytest.mark.parametrize(("size_bytes", "in_flight"), [(10, module.WINDOW_CALLS), (1_000_000, 16)])
+@pytest.mark.parametrize(("size_bytes", "in_flight"), [(10, WINDOW_CALLS), (1_000_000, 16)])
 def test_a_burst_of_calls_is_sent_as_the_answers_arrive(size_bytes: int, in_flight: int) -> None:
     caller = CallClient()
     calls = queue_calls(caller, 3 * in_flight, bytes(size_bytes))
@@ -227,7 +228,7 @@ def test_a_burst_of_calls_is_sent_as_the_answers_arrive(size_bytes: int, in_flig
 
 def test_waiting_calls_delay_neither_another_service_nor_the_commit_protocol() -> None:
     caller = CallClient()
-    queue_calls(caller, 2 * module.WINDOW_CALLS)
+    queue_calls(caller, 2 * WINDOW_CALLS)
     caller.sent()
     queue_calls(caller, 1, b"charge", service="payments")
     caller.call(OTHER, b"commit")
@@ -236,17 +237,17 @@ def test_waiting_calls_delay_neither_another_service_nor_the_commit_protocol() -
 
 def test_a_call_that_was_never_sent_fails_with_a_definite_error() -> None:
     caller = CallClient()
-    first, *_, late = queue_calls(caller, module.WINDOW_CALLS + 1)
+    first, *_, late = queue_calls(caller, WINDOW_CALLS + 1)
     caller.pass_time(9000)
     (last,) = queue_calls(caller, 1)
     caller.calls.fail_all(ClusterClosed("closed"))
     assert [type(call.error) for call in (first, late, last)] == [CallLost, Overloaded, ClusterClosed]
-    assert len(caller.sent()) == module.WINDOW_CALLS
+    assert len(caller.sent()) == WINDOW_CALLS
 
 
 def test_an_interruption_frees_the_place_of_a_call_only_if_it_has_not_been_sent() -> None:
     caller = CallClient()
-    sent, *_, waiting = queue_calls(caller, module.WINDOW_CALLS + 1)
+    sent, *_, waiting = queue_calls(caller, WINDOW_CALLS + 1)
     for call in (sent, waiting):
         caller.calls.submit(Interruption(call), caller.now)
     assert (caller.ended(), caller.calls.sizes["waiting"]) == ([waiting], 0)
@@ -379,7 +380,7 @@ def test_a_call_times_out_at_its_deadline_and_a_late_answer_is_dropped() -> None
 def test_a_call_without_a_deadline_times_out_after_the_maximum_budget() -> None:
     client = CallClient()
     call = client.call(OTHER)
-    client.pass_time(module.BUDGET_MS_MAX)
+    client.pass_time(BUDGET_MS_MAX)
     assert isinstance(call.error, CallTimeout)
 
 
@@ -388,7 +389,7 @@ def test_the_budget_of_an_inbound_call_is_capped() -> None:
     client.calls.serve(True, client.now)
     client.receive("n2", RoutedCall(5, ME, OTHER, 1 << 60, b""))
     (inbound,) = client.arrived()
-    assert inbound.budget_ms == module.BUDGET_MS_MAX
+    assert inbound.budget_ms == BUDGET_MS_MAX
 
 
 def test_a_reply_must_come_from_the_called_node() -> None:
@@ -560,12 +561,12 @@ def test_serving_is_announced_to_every_member_on_each_change_and_periodically() 
     assert client.sent() == []
     client.calls.session_changed(0, client.now)
     assert client.sent() == [(name, Serving(0)) for name in members]
-    client.pass_time(module.SERVING_EVERY_MS)
+    client.pass_time(SERVING_EVERY_MS)
     assert client.sent() == []
     client.calls.session_changed(ME + 1, client.now)
     assert client.sent() == [(name, Serving(ME + 1)) for name in members]
     for _ in range(3):
-        client.pass_time(module.SERVING_EVERY_MS - 1)
+        client.pass_time(SERVING_EVERY_MS - 1)
         assert client.sent() == []
         client.pass_time(1)
         assert client.sent() == [(name, Serving(ME + 1)) for name in members]
@@ -573,7 +574,7 @@ def test_serving_is_announced_to_every_member_on_each_change_and_periodically() 
     assert client.sent() == [("n2", Serving(ME + 1))]
     client.calls.serve(False, client.now)
     assert client.sent() == [(name, Serving(0)) for name in members]
-    client.pass_time(module.SERVING_EVERY_MS)
+    client.pass_time(SERVING_EVERY_MS)
     assert client.sent() == []
 
 
@@ -808,7 +809,7 @@ def test_a_paused_client_delays_a_stop_only_briefly(apps: CallingClients) -> Non
     member = apps.world.up_members[0]
     apps.clients["c1"].pause()
     member.leave(60_000)
-    assert apps.world.run(module.NOTICE_MS + 200, lambda: not member.is_up)
+    assert apps.world.run(NOTICE_MS + 200, lambda: not member.is_up)
 
 
 def test_a_cluster_without_calls_keeps_no_call_timers_or_routes() -> None:

@@ -13,7 +13,8 @@ import pytest
 
 from coordlib.config.model import MemberSettings
 from coordlib.errors import StartError
-from coordlib.node.process.directory import ATTACHED_PREFIX, RUN_NAME, MemberDirectory, MemberVersion, Run
+from coordlib.node.process.directory import ATTACHED_PREFIX, RUN_NAME, MemberDirectory, Run
+from coordlib.node.process.versions import MemberVersion
 from tests.support.clusters import SECRET
 
 

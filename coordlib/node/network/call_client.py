@@ -1,0 +1,366 @@
+"""The client's side of calls between applications. See `calls` for the protocol. This module performs no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from coordlib import cbor
+from coordlib.errors import (
+    CallLost,
+    CallTimeout,
+    CoordError,
+    Overloaded,
+    RemoteProtocolError,
+    ServiceUnreachable,
+)
+from coordlib.machine import commands
+from coordlib.node.actions import Actions, InboundCall, Source
+from coordlib.node.network.calls import BUDGET_MS_MAX, NO_SESSION, CallNode, CallTracker
+from coordlib.node.network.window import Window
+from coordlib.node.timers import NEVER
+from coordlib.operations.request import EarlyCall, Interruption, QueuedCall, Request, ResumedCall
+from coordlib.quotas import too_large
+from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RoutedCall, RoutedReply, Serving
+
+__all__ = ["WAIT_PERCENT", "Calls"]
+
+SERVING_EVERY_MS: Final = 5000
+"""The interval at which `Serving` is resent, in case a message was lost."""
+
+WINDOW_CALLS: Final = 32
+"""
+The maximum number of `QueuedCall`s in flight from a client to one service of one application.
+
+This limit is the client's *window*, and further calls wait in the client. It allows two calls for each of the threads
+that run the service.
+"""
+
+WINDOW_SIZE_BYTES: Final = 16 * 1024 * 1024
+"""The total size of those calls, which allows a megabyte for each thread."""
+
+WAIT_PERCENT: Final = 80
+"""
+The share of its timeout that a call may spend waiting for the window or a thread.
+
+The rest is reserved for running it.
+"""
+
+_THIS_PROCESS: Final = ""  # the route of a call that an application makes to itself
+
+
+class _Pending:
+    """An outgoing call that is waiting for its answer."""
+
+    __slots__ = ("call", "deadline_ms", "routes_tried", "via")
+
+    def __init__(self, call: Request, deadline_ms: int) -> None:
+        self.call = call
+        self.deadline_ms = deadline_ms
+        self.via: Source = ""  # the route of the current attempt
+        self.routes_tried: list[Source] = []
+
+
+class Calls(CallTracker):
+    """
+    The client's side of calls, which sends the application's outgoing calls and delivers its incoming ones.
+
+    An outgoing call is a `Request`. Besides the plain kind, which is sent at once, there are these:
+
+    * A `QueuedCall` first waits for room in its window (see `WINDOW_CALLS`).
+    * An `EarlyCall` goes to `send_early`, and is held by the leader until its transaction is decided.
+    * A `ResumedCall` follows an early call. It takes over that call's answer, and is sent only if none can be expected.
+    * An `Interruption` is not a call. It cancels the call in its `query`, if that is still waiting for its window.
+    """
+
+    def __init__(self, node: CallNode, out: Actions, random_bytes: Callable[[int], bytes], pending_max: int) -> None:
+        super().__init__(node, out, random_bytes, pending_max)
+        self.session = 0  # this application's session, or 0
+        self.is_serving = False  # whether this application accepts calls
+        self._next_serving = NEVER  # when to resend `Serving`
+        self._pending: dict[int, _Pending] = {}  # outgoing calls that have been sent
+        self._inbound: dict[int, InboundCall] = {}  # incoming calls that the application has yet to answer
+        self._waiting: dict[int, _Pending] = {}  # outgoing calls that wait for room in their window
+        self._windows: dict[tuple[int, str], Window] = {}  # by the target's session and the service
+        self._tables.update(pending=self._pending, inbound=self._inbound, waiting=self._waiting)
+        outcomes = ("calls_delivered", "calls_unreachable", "calls_lost", "calls_timed_out")
+        self.counters.update(dict.fromkeys(("calls", *outcomes, "answers_late"), 0))
+
+    # -- for this process's application --------------------------------------------------------------------
+
+    def submit(self, call: Request, now: int) -> None:
+        """Send a call to its target session. The call appears in `Actions.completed` no later than its deadline."""
+        if isinstance(call, Interruption):
+            if self._waiting.pop(call.query.request_id, None) is not None:
+                self._cancelled(call.query)
+            return
+        self.counters["calls"] += 1
+        if isinstance(call, ResumedCall) and self._resume(call):
+            return
+        if len(call.body) > BODY_SIZE_BYTES_MAX:
+            error = too_large("the call", "call_size_bytes_max", BODY_SIZE_BYTES_MAX, len(call.body))
+            self._finish(call, None, error)
+        elif len(self._pending) >= self._pending_max or self._is_queue_full(call):
+            message = f"{self._pending_max} calls from this process are already waiting for answers; back off and retry"
+            self._finish(call, None, Overloaded(message))
+        elif now >= call.deadline_ms:
+            self._unreachable(call, "its deadline passed before it could be sent")
+        else:
+            pending = _Pending(call, min(call.deadline_ms, now + BUDGET_MS_MAX))
+            if isinstance(call, QueuedCall) and not self._window_of(call).enter(call):
+                wait_ms = (pending.deadline_ms - now) * WAIT_PERCENT // 100
+                call.request_id = self._new_id(now + wait_ms)
+                self._waiting[call.request_id] = pending
+            else:
+                self._try_routes(pending, now)
+
+    def send_early(self, call: EarlyCall, now: int) -> None:
+        """Ask the leader to hold `call`, unless this application is the callee or has too many unanswered calls."""
+        members = self._usable_members()
+        if members and call.target != self.session and len(self._pending) < self._pending_max:
+            member = members[0]  # the leader, if it is usable
+            id = self._record_attempt(_Pending(call, call.deadline_ms), member)
+            body = cbor.encode((call.gtid, call.bqual, call.target, call.body))
+            budget_ms = max(1, call.deadline_ms - now)
+            self._out.send(member, RoutedCall(id, NO_SESSION, self.session, budget_ms, body))
+
+    def _resume(self, call: ResumedCall) -> bool:
+        """Give `call` the answer to its early call, now or when that arrives. Return False if it has to be sent."""
+        if call.early.reply is not None:
+            self._finish(call, call.early.reply, None)
+            return True
+        pending = self._pending.get(call.early.request_id)
+        if pending is None:
+            return False
+        members = self._usable_members()
+        if not members or pending.via != members[0]:
+            return False  # the early call went to a former leader, which may never answer
+        pending.call = call
+        # If the leader answers the early call with "unreachable", it can still relay an ordinary call, so it must not
+        # count as tried.
+        pending.routes_tried.clear()
+        return True
+
+    def _is_queue_full(self, call: Request) -> bool:
+        return isinstance(call, QueuedCall) and len(self._waiting) >= self._pending_max
+
+    def _window_of(self, call: QueuedCall) -> Window:
+        return self._windows.setdefault((call.target, call.service), Window(WINDOW_CALLS, WINDOW_SIZE_BYTES))
+
+    def _try_routes(self, pending: _Pending, now: int) -> None:
+        """Send the call on the first untried route, or fail it as unreachable if no route is left."""
+        call = pending.call
+        if call.is_cancelled:
+            self._cancelled(call)
+            return
+        target = call.target
+        tried = pending.routes_tried
+        is_for_this_process = target != NO_SESSION and target == self.session and self.is_serving
+        if is_for_this_process and not tried:
+            id = self._record_attempt(pending, _THIS_PROCESS)
+            self._deliver(_THIS_PROCESS, id, self.session, pending.deadline_ms - now, call.body, now)
+            return
+        for route in self._usable_members():
+            if route not in tried:
+                id = self._record_attempt(pending, route)
+                budget_ms = max(1, pending.deadline_ms - now)
+                self._out.send(route, RoutedCall(id, target, self.session, budget_ms, call.body))
+                return
+        if tried:
+            why = "no member knows a route to it. Its process has ended, or has a new session"
+        else:
+            why = "this node knows no route to it, and is connected to no member that relays calls"
+        self._unreachable(call, why)
+
+    def _record_attempt(self, pending: _Pending, route: Source) -> int:
+        """Record that the call is about to be sent on `route`, and return the id to send it with."""
+        # Use a new id for each route, because a receiver drops ids below the highest that it has seen.
+        id = self._new_id(pending.deadline_ms)
+        pending.via = route
+        pending.routes_tried.append(route)
+        pending.call.attempts += 1
+        if pending.call.request_id == 0:
+            pending.call.request_id = id  # the first id identifies the call in error messages
+        self._pending[id] = pending
+        return id
+
+    def serve(self, is_serving: bool, now: int) -> None:
+        """Start or stop accepting calls. Calls that have already been delivered still need to be answered."""
+        if is_serving != self.is_serving:
+            self.is_serving = is_serving
+            session = self.session if is_serving else 0
+            self._send_serving(session)
+            self._plan_serving(now)
+
+    def session_changed(self, session: int, now: int) -> None:
+        """
+        Record the application's new session id, which is 0 if it has no session.
+
+        If the application accepts calls, the id is sent to the members so that they can route calls to it.
+        """
+        if session != self.session:
+            self.session = session
+            if self.is_serving:
+                self._send_serving(session)
+                self._plan_serving(now)
+
+    def answer(self, number: int, status: int, body: bytes, now: int) -> None:
+        """Answer an inbound call. The answer is dropped if the call has expired or its connection was lost."""
+        inbound = self._inbound.pop(number, None)
+        if inbound is None:
+            self.counters["answers_late"] += 1
+            return
+        self._reply(inbound.source, RoutedReply(inbound.call_id, status, body), now)
+
+    def _reply(self, source: Source, reply: RoutedReply, now: int) -> None:
+        if source == _THIS_PROCESS:
+            self._replied(source, reply, now)
+        else:
+            self._out.send_to(source, reply)
+
+    # -- from members --------------------------------------------------------------------------------------
+
+    def receive(self, member: str, message: RoutedCall | RoutedReply, now: int) -> None:
+        if isinstance(message, RoutedReply):
+            self._replied(member, message, now)
+            return
+        if not self._is_new(member, message.call_id):
+            return
+        is_stop_notice = message.target == NO_SESSION
+        if is_stop_notice:
+            self._stopping.add(member)
+        if not is_stop_notice and message.target == self.session and self.is_serving:
+            budget_ms = min(message.budget_ms, BUDGET_MS_MAX)
+            self._deliver(member, message.call_id, message.caller, budget_ms, message.body, now)
+        else:
+            self._out.send(member, RoutedReply(message.call_id, CallStatus.UNREACHABLE, b""))
+
+    def _deliver(self, source: Source, call_id: int, caller: int, budget_ms: int, body: bytes, now: int) -> None:
+        if len(self._inbound) >= self._pending_max:
+            why = f"{self._pending_max} calls are already waiting for the called application"
+            self._reply(source, self._refusal(call_id, why), now)
+            return
+        deadline_ms = now + budget_ms
+        number = self._new_id(deadline_ms)
+        inbound = InboundCall(number, source, call_id, caller, budget_ms, deadline_ms, body)
+        self._inbound[number] = inbound
+        self.counters["calls_delivered"] += 1
+        self._out.calls.append(inbound)
+
+    def _replied(self, source: Source, message: RoutedReply, now: int) -> None:
+        id, status, body = message
+        pending = self._pending.get(id)
+        if pending is None or pending.via != source:
+            # The call has finished, or belongs to an earlier run of this process.
+            self.counters["replies_unknown"] += 1
+            return
+        del self._pending[id]
+        call = pending.call
+        if status == CallStatus.OK:
+            self._finish(call, body, None)
+        elif status == CallStatus.ERROR:
+            error = commands.error_reply(body)
+            self._finish(call, None, error or RemoteProtocolError("received an error reply that contains no error"))
+        elif status == CallStatus.UNREACHABLE:
+            # Never retry an early call, because an ordinary call would commit the branch without waiting for the
+            # decision. Once the decision is known, `_resume` replaces `pending.call` with a call that may be retried.
+            if not isinstance(call, EarlyCall):
+                self._try_routes(pending, now)
+        else:
+            self._lost(call)
+
+    # -- connections ---------------------------------------------------------------------------------------
+
+    def link_up(self, name: str) -> None:
+        """Notify a newly connected member if this client's application accepts calls."""
+        # The member may have restarted, so forget its stop notice and its call ids. `source_gone` did so when the
+        # previous connection was lost, but messages that were queued at that time may have arrived afterwards.
+        self._stopping.discard(name)
+        self._newest_from.pop(name, None)
+        if self.is_serving and self.session:
+            self._out.send(name, Serving(self.session))
+
+    def source_gone(self, member: str) -> None:
+        """Fail the outgoing calls and drop the inbound calls that went through `member`, whose connection was lost."""
+        for id in [id for id, pending in self._pending.items() if pending.via == member]:
+            self._lost(self._pending.pop(id).call)
+        self._newest_from.pop(member, None)
+        self._stopping.discard(member)
+        for number in [number for number, inbound in self._inbound.items() if inbound.source == member]:
+            del self._inbound[number]
+
+    # -- time ----------------------------------------------------------------------------------------------
+
+    def tick(self, now: int) -> None:
+        """Time out the overdue calls, send those that now fit into their windows, and resend `Serving` if it is due."""
+        for id in self._take_overdue(now):
+            self._inbound.pop(id, None)
+            if id in self._pending:
+                self._timed_out(self._pending.pop(id).call)
+            elif id in self._waiting:
+                text = "earlier calls to this service have not finished, so this one was not sent; back off and retry"
+                self._finish(self._waiting.pop(id).call, None, Overloaded(text))
+        for window in list(self._windows.values()):
+            while (call := window.admit_next()) is not None:
+                self._try_routes(self._waiting.pop(call.request_id), now)
+        if now >= self._next_serving:
+            self._send_serving(self.session)
+            self._plan_serving(now)
+        self.timer.no_later_than(self._next_serving)
+
+    def _plan_serving(self, now: int) -> None:
+        self._next_serving = now + SERVING_EVERY_MS if self.is_serving and self.session else NEVER
+        self.timer.no_later_than(self._next_serving)
+
+    def _send_serving(self, session: int) -> None:
+        for name in self._node.reachable_members():
+            self._out.send(name, Serving(session))
+
+    # -- outcomes ------------------------------------------------------------------------------------------
+
+    def fail_all(self, error: CoordError) -> None:
+        """Fail all calls when the node stops: with `CallLost` if they have been sent, and otherwise with `error`."""
+        for outgoing in self._waiting.values():
+            self._finish(outgoing.call, None, error)
+        self._waiting.clear()
+        pending = list(self._pending.values())
+        self._pending.clear()
+        self._inbound.clear()
+        for outgoing in pending:
+            self._lost(outgoing.call, f"the node stopped before the answer came ({error})")
+        self._deadlines.clear()
+        self.is_serving = False
+        self._next_serving = NEVER
+        self.timer.set(NEVER)
+
+    def _cancelled(self, call: Request) -> None:
+        self._finish(call, None, ServiceUnreachable("the call was cancelled before it was sent", target=call.target))
+
+    def _unreachable(self, call: Request, why: str) -> None:
+        self.counters["calls_unreachable"] += 1
+        message = f"the application with session {call.target} cannot be reached: {why}. The call was not delivered"
+        self._finish(call, None, ServiceUnreachable(message, target=call.target))
+
+    def _lost(
+        self, call: Request, why: str = "the connection to the called application broke before its answer came"
+    ) -> None:
+        self.counters["calls_lost"] += 1
+        message = f"{why}. It may have acted on the call"
+        self._finish(call, None, CallLost(message, request_id=call.request_id, target=call.target))
+
+    def _timed_out(self, call: Request) -> None:
+        self.counters["calls_timed_out"] += 1
+        message = "the called application did not answer in time. It may have acted on the call, or still may"
+        self._finish(call, None, CallTimeout(message, request_id=call.request_id, target=call.target))
+
+    def _finish(self, call: Request, reply: bytes | None, error: CoordError | None) -> None:
+        call.reply = reply
+        call.error = error
+        self._out.completed.append(call)
+        if isinstance(call, QueuedCall):
+            window = self._window_of(call)
+            window.leave(call)
+            if window.is_empty:
+                del self._windows[call.target, call.service]
+            elif window.waiting:
+                self.timer.no_later_than(0)  # run `tick` as soon as possible, to send the next waiting call

@@ -1,0 +1,317 @@
+"""
+The member's side of calls between applications. See `calls` for the protocol. This module performs no I/O.
+
+A member forwards each call to the next hop, and relays the answer to the previous hop, which is called the *asker*. Two
+special cases have sections of their own: a member *holds* an early call until its transaction has committed, and it
+*drains* its calls before it stops.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from coordlib import cbor
+from coordlib.node.actions import Actions, Source
+from coordlib.node.network.calls import BUDGET_MS_MAX, NO_SESSION, CallNode, CallTracker
+from coordlib.node.network.scheduler import RECEIPT_BYTES, WorkScheduler
+from coordlib.wire.layout import INT_MAX
+from coordlib.wire.messages import CallStatus, RoutedCall, RoutedReply, Serving
+
+__all__ = ["CallRouter"]
+
+NOTICE_MS: Final = 2000
+"""How long a draining member waits for the answer to a stop notice. The receiver may be paused or cut off."""
+
+HOLD_MS: Final = 500
+"""How long a member holds an early call. Its transaction may abort, or be decided without this member's knowledge."""
+
+_EARLY_SIZE_BYTES_MAX: Final = 2048  # a member does not hold a larger early call
+
+
+class _Forward(NamedTuple):
+    """A call that this member has forwarded and whose answer it has yet to relay."""
+
+    asker: Source
+    asked_id: int  # the asker's id for the call
+    via: Source  # the member or client to which the call was forwarded
+    call: RoutedCall
+    deadline_ms: int
+    routes_left: list[Source]  # to try if `via` does not deliver the call
+
+
+class _Held(NamedTuple):
+    """An early call that is waiting for the decision to commit the branch `bqual` of the transaction `gtid`."""
+
+    asker: Source
+    call: RoutedCall
+    gtid: bytes
+    bqual: bytes
+
+    @classmethod
+    def unwrap(cls, asker: Source, wrapper: RoutedCall) -> _Held | None:
+        """Return the early call that `wrapper` contains, or None if it is malformed or too large to hold."""
+        if len(wrapper.body) > _EARLY_SIZE_BYTES_MAX:
+            return None
+        with suppress(cbor.CBORError):
+            match cbor.decode_untrusted(wrapper.body):
+                case [bytes(gtid), bytes(bqual), int(target), bytes(body)] if 0 < target <= INT_MAX:
+                    return cls(asker, wrapper._replace(target=target, body=body), gtid, bqual)
+        return None
+
+
+class CallRouter(CallTracker):
+    """
+    Forwards calls between applications through a member, and relays their answers.
+
+    Args:
+        is_committing: Returns True for the gtid and bqual of an unfinished branch that an applied decision commits.
+    """
+
+    def __init__(
+        self,
+        node: CallNode,
+        out: Actions,
+        random_bytes: Callable[[int], bytes],
+        pending_max: int,
+        scheduler: WorkScheduler,
+        is_committing: Callable[[bytes, bytes], bool],
+    ) -> None:
+        super().__init__(node, out, random_bytes, pending_max)
+        self._scheduler = scheduler
+        self._is_committing = is_committing
+        # What this member is waiting for, by the id that it has assigned.
+        self._held: dict[int, _Held] = {}  # early calls that wait for their decisions
+        self._forwards: dict[int, _Forward] = {}  # forwarded calls that wait for their answers
+        self._notices: dict[int, Source] = {}  # the receiver of each unanswered stop notice
+        self._tables.update(forwards=self._forwards, held=self._held)
+        # Draining. The two dicts serve as ordered sets.
+        self._callers: dict[Source, None] = {}  # the clients that may send calls
+        self._to_notify: dict[Source, None] = {}  # the peers to which a stop notice is due
+        self._drain_deadline_ms: int | None = None  # None unless this member is stopping
+        # The clients that accept calls.
+        self._route_to: dict[int, Source] = {}  # session -> the route of its client
+        self._session_at: dict[Source, int] = {}  # the reverse
+        self.counters.update(calls_forwarded=0, early_calls_released=0)
+
+    @property
+    def sizes(self) -> dict[str, int]:
+        return {**super().sizes, "ways": len(self._route_to)}
+
+    def receive(self, source: Source, message: Serving | RoutedCall | RoutedReply, now: int) -> None:
+        """Handle a call-related message from a member or client of this cluster."""
+        if type(message) is RoutedCall:
+            self._receive_call(source, message, now)
+        elif type(message) is RoutedReply:
+            self._replied(source, message, now)
+        else:
+            assert type(message) is Serving
+            self._learn_route(source, message.session)
+
+    def _learn_route(self, source: Source, session: int) -> None:
+        """Record that the client at `source` accepts calls for `session`, or that it accepts none if that is 0."""
+        previous_session = self._session_at.get(source, 0)
+        if previous_session == session:
+            return
+        if previous_session:
+            del self._route_to[previous_session], self._session_at[source]
+        if not session:
+            return
+        previous_route = self._route_to.get(session)
+        if previous_route is not None:
+            # The application has a new connection. Calls sent on the old one may be lost.
+            self.link_down(previous_route)
+            del self._session_at[previous_route]
+        self._route_to[session] = source
+        self._session_at[source] = session
+
+    def _receive_call(self, source: Source, call: RoutedCall, now: int) -> None:
+        if not self._is_new(source, call.call_id):
+            return
+        if call.target != NO_SESSION:
+            self._forward(source, call, now)
+        elif isinstance(source, bytes):  # an early call from a client
+            self._hold(source, call, now)
+        else:  # a stop notice from another member
+            self._stopping.add(source)
+            # Bypass `_reply`, or two draining members would exchange notices endlessly.
+            self._out.send_to(source, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
+
+    def _forward(self, source: Source, call: RoutedCall, now: int) -> None:
+        """Forward a new call to the client of its target if this member has a route, or else to another member."""
+        direct_route = self._route_to.get(call.target)
+        routes: list[Source] = [] if direct_route is None else [direct_route]
+        # Only a client's call may go on to other members, so that a call cannot loop. They are not tried either if the
+        # caller is itself the target.
+        if isinstance(source, bytes) and source != direct_route:
+            routes += self._usable_members()
+        routes = [route for route in routes if route != source and self._node.can_reach(route)]
+        if routes and len(self._forwards) >= self._pending_max:
+            why = f"this member is already forwarding {self._pending_max} calls"
+            self._reply(source, self._refusal(call.call_id, why))
+        else:
+            deadline_ms = now + min(call.budget_ms, BUDGET_MS_MAX)
+            self._pass_on(source, call, deadline_ms, routes, now)
+
+    def _pass_on(self, asker: Source, call: RoutedCall, deadline_ms: int, routes: list[Source], now: int) -> None:
+        """
+        Forward a call on the first of `routes`, or report it undelivered if there are none or this member is draining.
+
+        The remaining routes are tried later only if the call was definitely not delivered.
+        """
+        routes = [route for route in routes if route not in self._stopping and self._node.can_reach(route)]
+        if not routes or self._drain_deadline_ms is not None:
+            self._report_undelivered(asker, call)
+            return
+        via = routes[0]
+        kept = call
+        routes_left = routes[1:]
+        # A large call occupies this member's memory until the client has read it, so the scheduler must admit it.
+        if isinstance(via, bytes) and len(call.body) >= RECEIPT_BYTES:
+            if not self._scheduler.admits_call(via, len(call.body)):
+                why = "the called application has yet to read earlier calls"
+                self._reply(asker, self._refusal(call.call_id, why))
+                return
+            # Do not keep the large body while the call runs. Without the body, this member cannot try another route if
+            # the call is not delivered, but the caller can try the other members itself.
+            kept = call._replace(body=b"")
+            routes_left = []
+        id = self._new_id(deadline_ms)
+        self._forwards[id] = _Forward(asker, call.call_id, via, kept, deadline_ms, routes_left)
+        self.counters["calls_forwarded"] += 1
+        self._out.send_to(via, call._replace(call_id=id, budget_ms=max(1, deadline_ms - now)))
+
+    def _report_undelivered(self, asker: Source, call: RoutedCall) -> None:
+        self._reply(asker, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
+
+    def _reply(self, asker: Source, reply: RoutedReply) -> None:
+        self._out.send_to(asker, reply)
+        self._notify_if_draining(asker)
+
+    def _replied(self, source: Source, reply: RoutedReply, now: int) -> None:
+        if self._notices.get(reply.call_id) == source:
+            del self._notices[reply.call_id]
+            return
+        forward = self._forwards.get(reply.call_id)
+        if forward is None or forward.via != source:
+            # The call has finished, or belongs to an earlier run of this process.
+            self.counters["replies_unknown"] += 1
+            return
+        del self._forwards[reply.call_id]
+        if reply.status == CallStatus.UNREACHABLE:
+            self._pass_on(forward.asker, forward.call, forward.deadline_ms, forward.routes_left, now)
+        else:
+            self._reply(forward.asker, reply._replace(call_id=forward.asked_id))
+
+    def not_sent(self, source: Source, call_id: int, now: int) -> None:
+        """Treat a call as undelivered, because it was dropped before it could be sent to `source`."""
+        self._replied(source, RoutedReply(call_id, CallStatus.UNREACHABLE, b""), now)
+
+    def link_down(self, source: Source) -> None:
+        """Report an unknown outcome for each call that was forwarded to `source`, whose connection has been lost."""
+        for id in [id for id, forward in self._forwards.items() if forward.via == source]:
+            forward = self._forwards.pop(id)
+            if self._node.can_reach(forward.asker):
+                self._reply(forward.asker, RoutedReply(forward.asked_id, CallStatus.UNKNOWN, b""))
+        for id in [id for id, receiver in self._notices.items() if receiver == source]:
+            del self._notices[id]
+
+    def source_gone(self, source: Source) -> None:
+        """Discard the routes and calls of a peer that has disconnected permanently or has restarted."""
+        self.link_down(source)
+        self._learn_route(source, 0)
+        self._newest_from.pop(source, None)
+        self._callers.pop(source, None)
+        self._stopping.discard(source)
+        for id in [id for id, forward in self._forwards.items() if forward.asker == source]:
+            del self._forwards[id]
+        for id in [id for id, held in self._held.items() if held.asker == source]:
+            del self._held[id]
+
+    def tick(self, now: int) -> None:
+        for id in self._take_overdue(now):
+            self._forwards.pop(id, None)  # no reply is needed, because the asker times out by its own deadline
+            self._notices.pop(id, None)
+            if id in self._held:
+                self._refuse_held(id)
+        if self._drain_deadline_ms is not None:
+            self._drain(self._drain_deadline_ms, now)
+
+    # -- early calls ---------------------------------------------------------------------------------------
+
+    def _hold(self, source: Source, wrapper: RoutedCall, now: int) -> None:
+        held = _Held.unwrap(source, wrapper)
+        can_hold = len(self._held) < self._pending_max and self._drain_deadline_ms is None
+        if held is None or not can_hold:
+            self._report_undelivered(source, wrapper)
+            return
+        id = self._new_id(now + HOLD_MS)
+        self._held[id] = held
+        self._release_if_committed(id, now)  # the decision may have been applied before the call arrived
+
+    def release_held(self, now: int) -> None:
+        """Forward the early calls whose branches have been committed. Call this after applying entries."""
+        for id in list(self._held):
+            self._release_if_committed(id, now)
+
+    def _release_if_committed(self, id: int, now: int) -> None:
+        held = self._held[id]
+        if self._is_committing(held.gtid, held.bqual):
+            del self._held[id]
+            self.counters["early_calls_released"] += 1
+            self._forward(held.asker, held.call, now)
+
+    def _refuse_held(self, id: int) -> None:
+        held = self._held.pop(id)
+        self._report_undelivered(held.asker, held.call)
+
+    # -- draining ------------------------------------------------------------------------------------------
+
+    def add_caller(self, route: bytes) -> None:
+        """Record that the client at `route` may send calls, so that it is notified before this member stops."""
+        if route not in self._callers:
+            self._callers[route] = None
+            self._notify_if_draining(route)
+
+    def begin_drain(self, now: int, deadline_ms: int) -> None:
+        """Stop forwarding new calls, and wait until `deadline_ms` at the latest for those that are in progress."""
+        self._drain_deadline_ms = deadline_ms
+        self._tables["notices"] = self._notices
+        # If no client accepts calls and none was ever forwarded, assume that calls are not in use, and send no notices.
+        if self._route_to or self.counters["calls_forwarded"]:
+            self._to_notify = dict.fromkeys([*self._callers, *self._node.reachable_members()])
+        for id in list(self._held):
+            self._refuse_held(id)
+        self._drain(deadline_ms, now)
+
+    @property
+    def is_draining(self) -> bool:
+        """True if this member is stopping, but would lose a call or its answer if it stopped now."""
+        return self._drain_deadline_ms is not None and bool(self._forwards or self._to_notify or self._notices)
+
+    def _notify_if_draining(self, source: Source) -> None:
+        if self._drain_deadline_ms is not None:
+            self._to_notify[source] = None
+            self.timer.no_later_than(0)  # run `tick` as soon as possible, to send the notice
+
+    def _drain(self, deadline_ms: int, now: int) -> None:
+        """Send the stop notices that are due, or give up on the remaining calls if the deadline has passed."""
+        receivers, self._to_notify = self._to_notify, {}
+        if now < deadline_ms:
+            self.timer.no_later_than(deadline_ms)
+            for receiver in filter(self._node.can_reach, receivers):
+                id = self._new_id(now + NOTICE_MS)
+                self._notices[id] = receiver
+                notice = RoutedCall(id, target=NO_SESSION, caller=0, budget_ms=NOTICE_MS, body=b"")
+                self._out.send_to(receiver, notice)
+            return
+        if self._forwards:
+            text = (
+                f"this member is stopping although {len(self._forwards)} calls to services that it relays are still "
+                "running. Those that are not part of a transaction will raise CallLost"
+            )
+            self._out.log(logging.WARNING, "calls.not-drained", text)
+        self._forwards.clear()
+        self._notices.clear()
