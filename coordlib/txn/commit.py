@@ -31,7 +31,7 @@ prepared a write. Only a resource that cannot prepare still commits directly, on
 nothing.
 
 The COMMIT for a service or callee travels with DECIDE, and the leader passes it on once it has applied the decision.
-That saves a round trip while rows are locked. See `node.network.calls`.
+That saves a round trip while rows are locked. See `node.network.call_client`.
 
 Abort is presumed: a prepared branch can commit only if the log says so. The log therefore needs no entry for the
 beginning of a transaction, and none for an abort while its initiator is alive.

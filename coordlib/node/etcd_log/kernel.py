@@ -105,7 +105,7 @@ class EtcdKernel(MemberKernel):
         self.group = self._make_group(self.log, machine)
         self._quota = EventQuota(self.group, self._memory_events, self._tuning.etcd_events_limit)
         self.group.service.check_known = self._check_command
-        self.group.service.operate = self._operate
+        self.group.service.answer_operator = self._answer_operator
 
     @property
     def cluster_uuid(self) -> bytes:
@@ -149,14 +149,14 @@ class EtcdKernel(MemberKernel):
 
     def _met(self, name: str) -> None:
         """Treat the link to the member `name` as up, because it now accepts our messages."""
-        self._link_up(name)
+        self._start_using_link(name)
         if name == self.log.leader:
-            self._report_status(self._now)
+            self._report_to_leader(self._now)
 
     def stranger_messages(self, name: str, route: bytes, messages: Sequence[tuple[int, Any]]) -> None:
         """Ignore messages from an unknown node, because membership is determined only by etcd."""
 
-    def _answers(self, name: str) -> bool:
+    def _is_responding(self, name: str) -> bool:
         """Return True if the member `name` is this member, or is connected to it."""
         return name == self.node_id or self.can_reach(name)
 

@@ -49,8 +49,8 @@ The rest is reserved for running it.
 _THIS_PROCESS: Final = ""  # the route of a call that an application makes to itself
 
 
-class _Pending:
-    """An outgoing call that is waiting for its answer."""
+class _Outgoing:
+    """An outgoing call that has not finished yet."""
 
     __slots__ = ("call", "deadline_ms", "routes_tried", "via")
 
@@ -61,9 +61,9 @@ class _Pending:
         self.routes_tried: list[Source] = []
 
 
-class Calls(CallTracker):
+class Calls:
     """
-    The client's side of calls, which sends the application's outgoing calls and delivers its incoming ones.
+    Sends an application's outgoing calls, and delivers its incoming ones.
 
     An outgoing call is a `Request`. Besides the plain kind, which is sent at once, there are these:
 
@@ -74,135 +74,187 @@ class Calls(CallTracker):
     """
 
     def __init__(self, node: CallNode, out: Actions, random_bytes: Callable[[int], bytes], pending_max: int) -> None:
-        super().__init__(node, out, random_bytes, pending_max)
-        self.session = 0  # this application's session, or 0
+        self._node = node
+        self._out = out
+        self._pending_max = pending_max  # the maximum number of calls in each table
+        self._tracker = CallTracker(node, random_bytes)
+        self.timer = self._tracker.timer  # for `tick`
+        self.counters = self._tracker.counters
+        self.session: int = NO_SESSION  # this application's session
         self.is_serving = False  # whether this application accepts calls
-        self._next_serving = NEVER  # when to resend `Serving`
-        self._pending: dict[int, _Pending] = {}  # outgoing calls that have been sent
+        self._next_serving_ms = NEVER  # when to resend `Serving`
+        self._sent: dict[int, _Outgoing] = {}  # outgoing calls that have been sent
         self._inbound: dict[int, InboundCall] = {}  # incoming calls that the application has yet to answer
-        self._waiting: dict[int, _Pending] = {}  # outgoing calls that wait for room in their window
+        self._queued: dict[int, _Outgoing] = {}  # outgoing calls that wait for room in their window
         self._windows: dict[tuple[int, str], Window] = {}  # by the target's session and the service
-        self._tables.update(pending=self._pending, inbound=self._inbound, waiting=self._waiting)
+        self._tracker.tables.update(pending=self._sent, inbound=self._inbound, waiting=self._queued)
         outcomes = ("calls_delivered", "calls_unreachable", "calls_lost", "calls_timed_out")
         self.counters.update(dict.fromkeys(("calls", *outcomes, "answers_late"), 0))
 
-    # -- for this process's application --------------------------------------------------------------------
+    @property
+    def sizes(self) -> dict[str, int]:
+        return self._tracker.sizes
+
+    # -- outgoing calls ------------------------------------------------------------------------------------
 
     def submit(self, call: Request, now: int) -> None:
         """Send a call to its target session. The call appears in `Actions.completed` no later than its deadline."""
         if isinstance(call, Interruption):
-            if self._waiting.pop(call.query.request_id, None) is not None:
-                self._cancelled(call.query)
+            if self._queued.pop(call.query.request_id, None) is not None:
+                self._fail_as_cancelled(call.query)
             return
         self.counters["calls"] += 1
-        if isinstance(call, ResumedCall) and self._resume(call):
+        if isinstance(call, ResumedCall) and self._take_over_early_call(call):
             return
         if len(call.body) > BODY_SIZE_BYTES_MAX:
             error = too_large("the call", "call_size_bytes_max", BODY_SIZE_BYTES_MAX, len(call.body))
             self._finish(call, None, error)
-        elif len(self._pending) >= self._pending_max or self._is_queue_full(call):
+        elif len(self._sent) >= self._pending_max or self._is_queue_full(call):
             message = f"{self._pending_max} calls from this process are already waiting for answers; back off and retry"
             self._finish(call, None, Overloaded(message))
         elif now >= call.deadline_ms:
-            self._unreachable(call, "its deadline passed before it could be sent")
+            self._fail_as_unreachable(call, "its deadline passed before it could be sent")
         else:
-            pending = _Pending(call, min(call.deadline_ms, now + BUDGET_MS_MAX))
+            outgoing = _Outgoing(call, min(call.deadline_ms, now + BUDGET_MS_MAX))
             if isinstance(call, QueuedCall) and not self._window_of(call).enter(call):
-                wait_ms = (pending.deadline_ms - now) * WAIT_PERCENT // 100
-                call.request_id = self._new_id(now + wait_ms)
-                self._waiting[call.request_id] = pending
+                wait_ms = (outgoing.deadline_ms - now) * WAIT_PERCENT // 100
+                call.request_id = self._tracker.new_id(now + wait_ms)
+                self._queued[call.request_id] = outgoing
             else:
-                self._try_routes(pending, now)
+                self._try_next_route(outgoing, now)
 
     def send_early(self, call: EarlyCall, now: int) -> None:
-        """Ask the leader to hold `call`, unless this application is the callee or has too many unanswered calls."""
-        members = self._usable_members()
-        if members and call.target != self.session and len(self._pending) < self._pending_max:
+        """
+        Ask the leader to hold `call`, unless this application is the callee or has too many unanswered calls.
+
+        A transaction (`gtid`) may have a *branch* (`bqual`) in another application. To commit, the client first records
+        the *decision* in the cluster's log, and then calls that application to commit the branch. To save a round trip,
+        it sends this call to the leader early, together with the decision. The leader forwards the call once it has
+        applied the decision, or answers "unreachable" if that takes too long.
+
+        Nothing depends on an early call, because the client then sends an ordinary one. Members before version 0.3
+        answer "unreachable" at once, so a client need not know whether a member supports early calls.
+        """
+        members = self._tracker.usable_members()
+        if members and call.target != self.session and len(self._sent) < self._pending_max:
             member = members[0]  # the leader, if it is usable
-            id = self._record_attempt(_Pending(call, call.deadline_ms), member)
+            id = self._record_attempt(_Outgoing(call, call.deadline_ms), member)
             body = cbor.encode((call.gtid, call.bqual, call.target, call.body))
             budget_ms = max(1, call.deadline_ms - now)
             self._out.send(member, RoutedCall(id, NO_SESSION, self.session, budget_ms, body))
 
-    def _resume(self, call: ResumedCall) -> bool:
+    def _take_over_early_call(self, call: ResumedCall) -> bool:
         """Give `call` the answer to its early call, now or when that arrives. Return False if it has to be sent."""
         if call.early.reply is not None:
             self._finish(call, call.early.reply, None)
             return True
-        pending = self._pending.get(call.early.request_id)
-        if pending is None:
+        outgoing = self._sent.get(call.early.request_id)
+        if outgoing is None:
             return False
-        members = self._usable_members()
-        if not members or pending.via != members[0]:
+        members = self._tracker.usable_members()
+        if not members or outgoing.via != members[0]:
             return False  # the early call went to a former leader, which may never answer
-        pending.call = call
+        outgoing.call = call
         # If the leader answers the early call with "unreachable", it can still relay an ordinary call, so it must not
         # count as tried.
-        pending.routes_tried.clear()
+        outgoing.routes_tried.clear()
         return True
 
     def _is_queue_full(self, call: Request) -> bool:
-        return isinstance(call, QueuedCall) and len(self._waiting) >= self._pending_max
+        return isinstance(call, QueuedCall) and len(self._queued) >= self._pending_max
 
     def _window_of(self, call: QueuedCall) -> Window:
         return self._windows.setdefault((call.target, call.service), Window(WINDOW_CALLS, WINDOW_SIZE_BYTES))
 
-    def _try_routes(self, pending: _Pending, now: int) -> None:
+    def _try_next_route(self, outgoing: _Outgoing, now: int) -> None:
         """Send the call on the first untried route, or fail it as unreachable if no route is left."""
-        call = pending.call
+        call = outgoing.call
         if call.is_cancelled:
-            self._cancelled(call)
+            self._fail_as_cancelled(call)
             return
         target = call.target
-        tried = pending.routes_tried
+        tried = outgoing.routes_tried
         is_for_this_process = target != NO_SESSION and target == self.session and self.is_serving
         if is_for_this_process and not tried:
-            id = self._record_attempt(pending, _THIS_PROCESS)
-            self._deliver(_THIS_PROCESS, id, self.session, pending.deadline_ms - now, call.body, now)
+            id = self._record_attempt(outgoing, _THIS_PROCESS)
+            self._deliver(_THIS_PROCESS, id, self.session, outgoing.deadline_ms - now, call.body, now)
             return
-        for route in self._usable_members():
+        for route in self._tracker.usable_members():
             if route not in tried:
-                id = self._record_attempt(pending, route)
-                budget_ms = max(1, pending.deadline_ms - now)
+                id = self._record_attempt(outgoing, route)
+                budget_ms = max(1, outgoing.deadline_ms - now)
                 self._out.send(route, RoutedCall(id, target, self.session, budget_ms, call.body))
                 return
         if tried:
             why = "no member knows a route to it. Its process has ended, or has a new session"
         else:
             why = "this node knows no route to it, and is connected to no member that relays calls"
-        self._unreachable(call, why)
+        self._fail_as_unreachable(call, why)
 
-    def _record_attempt(self, pending: _Pending, route: Source) -> int:
+    def _record_attempt(self, outgoing: _Outgoing, route: Source) -> int:
         """Record that the call is about to be sent on `route`, and return the id to send it with."""
         # Use a new id for each route, because a receiver drops ids below the highest that it has seen.
-        id = self._new_id(pending.deadline_ms)
-        pending.via = route
-        pending.routes_tried.append(route)
-        pending.call.attempts += 1
-        if pending.call.request_id == 0:
-            pending.call.request_id = id  # the first id identifies the call in error messages
-        self._pending[id] = pending
+        id = self._tracker.new_id(outgoing.deadline_ms)
+        outgoing.via = route
+        outgoing.routes_tried.append(route)
+        outgoing.call.attempts += 1
+        if outgoing.call.request_id == 0:
+            outgoing.call.request_id = id  # the first id identifies the call in error messages
+        self._sent[id] = outgoing
         return id
 
-    def serve(self, is_serving: bool, now: int) -> None:
-        """Start or stop accepting calls. Calls that have already been delivered still need to be answered."""
-        if is_serving != self.is_serving:
-            self.is_serving = is_serving
-            session = self.session if is_serving else 0
-            self._send_serving(session)
-            self._plan_serving(now)
+    def _take_reply(self, source: Source, message: RoutedReply, now: int) -> None:
+        """Finish an outgoing call with its answer, or try the next route if it was not delivered."""
+        id, status, body = message
+        outgoing = self._sent.get(id)
+        if outgoing is None or outgoing.via != source:
+            # The call has finished, or belongs to an earlier run of this process.
+            self.counters["replies_unknown"] += 1
+            return
+        del self._sent[id]
+        call = outgoing.call
+        if status == CallStatus.OK:
+            self._finish(call, body, None)
+        elif status == CallStatus.ERROR:
+            error = commands.error_reply(body)
+            self._finish(call, None, error or RemoteProtocolError("received an error reply that contains no error"))
+        elif status == CallStatus.UNREACHABLE:
+            # Never retry an early call, because an ordinary call would commit the branch without waiting for the
+            # decision. Once the decision is known, `_take_over_early_call` substitutes a call that may be retried.
+            if not isinstance(call, EarlyCall):
+                self._try_next_route(outgoing, now)
+        else:
+            self._fail_as_lost(call)
 
-    def session_changed(self, session: int, now: int) -> None:
-        """
-        Record the application's new session id, which is 0 if it has no session.
+    # -- incoming calls ------------------------------------------------------------------------------------
 
-        If the application accepts calls, the id is sent to the members so that they can route calls to it.
-        """
-        if session != self.session:
-            self.session = session
-            if self.is_serving:
-                self._send_serving(session)
-                self._plan_serving(now)
+    def receive(self, member: str, message: RoutedCall | RoutedReply, now: int) -> None:
+        """Handle an incoming call, a stop notice, or the answer to an outgoing call."""
+        if isinstance(message, RoutedReply):
+            self._take_reply(member, message, now)
+            return
+        if not self._tracker.is_new(member, message.call_id):
+            return
+        is_stop_notice = message.target == NO_SESSION
+        if is_stop_notice:
+            self._tracker.stopping.add(member)
+        if not is_stop_notice and message.target == self.session and self.is_serving:
+            budget_ms = min(message.budget_ms, BUDGET_MS_MAX)
+            self._deliver(member, message.call_id, message.caller, budget_ms, message.body, now)
+        else:
+            self._out.send(member, RoutedReply(message.call_id, CallStatus.UNREACHABLE, b""))
+
+    def _deliver(self, source: Source, call_id: int, caller: int, budget_ms: int, body: bytes, now: int) -> None:
+        if len(self._inbound) >= self._pending_max:
+            why = f"{self._pending_max} calls are already waiting for the called application"
+            self._reply(source, self._tracker.overloaded_reply(call_id, why), now)
+            return
+        deadline_ms = now + budget_ms
+        number = self._tracker.new_id(deadline_ms)
+        inbound = InboundCall(number, source, call_id, caller, budget_ms, deadline_ms, body)
+        self._inbound[number] = inbound
+        self.counters["calls_delivered"] += 1
+        self._out.calls.append(inbound)
 
     def answer(self, number: int, status: int, body: bytes, now: int) -> None:
         """Answer an inbound call. The answer is dropped if the call has expired or its connection was lost."""
@@ -214,60 +266,40 @@ class Calls(CallTracker):
 
     def _reply(self, source: Source, reply: RoutedReply, now: int) -> None:
         if source == _THIS_PROCESS:
-            self._replied(source, reply, now)
+            self._take_reply(source, reply, now)
         else:
             self._out.send_to(source, reply)
 
-    # -- from members --------------------------------------------------------------------------------------
+    # -- telling the members that this application accepts calls -------------------------------------------
 
-    def receive(self, member: str, message: RoutedCall | RoutedReply, now: int) -> None:
-        if isinstance(message, RoutedReply):
-            self._replied(member, message, now)
-            return
-        if not self._is_new(member, message.call_id):
-            return
-        is_stop_notice = message.target == NO_SESSION
-        if is_stop_notice:
-            self._stopping.add(member)
-        if not is_stop_notice and message.target == self.session and self.is_serving:
-            budget_ms = min(message.budget_ms, BUDGET_MS_MAX)
-            self._deliver(member, message.call_id, message.caller, budget_ms, message.body, now)
-        else:
-            self._out.send(member, RoutedReply(message.call_id, CallStatus.UNREACHABLE, b""))
+    def serve(self, is_serving: bool, now: int) -> None:
+        """Start or stop accepting calls. Calls that have already been delivered still need to be answered."""
+        if is_serving != self.is_serving:
+            self.is_serving = is_serving
+            session = self.session if is_serving else NO_SESSION
+            self._send_serving(session)
+            self._schedule_serving(now)
 
-    def _deliver(self, source: Source, call_id: int, caller: int, budget_ms: int, body: bytes, now: int) -> None:
-        if len(self._inbound) >= self._pending_max:
-            why = f"{self._pending_max} calls are already waiting for the called application"
-            self._reply(source, self._refusal(call_id, why), now)
-            return
-        deadline_ms = now + budget_ms
-        number = self._new_id(deadline_ms)
-        inbound = InboundCall(number, source, call_id, caller, budget_ms, deadline_ms, body)
-        self._inbound[number] = inbound
-        self.counters["calls_delivered"] += 1
-        self._out.calls.append(inbound)
+    def session_changed(self, session: int, now: int) -> None:
+        """
+        Record the application's new session id, or `NO_SESSION`.
 
-    def _replied(self, source: Source, message: RoutedReply, now: int) -> None:
-        id, status, body = message
-        pending = self._pending.get(id)
-        if pending is None or pending.via != source:
-            # The call has finished, or belongs to an earlier run of this process.
-            self.counters["replies_unknown"] += 1
-            return
-        del self._pending[id]
-        call = pending.call
-        if status == CallStatus.OK:
-            self._finish(call, body, None)
-        elif status == CallStatus.ERROR:
-            error = commands.error_reply(body)
-            self._finish(call, None, error or RemoteProtocolError("received an error reply that contains no error"))
-        elif status == CallStatus.UNREACHABLE:
-            # Never retry an early call, because an ordinary call would commit the branch without waiting for the
-            # decision. Once the decision is known, `_resume` replaces `pending.call` with a call that may be retried.
-            if not isinstance(call, EarlyCall):
-                self._try_routes(pending, now)
-        else:
-            self._lost(call)
+        If the application accepts calls, the id is sent to the members so that they can route calls to it.
+        """
+        if session != self.session:
+            self.session = session
+            if self.is_serving:
+                self._send_serving(session)
+                self._schedule_serving(now)
+
+    def _schedule_serving(self, now: int) -> None:
+        can_be_called = self.is_serving and self.session != NO_SESSION
+        self._next_serving_ms = now + SERVING_EVERY_MS if can_be_called else NEVER
+        self.timer.no_later_than(self._next_serving_ms)
+
+    def _send_serving(self, session: int) -> None:
+        for name in self._node.reachable_members():
+            self._out.send(name, Serving(session))
 
     # -- connections ---------------------------------------------------------------------------------------
 
@@ -275,17 +307,15 @@ class Calls(CallTracker):
         """Notify a newly connected member if this client's application accepts calls."""
         # The member may have restarted, so forget its stop notice and its call ids. `source_gone` did so when the
         # previous connection was lost, but messages that were queued at that time may have arrived afterwards.
-        self._stopping.discard(name)
-        self._newest_from.pop(name, None)
-        if self.is_serving and self.session:
+        self._tracker.forget_source(name)
+        if self.is_serving and self.session != NO_SESSION:
             self._out.send(name, Serving(self.session))
 
     def source_gone(self, member: str) -> None:
         """Fail the outgoing calls and drop the inbound calls that went through `member`, whose connection was lost."""
-        for id in [id for id, pending in self._pending.items() if pending.via == member]:
-            self._lost(self._pending.pop(id).call)
-        self._newest_from.pop(member, None)
-        self._stopping.discard(member)
+        for id in [id for id, outgoing in self._sent.items() if outgoing.via == member]:
+            self._fail_as_lost(self._sent.pop(id).call)
+        self._tracker.forget_source(member)
         for number in [number for number, inbound in self._inbound.items() if inbound.source == member]:
             del self._inbound[number]
 
@@ -293,62 +323,54 @@ class Calls(CallTracker):
 
     def tick(self, now: int) -> None:
         """Time out the overdue calls, send those that now fit into their windows, and resend `Serving` if it is due."""
-        for id in self._take_overdue(now):
+        for id in self._tracker.take_overdue(now):
             self._inbound.pop(id, None)
-            if id in self._pending:
-                self._timed_out(self._pending.pop(id).call)
-            elif id in self._waiting:
+            if id in self._sent:
+                self._fail_as_timed_out(self._sent.pop(id).call)
+            elif id in self._queued:
                 text = "earlier calls to this service have not finished, so this one was not sent; back off and retry"
-                self._finish(self._waiting.pop(id).call, None, Overloaded(text))
+                self._finish(self._queued.pop(id).call, None, Overloaded(text))
         for window in list(self._windows.values()):
             while (call := window.admit_next()) is not None:
-                self._try_routes(self._waiting.pop(call.request_id), now)
-        if now >= self._next_serving:
+                self._try_next_route(self._queued.pop(call.request_id), now)
+        if now >= self._next_serving_ms:
             self._send_serving(self.session)
-            self._plan_serving(now)
-        self.timer.no_later_than(self._next_serving)
-
-    def _plan_serving(self, now: int) -> None:
-        self._next_serving = now + SERVING_EVERY_MS if self.is_serving and self.session else NEVER
-        self.timer.no_later_than(self._next_serving)
-
-    def _send_serving(self, session: int) -> None:
-        for name in self._node.reachable_members():
-            self._out.send(name, Serving(session))
+            self._schedule_serving(now)
+        self.timer.no_later_than(self._next_serving_ms)
 
     # -- outcomes ------------------------------------------------------------------------------------------
 
     def fail_all(self, error: CoordError) -> None:
         """Fail all calls when the node stops: with `CallLost` if they have been sent, and otherwise with `error`."""
-        for outgoing in self._waiting.values():
+        for outgoing in self._queued.values():
             self._finish(outgoing.call, None, error)
-        self._waiting.clear()
-        pending = list(self._pending.values())
-        self._pending.clear()
+        self._queued.clear()
+        sent = list(self._sent.values())
+        self._sent.clear()
         self._inbound.clear()
-        for outgoing in pending:
-            self._lost(outgoing.call, f"the node stopped before the answer came ({error})")
-        self._deadlines.clear()
+        for outgoing in sent:
+            self._fail_as_lost(outgoing.call, f"the node stopped before the answer came ({error})")
+        self._tracker.clear_deadlines()
         self.is_serving = False
-        self._next_serving = NEVER
+        self._next_serving_ms = NEVER
         self.timer.set(NEVER)
 
-    def _cancelled(self, call: Request) -> None:
+    def _fail_as_cancelled(self, call: Request) -> None:
         self._finish(call, None, ServiceUnreachable("the call was cancelled before it was sent", target=call.target))
 
-    def _unreachable(self, call: Request, why: str) -> None:
+    def _fail_as_unreachable(self, call: Request, why: str) -> None:
         self.counters["calls_unreachable"] += 1
         message = f"the application with session {call.target} cannot be reached: {why}. The call was not delivered"
         self._finish(call, None, ServiceUnreachable(message, target=call.target))
 
-    def _lost(
+    def _fail_as_lost(
         self, call: Request, why: str = "the connection to the called application broke before its answer came"
     ) -> None:
         self.counters["calls_lost"] += 1
         message = f"{why}. It may have acted on the call"
         self._finish(call, None, CallLost(message, request_id=call.request_id, target=call.target))
 
-    def _timed_out(self, call: Request) -> None:
+    def _fail_as_timed_out(self, call: Request) -> None:
         self.counters["calls_timed_out"] += 1
         message = "the called application did not answer in time. It may have acted on the call, or still may"
         self._finish(call, None, CallTimeout(message, request_id=call.request_id, target=call.target))

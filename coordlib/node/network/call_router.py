@@ -17,6 +17,7 @@ from coordlib import cbor
 from coordlib.node.actions import Actions, Source
 from coordlib.node.network.calls import BUDGET_MS_MAX, NO_SESSION, CallNode, CallTracker
 from coordlib.node.network.scheduler import RECEIPT_BYTES, WorkScheduler
+from coordlib.node.timers import NEVER
 from coordlib.wire.layout import INT_MAX
 from coordlib.wire.messages import CallStatus, RoutedCall, RoutedReply, Serving
 
@@ -35,14 +36,14 @@ class _Forward(NamedTuple):
     """A call that this member has forwarded and whose answer it has yet to relay."""
 
     asker: Source
-    asked_id: int  # the asker's id for the call
+    asker_call_id: int  # the asker's id for the call
     via: Source  # the member or client to which the call was forwarded
     call: RoutedCall
     deadline_ms: int
     routes_left: list[Source]  # to try if `via` does not deliver the call
 
 
-class _Held(NamedTuple):
+class _HeldCall(NamedTuple):
     """An early call that is waiting for the decision to commit the branch `bqual` of the transaction `gtid`."""
 
     asker: Source
@@ -51,7 +52,7 @@ class _Held(NamedTuple):
     bqual: bytes
 
     @classmethod
-    def unwrap(cls, asker: Source, wrapper: RoutedCall) -> _Held | None:
+    def unwrap(cls, asker: Source, wrapper: RoutedCall) -> _HeldCall | None:
         """Return the early call that `wrapper` contains, or None if it is malformed or too large to hold."""
         if len(wrapper.body) > _EARLY_SIZE_BYTES_MAX:
             return None
@@ -62,12 +63,13 @@ class _Held(NamedTuple):
         return None
 
 
-class CallRouter(CallTracker):
+class CallRouter:
     """
     Forwards calls between applications through a member, and relays their answers.
 
     Args:
-        is_committing: Returns True for the gtid and bqual of an unfinished branch that an applied decision commits.
+        is_committing: Takes the ids of a transaction (`gtid`) and of one of its branches (`bqual`). Returns True if
+            this member has applied the decision to commit that branch, and the branch is unfinished.
     """
 
     def __init__(
@@ -79,18 +81,24 @@ class CallRouter(CallTracker):
         scheduler: WorkScheduler,
         is_committing: Callable[[bytes, bytes], bool],
     ) -> None:
-        super().__init__(node, out, random_bytes, pending_max)
+        self._node = node
+        self._out = out
+        self._pending_max = pending_max  # the maximum number of calls in each table
+        self._tracker = CallTracker(node, random_bytes)
+        self.timer = self._tracker.timer  # for `tick`
+        self.counters = self._tracker.counters
         self._scheduler = scheduler
         self._is_committing = is_committing
         # What this member is waiting for, by the id that it has assigned.
-        self._held: dict[int, _Held] = {}  # early calls that wait for their decisions
+        self._held: dict[int, _HeldCall] = {}  # early calls that wait for their decisions
         self._forwards: dict[int, _Forward] = {}  # forwarded calls that wait for their answers
-        self._notices: dict[int, Source] = {}  # the receiver of each unanswered stop notice
-        self._tables.update(forwards=self._forwards, held=self._held)
+        self._stop_notices: dict[int, Source] = {}  # the receiver of each unanswered stop notice
+        self._tracker.tables.update(forwards=self._forwards, held=self._held)
         # Draining. The two dicts serve as ordered sets.
         self._callers: dict[Source, None] = {}  # the clients that may send calls
-        self._to_notify: dict[Source, None] = {}  # the peers to which a stop notice is due
-        self._drain_deadline_ms: int | None = None  # None unless this member is stopping
+        self._notices_due: dict[Source, None] = {}  # the peers to which a stop notice is due
+        self._is_draining = False
+        self._drain_deadline_ms = NEVER
         # The clients that accept calls.
         self._route_to: dict[int, Source] = {}  # session -> the route of its client
         self._session_at: dict[Source, int] = {}  # the reverse
@@ -98,26 +106,113 @@ class CallRouter(CallTracker):
 
     @property
     def sizes(self) -> dict[str, int]:
-        return {**super().sizes, "ways": len(self._route_to)}
+        return {**self._tracker.sizes, "ways": len(self._route_to)}
 
     def receive(self, source: Source, message: Serving | RoutedCall | RoutedReply, now: int) -> None:
         """Handle a call-related message from a member or client of this cluster."""
         if type(message) is RoutedCall:
             self._receive_call(source, message, now)
         elif type(message) is RoutedReply:
-            self._replied(source, message, now)
+            self._take_reply(source, message, now)
         else:
             assert type(message) is Serving
             self._learn_route(source, message.session)
 
-    def _learn_route(self, source: Source, session: int) -> None:
-        """Record that the client at `source` accepts calls for `session`, or that it accepts none if that is 0."""
-        previous_session = self._session_at.get(source, 0)
-        if previous_session == session:
+    def _receive_call(self, source: Source, call: RoutedCall, now: int) -> None:
+        if not self._tracker.is_new(source, call.call_id):
             return
-        if previous_session:
-            del self._route_to[previous_session], self._session_at[source]
-        if not session:
+        if call.target != NO_SESSION:
+            self._start_forwarding(source, call, now)
+        elif isinstance(source, bytes):  # an early call from a client
+            self._hold(source, call, now)
+        else:  # a stop notice from another member
+            self._tracker.stopping.add(source)
+            # Bypass `_reply`, or two draining members would exchange notices endlessly.
+            self._out.send_to(source, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
+
+    # -- forwarding calls and relaying their answers -------------------------------------------------------
+
+    def _start_forwarding(self, source: Source, call: RoutedCall, now: int) -> None:
+        """Forward a new call to the client of its target if this member has a route, or else to another member."""
+        direct_route = self._route_to.get(call.target)
+        routes: list[Source] = [] if direct_route is None else [direct_route]
+        # Only a client's call may go on to other members, so that a call cannot loop. They are not tried either if the
+        # caller is itself the target.
+        if isinstance(source, bytes) and source != direct_route:
+            routes += self._tracker.usable_members()
+        routes = [route for route in routes if route != source and self._node.can_reach(route)]
+        if routes and len(self._forwards) >= self._pending_max:
+            why = f"this member is already forwarding {self._pending_max} calls"
+            self._reply(source, self._tracker.overloaded_reply(call.call_id, why))
+        else:
+            deadline_ms = now + min(call.budget_ms, BUDGET_MS_MAX)
+            self._try_next_route(source, call, deadline_ms, routes, now)
+
+    def _try_next_route(
+        self, asker: Source, call: RoutedCall, deadline_ms: int, routes: list[Source], now: int
+    ) -> None:
+        """
+        Forward a call on the first of `routes`, or report it undelivered if there are none or this member is draining.
+
+        The remaining routes are tried later only if the call was definitely not delivered.
+        """
+        routes = [route for route in routes if route not in self._tracker.stopping and self._node.can_reach(route)]
+        if not routes or self._is_draining:
+            self._report_undelivered(asker, call)
+            return
+        via = routes[0]
+        call_to_keep = call
+        routes_left = routes[1:]
+        # A large call occupies this member's memory until the client has read it, so the scheduler must admit it.
+        if isinstance(via, bytes) and len(call.body) >= RECEIPT_BYTES:
+            if not self._scheduler.admits_call(via, len(call.body)):
+                why = "the called application has yet to read earlier calls"
+                self._reply(asker, self._tracker.overloaded_reply(call.call_id, why))
+                return
+            # Do not keep the large body while the call runs. Without the body, this member cannot try another route if
+            # the call is not delivered, but the caller can try the other members itself.
+            call_to_keep = call._replace(body=b"")
+            routes_left = []
+        id = self._tracker.new_id(deadline_ms)
+        self._forwards[id] = _Forward(asker, call.call_id, via, call_to_keep, deadline_ms, routes_left)
+        self.counters["calls_forwarded"] += 1
+        self._out.send_to(via, call._replace(call_id=id, budget_ms=max(1, deadline_ms - now)))
+
+    def _report_undelivered(self, asker: Source, call: RoutedCall) -> None:
+        self._reply(asker, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
+
+    def _reply(self, asker: Source, reply: RoutedReply) -> None:
+        self._out.send_to(asker, reply)
+        self._notify_if_draining(asker)  # only the answer to a new stop notice proves that this reply has arrived
+
+    def _take_reply(self, source: Source, reply: RoutedReply, now: int) -> None:
+        """Handle the answer to a stop notice or a forwarded call. An undelivered call tries its next route."""
+        if self._stop_notices.get(reply.call_id) == source:
+            del self._stop_notices[reply.call_id]
+            return
+        forward = self._forwards.get(reply.call_id)
+        if forward is None or forward.via != source:
+            # The call has finished, or belongs to an earlier run of this process.
+            self.counters["replies_unknown"] += 1
+            return
+        del self._forwards[reply.call_id]
+        if reply.status == CallStatus.UNREACHABLE:
+            self._try_next_route(forward.asker, forward.call, forward.deadline_ms, forward.routes_left, now)
+        else:
+            self._reply(forward.asker, reply._replace(call_id=forward.asker_call_id))
+
+    def not_sent(self, source: Source, call_id: int, now: int) -> None:
+        """Treat a call as undelivered, because it was dropped before it could be sent to `source`."""
+        self._take_reply(source, RoutedReply(call_id, CallStatus.UNREACHABLE, b""), now)
+
+    # -- routes, lost connections and timeouts -------------------------------------------------------------
+
+    def _learn_route(self, source: Source, session: int) -> None:
+        """Record that the client at `source` accepts calls for `session`, or none if that is `NO_SESSION`."""
+        if self._session_at.get(source, NO_SESSION) == session:
+            return
+        self._forget_route(source)
+        if session == NO_SESSION:
             return
         previous_route = self._route_to.get(session)
         if previous_route is not None:
@@ -127,127 +222,57 @@ class CallRouter(CallTracker):
         self._route_to[session] = source
         self._session_at[source] = session
 
-    def _receive_call(self, source: Source, call: RoutedCall, now: int) -> None:
-        if not self._is_new(source, call.call_id):
-            return
-        if call.target != NO_SESSION:
-            self._forward(source, call, now)
-        elif isinstance(source, bytes):  # an early call from a client
-            self._hold(source, call, now)
-        else:  # a stop notice from another member
-            self._stopping.add(source)
-            # Bypass `_reply`, or two draining members would exchange notices endlessly.
-            self._out.send_to(source, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
-
-    def _forward(self, source: Source, call: RoutedCall, now: int) -> None:
-        """Forward a new call to the client of its target if this member has a route, or else to another member."""
-        direct_route = self._route_to.get(call.target)
-        routes: list[Source] = [] if direct_route is None else [direct_route]
-        # Only a client's call may go on to other members, so that a call cannot loop. They are not tried either if the
-        # caller is itself the target.
-        if isinstance(source, bytes) and source != direct_route:
-            routes += self._usable_members()
-        routes = [route for route in routes if route != source and self._node.can_reach(route)]
-        if routes and len(self._forwards) >= self._pending_max:
-            why = f"this member is already forwarding {self._pending_max} calls"
-            self._reply(source, self._refusal(call.call_id, why))
-        else:
-            deadline_ms = now + min(call.budget_ms, BUDGET_MS_MAX)
-            self._pass_on(source, call, deadline_ms, routes, now)
-
-    def _pass_on(self, asker: Source, call: RoutedCall, deadline_ms: int, routes: list[Source], now: int) -> None:
-        """
-        Forward a call on the first of `routes`, or report it undelivered if there are none or this member is draining.
-
-        The remaining routes are tried later only if the call was definitely not delivered.
-        """
-        routes = [route for route in routes if route not in self._stopping and self._node.can_reach(route)]
-        if not routes or self._drain_deadline_ms is not None:
-            self._report_undelivered(asker, call)
-            return
-        via = routes[0]
-        kept = call
-        routes_left = routes[1:]
-        # A large call occupies this member's memory until the client has read it, so the scheduler must admit it.
-        if isinstance(via, bytes) and len(call.body) >= RECEIPT_BYTES:
-            if not self._scheduler.admits_call(via, len(call.body)):
-                why = "the called application has yet to read earlier calls"
-                self._reply(asker, self._refusal(call.call_id, why))
-                return
-            # Do not keep the large body while the call runs. Without the body, this member cannot try another route if
-            # the call is not delivered, but the caller can try the other members itself.
-            kept = call._replace(body=b"")
-            routes_left = []
-        id = self._new_id(deadline_ms)
-        self._forwards[id] = _Forward(asker, call.call_id, via, kept, deadline_ms, routes_left)
-        self.counters["calls_forwarded"] += 1
-        self._out.send_to(via, call._replace(call_id=id, budget_ms=max(1, deadline_ms - now)))
-
-    def _report_undelivered(self, asker: Source, call: RoutedCall) -> None:
-        self._reply(asker, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
-
-    def _reply(self, asker: Source, reply: RoutedReply) -> None:
-        self._out.send_to(asker, reply)
-        self._notify_if_draining(asker)
-
-    def _replied(self, source: Source, reply: RoutedReply, now: int) -> None:
-        if self._notices.get(reply.call_id) == source:
-            del self._notices[reply.call_id]
-            return
-        forward = self._forwards.get(reply.call_id)
-        if forward is None or forward.via != source:
-            # The call has finished, or belongs to an earlier run of this process.
-            self.counters["replies_unknown"] += 1
-            return
-        del self._forwards[reply.call_id]
-        if reply.status == CallStatus.UNREACHABLE:
-            self._pass_on(forward.asker, forward.call, forward.deadline_ms, forward.routes_left, now)
-        else:
-            self._reply(forward.asker, reply._replace(call_id=forward.asked_id))
-
-    def not_sent(self, source: Source, call_id: int, now: int) -> None:
-        """Treat a call as undelivered, because it was dropped before it could be sent to `source`."""
-        self._replied(source, RoutedReply(call_id, CallStatus.UNREACHABLE, b""), now)
+    def _forget_route(self, source: Source) -> None:
+        if source in self._session_at:
+            session = self._session_at.pop(source)
+            del self._route_to[session]
 
     def link_down(self, source: Source) -> None:
         """Report an unknown outcome for each call that was forwarded to `source`, whose connection has been lost."""
         for id in [id for id, forward in self._forwards.items() if forward.via == source]:
             forward = self._forwards.pop(id)
             if self._node.can_reach(forward.asker):
-                self._reply(forward.asker, RoutedReply(forward.asked_id, CallStatus.UNKNOWN, b""))
-        for id in [id for id, receiver in self._notices.items() if receiver == source]:
-            del self._notices[id]
+                self._reply(forward.asker, RoutedReply(forward.asker_call_id, CallStatus.UNKNOWN, b""))
+        for id in [id for id, receiver in self._stop_notices.items() if receiver == source]:
+            del self._stop_notices[id]
 
     def source_gone(self, source: Source) -> None:
         """Discard the routes and calls of a peer that has disconnected permanently or has restarted."""
         self.link_down(source)
-        self._learn_route(source, 0)
-        self._newest_from.pop(source, None)
+        self._forget_route(source)
+        self._tracker.forget_source(source)
         self._callers.pop(source, None)
-        self._stopping.discard(source)
         for id in [id for id, forward in self._forwards.items() if forward.asker == source]:
             del self._forwards[id]
         for id in [id for id, held in self._held.items() if held.asker == source]:
             del self._held[id]
 
     def tick(self, now: int) -> None:
-        for id in self._take_overdue(now):
+        """Give up on the overdue calls and stop notices, and continue to drain if this member is stopping."""
+        for id in self._tracker.take_overdue(now):
             self._forwards.pop(id, None)  # no reply is needed, because the asker times out by its own deadline
-            self._notices.pop(id, None)
+            self._stop_notices.pop(id, None)
             if id in self._held:
                 self._refuse_held(id)
-        if self._drain_deadline_ms is not None:
-            self._drain(self._drain_deadline_ms, now)
+        if self._is_draining:
+            self._continue_drain(now)
 
     # -- early calls ---------------------------------------------------------------------------------------
 
     def _hold(self, source: Source, wrapper: RoutedCall, now: int) -> None:
-        held = _Held.unwrap(source, wrapper)
-        can_hold = len(self._held) < self._pending_max and self._drain_deadline_ms is None
+        """
+        Hold an early call (see `Calls.send_early`) until its transaction commits, or for `HOLD_MS` at most.
+
+        Invariant (T15 in docs/internals/transaction-protocol.md): a member forwards an early call only if it has
+        applied a decision that commits the call's branch. Applied entries are final, so it does not matter whether the
+        member still leads.
+        """
+        held = _HeldCall.unwrap(source, wrapper)
+        can_hold = len(self._held) < self._pending_max and not self._is_draining
         if held is None or not can_hold:
             self._report_undelivered(source, wrapper)
             return
-        id = self._new_id(now + HOLD_MS)
+        id = self._tracker.new_id(now + HOLD_MS)
         self._held[id] = held
         self._release_if_committed(id, now)  # the decision may have been applied before the call arrived
 
@@ -261,7 +286,7 @@ class CallRouter(CallTracker):
         if self._is_committing(held.gtid, held.bqual):
             del self._held[id]
             self.counters["early_calls_released"] += 1
-            self._forward(held.asker, held.call, now)
+            self._start_forwarding(held.asker, held.call, now)
 
     def _refuse_held(self, id: int) -> None:
         held = self._held.pop(id)
@@ -276,34 +301,45 @@ class CallRouter(CallTracker):
             self._notify_if_draining(route)
 
     def begin_drain(self, now: int, deadline_ms: int) -> None:
-        """Stop forwarding new calls, and wait until `deadline_ms` at the latest for those that are in progress."""
+        """
+        Stop forwarding new calls, and wait until `deadline_ms` at the latest for those that are in progress.
+
+        New calls are reported as undelivered, so that they take another route. That alone would lose the messages that
+        are in transit when the connections close, so this member also sends a *stop notice* to each possible caller.
+        The receiver stops using this member for calls, and answers "unreachable". Connections preserve order, so that
+        answer proves that the receiver has all earlier replies, and that none of its calls is in transit.
+
+        A node of version 0.1.0 answers a notice in the same way, but continues to try this member, so it can still lose
+        a call that it sends at the last moment.
+        """
+        self._is_draining = True
         self._drain_deadline_ms = deadline_ms
-        self._tables["notices"] = self._notices
+        self._tracker.tables["notices"] = self._stop_notices
         # If no client accepts calls and none was ever forwarded, assume that calls are not in use, and send no notices.
         if self._route_to or self.counters["calls_forwarded"]:
-            self._to_notify = dict.fromkeys([*self._callers, *self._node.reachable_members()])
+            self._notices_due = dict.fromkeys([*self._callers, *self._node.reachable_members()])
         for id in list(self._held):
             self._refuse_held(id)
-        self._drain(deadline_ms, now)
+        self._continue_drain(now)
 
     @property
-    def is_draining(self) -> bool:
+    def has_calls_to_drain(self) -> bool:
         """True if this member is stopping, but would lose a call or its answer if it stopped now."""
-        return self._drain_deadline_ms is not None and bool(self._forwards or self._to_notify or self._notices)
+        return self._is_draining and bool(self._forwards or self._notices_due or self._stop_notices)
 
     def _notify_if_draining(self, source: Source) -> None:
-        if self._drain_deadline_ms is not None:
-            self._to_notify[source] = None
+        if self._is_draining:
+            self._notices_due[source] = None
             self.timer.no_later_than(0)  # run `tick` as soon as possible, to send the notice
 
-    def _drain(self, deadline_ms: int, now: int) -> None:
+    def _continue_drain(self, now: int) -> None:
         """Send the stop notices that are due, or give up on the remaining calls if the deadline has passed."""
-        receivers, self._to_notify = self._to_notify, {}
-        if now < deadline_ms:
-            self.timer.no_later_than(deadline_ms)
+        receivers, self._notices_due = self._notices_due, {}
+        if now < self._drain_deadline_ms:
+            self.timer.no_later_than(self._drain_deadline_ms)
             for receiver in filter(self._node.can_reach, receivers):
-                id = self._new_id(now + NOTICE_MS)
-                self._notices[id] = receiver
+                id = self._tracker.new_id(now + NOTICE_MS)
+                self._stop_notices[id] = receiver
                 notice = RoutedCall(id, target=NO_SESSION, caller=0, budget_ms=NOTICE_MS, body=b"")
                 self._out.send_to(receiver, notice)
             return
@@ -314,4 +350,4 @@ class CallRouter(CallTracker):
             )
             self._out.log(logging.WARNING, "calls.not-drained", text)
         self._forwards.clear()
-        self._notices.clear()
+        self._stop_notices.clear()

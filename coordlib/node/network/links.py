@@ -9,12 +9,8 @@ There are two kinds of connection:
 
 * An outgoing connection is one that this node has opened. The transport identifies it by a positive id, and reconnects
   it automatically. Its state is kept in a `_Dialer`. Most of this module opens such connections and keeps them alive.
-* An incoming connection is one that this node, a member, has accepted. The transport reports it with the id 0 and a
-  *route*, which is a byte string that identifies it. `acceptor` handles its handshake.
-
-Once the transport has connected, the dialer sends a HELLO. The peer's WELCOME completes the *handshake*, which yields a
-`Channel` with fresh keys. The handshake is repeated from time to time to renew those keys (a *rekey*). The transport
-may also have a handshake of its own before that, whose failure it reports as `HandshakeFailed`.
+* An incoming connection is one that this node, a member, has accepted. The transport reports it with the id
+  `_INCOMING` and a *route*, which is a byte string that identifies it. `acceptor` handles its handshake.
 
 A member opens two connections to every other member, one in each *lane*: control, and bulk data (snapshots). A client
 opens one to every known member. Malformed input cannot stop the node; it is dropped, counted, and logged once.
@@ -31,9 +27,10 @@ from coordlib.errors import LocalProtocolError, ProtocolError
 from coordlib.node.actions import Redirect
 from coordlib.node.network.acceptor import Acceptor
 from coordlib.node.network.connection import Batch, FaultLog, MemberListener, PeerConnection, PeerListener
+from coordlib.node.network.handshake_failures import explain_incoming_failure, explain_outgoing_failure
 from coordlib.node.timers import Timer
 from coordlib.wire.channel import Channel, ChannelIdentity, Opened
-from coordlib.wire.handshake_initiator import Initiator, Rejected
+from coordlib.wire.handshake_initiator import Initiator, RehelloWanted
 from coordlib.wire.handshake_responder import Responder
 from coordlib.wire.keys import ClusterKeys
 from coordlib.wire.schema import decode_messages, encode_messages
@@ -62,32 +59,28 @@ Each HELLO invalidates the previous one, so with a fixed interval a busy member 
 CLIENTS_NAMED_MAX: Final = 20
 """The maximum number of clients that `Links.keys_status` lists."""
 
-# The explanation for the operator of each `HandshakeFailed.reason` on an outgoing connection.
-_HANDSHAKE_TEXTS: Final = {
-    "wrong-key": "it ends the connection during the handshake. Either COORDLIB_SECRET or the name of the cluster "
-    "differs, a change of secret has revoked our client key, or a proxy answers for a member that is down",
-    "refused-key": "it refuses our key: COORDLIB_SECRET differs, or the old one was retired too early",
-    "no-handshake": "a process listens there, but does not finish the handshake: is it a member of this cluster, "
-    "with the same secret?",
-    "protocol": "the process there speaks another protocol: check the address",
-    "no-address": "its host name has no address: is it spelled correctly, and does the name server answer?",
-}
+_INCOMING: Final = 0  # the id with which the transport reports every incoming connection
 
 
 class _Dialer:
-    """The state of an outgoing connection to one endpoint, which persists across reconnects and handshakes."""
+    """
+    The state of an outgoing connection to one endpoint, which persists across reconnects and handshakes.
+
+    Once the transport has connected, this node sends a HELLO. The peer's WELCOME completes the *handshake*, which
+    yields a `Channel` with fresh keys. The handshake is repeated from time to time to renew those keys (a *rekey*).
+    """
 
     def __init__(self, id: int, endpoint: str, lane: str, name: str, initiator: Initiator) -> None:
         self.id = id
         self.endpoint = endpoint
         self.lane = lane
         self.name = name  # the peer's name, or "" until a handshake has revealed it
-        self.is_named = bool(name)  # the name was given in advance, so no other member may answer
+        self.is_name_fixed = bool(name)  # the name was given in advance, so no other member may answer
         self.initiator = initiator  # our side of the handshake
-        self.is_up = False  # the transport is connected
+        self.is_transport_up = False
         self.is_established = False  # the handshake is done
-        self.hello_ms = 0  # when the last HELLO, which begins a handshake, was sent
-        self.hello_wait_ms = HELLO_AGAIN_MS  # how long to wait for its answer
+        self.hello_sent_ms = 0
+        self.hello_wait_ms = HELLO_AGAIN_MS  # how long to wait for the WELCOME
         self.established_ms = 0  # when the last handshake was completed
 
     @property
@@ -141,10 +134,10 @@ class Links:
 
         # The outgoing connections, by the transport's id.
         self._dialers: dict[int, _Dialer] = {}  # all of them, connected or not
-        self._dialed: dict[int, PeerConnection[int]] = {}  # those that have keys with which to open incoming frames
+        self._outgoing: dict[int, PeerConnection[int]] = {}  # those that have keys with which to open incoming frames
         # For each lane, the connection on which messages are sent to a member, by the member's name.
-        self._control: dict[str, PeerConnection[int]] = {}
-        self._bulk: dict[str, PeerConnection[int]] = {}
+        self._control_lane: dict[str, PeerConnection[int]] = {}
+        self._bulk_lane: dict[str, PeerConnection[int]] = {}
         self._timer = Timer(0)  # the first `tick` is due at once
         kernel.timers.add({self._timer: self.tick})
 
@@ -152,9 +145,9 @@ class Links:
         member = cast(MemberListener, kernel)  # a client does not listen, so its acceptor never gets a frame
         responder = self.responder_type(keys, identity, random_bytes=random_bytes, wall_clock=wall_clock)
         self._acceptor = Acceptor(
-            identity.node, transport, responder, member, self.faults, self._reconnect_now, wall_clock
+            identity.node, transport, responder, member, self.faults, self._redial_restarted_member, wall_clock
         )
-        self._accepted = self._acceptor.connections
+        self._incoming = self._acceptor.connections
         if identity.is_member:
             member.watch_membership(self._acceptor.recheck_members)
 
@@ -174,7 +167,7 @@ class Links:
             elif type(event) is RouteEnded:
                 ended_routes.append(event.route)
             elif type(event) is HandshakeFailed:
-                self._handshake_failed(event, now)
+                self._transport_handshake_failed(event, now)
             elif event.connection in self._dialers:  # an outgoing connection has come up or gone down
                 is_up = type(event) is ConnectionUp
                 self._transport_changed(self._dialers[event.connection], is_up, now)
@@ -182,30 +175,31 @@ class Links:
             self._acceptor.route_ended(route)
 
     def _receive_frame(self, id: int, route: bytes, frame: bytes, now: int) -> None:
-        """Handle a frame from the dialer with this `id`, or from the accepted connection at `route` if `id` is 0."""
+        """Handle a frame from the outgoing connection `id`, or from the incoming one at `route`."""
         self._frames_received += 1
-        connection = self._dialed.get(id) if id else self._accepted.get(route)
+        is_incoming = id == _INCOMING
+        connection = self._incoming.get(route) if is_incoming else self._outgoing.get(id)
         # A frame that was sealed with the connection's current keys starts with the channel's prefix. Any other frame
         # goes to the code for handshakes.
         if connection is not None and frame.startswith(connection.channel.prefix):
             try:
                 plaintext = connection.channel.open(frame)
-                is_from_client = not id and not connection.channel.peer.is_member
+                is_from_client = is_incoming and not connection.channel.peer.is_member
                 if is_from_client and self._acceptor.defers(route, plaintext):
                     return  # the member is busy, and has queued the batch to be decoded later
                 messages = decode_messages(plaintext, is_from_client=is_from_client)
             except ProtocolError as error:
-                if id:
-                    self._report_bad_frame(self._dialers[id], error, now)
-                else:
+                if is_incoming:
                     self._acceptor.report_bad_frame(route, error, now)
+                else:
+                    self._report_bad_frame(self._dialers[id], error, now)
                 return
             connection.was_used = True
             connection.handler(connection.source, messages, now)
-        elif not id:
+        elif is_incoming:
             self._acceptor.handshake(route, frame, now)
         elif id in self._dialers:
-            self._handshake(self._dialers[id], frame, now)
+            self._take_handshake_frame(self._dialers[id], frame, now)
 
     def send(self, name: str, messages: Batch, *, is_bulk: bool = False) -> bool:
         """
@@ -216,7 +210,7 @@ class Links:
         """
         if self.on_send is not None:
             self.on_send(name, messages)
-        connections = self._bulk if is_bulk else self._control
+        connections = self._bulk_lane if is_bulk else self._control_lane
         connection = connections.get(name)
         if connection is not None:
             try:
@@ -236,7 +230,7 @@ class Links:
         If the client has disconnected or is not reading, drop its connection state and return False. The client then
         has to repeat the handshake.
         """
-        connection = self._accepted.get(route)
+        connection = self._incoming.get(route)
         if connection is not None:
             try:
                 plaintext = encode_messages(messages)
@@ -283,9 +277,11 @@ class Links:
         if redirect.endpoint:
             self.connect(redirect.endpoint, name, (Lane.CONTROL, Lane.BULK))
 
-    def _reconnect_now(self, name: str) -> None:
+    def _redial_restarted_member(self, name: str) -> None:
         """Reconnect immediately to a member that has restarted, instead of waiting for the transport's next retry."""
-        disconnected = [dialer for dialer in self._dialers.values() if dialer.name == name and not dialer.is_up]
+        disconnected = [
+            dialer for dialer in self._dialers.values() if dialer.name == name and not dialer.is_transport_up
+        ]
         for dialer in disconnected:
             self._disconnect(dialer)
             self.connect(dialer.endpoint, name, (dialer.lane,))
@@ -293,15 +289,16 @@ class Links:
     def connect_now(self, endpoint: str) -> None:
         """Connect this client to a member that has just started listening, ahead of the transport's next retry."""
         dialers = [dialer for dialer in self._dialers.values() if dialer.endpoint == endpoint]
-        if not any(dialer.is_up for dialer in dialers):
+        if not any(dialer.is_transport_up for dialer in dialers):
             for dialer in dialers:
                 self._disconnect(dialer)
             self.connect(endpoint)
 
     def connect_missing(self, endpoints: dict[str, str]) -> None:
         """Connect this client to each member in `endpoints` (name -> endpoint) to which it has no connection yet."""
-        # Skip the endpoints that are being dialed, and the names of the members that are connected at any endpoint.
-        covered = {dialer.endpoint for dialer in self._dialers.values()} | set(self._control)
+        dialed_endpoints = {dialer.endpoint for dialer in self._dialers.values()}
+        connected_names = set(self._control_lane)
+        covered = dialed_endpoints | connected_names
         for name, endpoint in endpoints.items():
             if endpoint and name not in covered and endpoint not in covered:
                 self.connect(endpoint, name)
@@ -315,19 +312,19 @@ class Links:
         """
         for dialer in list(self._dialers.values()):
             has_moved = not dialer.is_established and endpoints.get(dialer.name) != dialer.endpoint
-            if dialer.is_named and (dialer.name not in endpoints or has_moved):
+            if dialer.is_name_fixed and (dialer.name not in endpoints or has_moved):
                 self._disconnect(dialer)
 
     def _disconnect(self, dialer: _Dialer) -> None:
         del self._dialers[dialer.id]
-        self._dialed.pop(dialer.id, None)
+        self._outgoing.pop(dialer.id, None)
         self._transport.disconnect(dialer.id)
         self.names.pop(dialer.endpoint, None)
         self.problems.pop(dialer.name, None)
-        self._mark_lost(dialer)
+        self._stop_sending(dialer)
 
     def _transport_changed(self, dialer: _Dialer, is_up: bool, now: int) -> None:
-        dialer.is_up = is_up
+        dialer.is_transport_up = is_up
         if is_up:
             # Offer our newest secret first. Even if the peer lacked it before, it may have restarted with it since.
             dialer.initiator.use_epoch(0)
@@ -339,15 +336,15 @@ class Links:
                 f"member {dialer.name!r} closed the connection right after the handshake. It may have stopped, or have "
                 "too many clients for its limit of open files (ulimit -Hn): see its log"
             )
-        self._mark_lost(dialer)
+        self._stop_sending(dialer)
 
-    def _mark_lost(self, dialer: _Dialer) -> None:
+    def _stop_sending(self, dialer: _Dialer) -> None:
         """Stop sending on a lost connection. Frames that are already queued in the transport can still be received."""
         dialer.is_established = False
-        table = self._bulk if dialer.lane == Lane.BULK else self._control
-        if dialer.name not in table or table[dialer.name].address != dialer.id:
+        lane = self._bulk_lane if dialer.lane == Lane.BULK else self._control_lane
+        if dialer.name not in lane or lane[dialer.name].address != dialer.id:
             return  # messages were not being sent on this connection
-        del table[dialer.name]
+        del lane[dialer.name]
         if dialer.lane == Lane.CONTROL:
             self._kernel.peer_down(dialer.name)
             # A client may have a second, unused connection to the same member. Make `tick` repeat the handshake there,
@@ -360,7 +357,7 @@ class Links:
         """Erase the keys of all connections. This is called in a forked child."""
         for dialer in self._dialers.values():
             dialer.initiator.wipe()
-        for table in (self._dialed, self._control, self._bulk):
+        for table in (self._outgoing, self._control_lane, self._bulk_lane):
             table.clear()
         self._acceptor.wipe()
 
@@ -371,14 +368,14 @@ class Links:
         self._timer.set(now + HELLO_AGAIN_MS)
         self._acceptor.drop_expired(now)
         for dialer in self._dialers.values():
-            if not dialer.is_up:
+            if not dialer.is_transport_up:
                 continue  # the transport is still trying to connect
             if dialer.is_established:
                 dialer.initiator.forget_previous_keys()
-                is_old = dialer.initiator.needs_rekey((now - dialer.established_ms) / 1000)
-                if is_old and now - dialer.hello_ms >= HELLO_AGAIN_MS:
+                needs_rekey = dialer.initiator.needs_rekey((now - dialer.established_ms) / 1000)
+                if needs_rekey and now - dialer.hello_sent_ms >= HELLO_AGAIN_MS:
                     self._send_hello(dialer, now, is_rekey=True)
-            elif now - dialer.hello_ms >= dialer.hello_wait_ms:
+            elif now - dialer.hello_sent_ms >= dialer.hello_wait_ms:
                 if not self._identity.is_member:
                     dialer.hello_wait_ms = min(2 * dialer.hello_wait_ms, HELLO_AGAIN_MS_MAX)
                 self._send_hello(dialer, now)
@@ -389,17 +386,17 @@ class Links:
 
         Because this discards the old keys, the peer is first reported to the kernel as down.
         """
-        self._mark_lost(dialer)
+        self._stop_sending(dialer)
         dialer.hello_wait_ms = HELLO_AGAIN_MS
         self._send_hello(dialer, now)
 
     def _send_hello(self, dialer: _Dialer, now: int, *, is_rekey: bool = False) -> None:
-        dialer.hello_ms = now
+        dialer.hello_sent_ms = now
         if not is_rekey:  # during a rekey, the old keys stay in use until the new ones are ready
-            self._dialed.pop(dialer.id, None)
+            self._outgoing.pop(dialer.id, None)
         self._transport.send(dialer.id, dialer.initiator.hello(is_rekey=is_rekey))
 
-    def _handshake(self, dialer: _Dialer, frame: bytes, now: int) -> None:
+    def _take_handshake_frame(self, dialer: _Dialer, frame: bytes, now: int) -> None:
         """Process a frame that the outgoing connection's current keys do not cover, usually a handshake reply."""
         try:
             result = dialer.initiator.receive(frame)
@@ -411,7 +408,7 @@ class Links:
             self._kernel.peer_messages(dialer.name, messages, now)
         elif isinstance(result, Channel):  # a WELCOME
             self._finish_handshake(dialer, result, now)
-        elif not isinstance(result, Rejected):  # the peer no longer has our connection's keys, and wants a new HELLO
+        elif isinstance(result, RehelloWanted):  # the peer no longer has our connection's keys
             self._restart_handshake(dialer, now)
         elif result.retry_epoch_index is not None:  # rejected, but the peer accepts another of our secrets
             dialer.initiator.use_epoch(result.retry_epoch_index)
@@ -423,11 +420,11 @@ class Links:
 
     def _finish_handshake(self, dialer: _Dialer, channel: Channel, now: int) -> None:
         """Start to use the `channel` that a handshake has produced, and report a new peer to the kernel."""
-        if not dialer.is_up:
+        if not dialer.is_transport_up:
             self.faults.counters["late-welcome"] += 1  # the connection was lost after the peer had answered
             return
         name = channel.peer.node
-        was_established = dialer.is_established  # if true, this handshake has only renewed the keys
+        is_rekey = dialer.is_established
         dialer.name = name
         self.names[dialer.endpoint] = name
         dialer.is_established = True
@@ -436,45 +433,38 @@ class Links:
         self.problems.pop(dialer.endpoint, None)
         self.refusals.clear()
         connection = PeerConnection(dialer.id, channel, self._kernel.peer_messages, name)
-        self._dialed[dialer.id] = connection
+        self._outgoing[dialer.id] = connection
         if dialer.lane == Lane.BULK:
-            self._bulk[name] = connection
+            self._bulk_lane[name] = connection
             return
-        if name in self._control and self._control[name].address != dialer.id:
+        if name in self._control_lane and self._control_lane[name].address != dialer.id:
             return  # a client may reach one member at two addresses, and then keeps using the first connection
-        self._control[name] = connection
-        if not was_established:
+        self._control_lane[name] = connection
+        if not is_rekey:
             self._kernel.peer_up(name, channel.peer.incarnation, now)
             if not self._identity.is_member:
-                self._greet(connection)
+                self._register_with_member(connection)
 
-    def _greet(self, connection: PeerConnection[int]) -> None:
+    def _register_with_member(self, connection: PeerConnection[int]) -> None:
         """Send an empty batch, which makes the member register this client and reply with the leader's name."""
         self._transport.send(connection.address, connection.channel.seal(encode_messages([])))
+
+    # -- reporting failures --------------------------------------------------------------------------------
 
     def _report_bad_frame(self, dialer: _Dialer, error: ProtocolError, now: int) -> None:
         if error.code == "wrong-peer":
             self.problems[dialer.label] = str(error)
         self.faults.report(dialer.label, error.code, f"dropped a bad message from {dialer.label}: {error}", now)
 
-    def _handshake_failed(self, event: HandshakeFailed, now: int) -> None:
-        """Record and log an explanation for a failed transport-level handshake."""
-        if not event.connection:  # the id 0 stands for an incoming connection
-            self._report_incoming_failure(event, now)
+    def _transport_handshake_failed(self, event: HandshakeFailed, now: int) -> None:
+        """Explain the failure of the handshake that a transport may perform itself, before any HELLO is sent."""
+        if event.connection == _INCOMING:
+            self.faults.report("", f"refused-{event.reason}", explain_incoming_failure(event), now)
         elif event.connection in self._dialers:
             self._report_outgoing_failure(self._dialers[event.connection], event.reason, now)
 
-    def _report_incoming_failure(self, event: HandshakeFailed, now: int) -> None:
-        if event.reason in ("wrong-key", "refused-key"):
-            why = "a wrong secret, or another cluster"
-        else:
-            why = "not a member or client, perhaps a port probe"
-        text = f"refused a connection from {event.address or 'an unknown address'} ({event.reason}): {why}"
-        self.faults.report("", f"refused-{event.reason}", text, now)
-
     def _report_outgoing_failure(self, dialer: _Dialer, reason: str, now: int) -> None:
-        member = f"member {dialer.name!r}" if dialer.name else "the member"
-        text = f"cannot talk to {member} at {dialer.endpoint}: {_HANDSHAKE_TEXTS.get(reason, reason)}"
+        text = explain_outgoing_failure(dialer.name, dialer.endpoint, reason)
         is_first = dialer.label not in self.problems
         self.problems[dialer.label] = text
         if reason == "wrong-key" and is_first:
@@ -488,12 +478,12 @@ class Links:
     # -- status --------------------------------------------------------------------------------------------
 
     def is_connected(self, name: str) -> bool:
-        return name in self._control
+        return name in self._control_lane
 
     @property
     def has_connection(self) -> bool:
         """True if the transport has connected to any endpoint, whether or not the handshake is done."""
-        return any(dialer.is_up for dialer in self._dialers.values())
+        return any(dialer.is_transport_up for dialer in self._dialers.values())
 
     @property
     def counters(self) -> Counter[str]:
@@ -504,7 +494,7 @@ class Links:
         """Return the progress of a secret rotation: this node's secret ids, and some clients with an older secret."""
         ids = self._keys.epoch_ids
         older_ids = ids[1:]  # the newest secret comes first
-        older = [connection for connection in self._accepted.values() if connection.channel.epoch_id in older_ids]
+        older = [connection for connection in self._incoming.values() if connection.channel.epoch_id in older_ids]
         old_clients: list[str] = []
         for connection in older:
             if len(old_clients) >= CLIENTS_NAMED_MAX:

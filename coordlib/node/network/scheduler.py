@@ -14,15 +14,8 @@ Work is admitted while three budgets last:
   then those replies are *unconfirmed*, and count against the budget.
 * Room in the log. Commands wait while too many earlier ones have not been applied.
 
-A *notice* is a reply that answers no request. The scheduler sends two kinds: WANTS_RECEIPT, and BUSY, which tells a
-client that its work is queued, so that it neither resends the work nor switches to another member.
-
-A *frame* is a batch of messages as it arrives from the network. A client is identified by an `Asker`: either its
-*route*, which is the transport's address of its connection, or, if another member forwards its requests, that member's
-name together with the route there.
-
 Timers and messages between members never wait here. A keep-alive, which renews a client's session, waits only for its
-frame to be decoded.
+*frame*, the batch of messages in which it arrived, to be decoded.
 """
 
 from __future__ import annotations
@@ -49,13 +42,12 @@ WAIT_MS_MAX: Final = 3000
 """How long work may wait in a queue before it is refused."""
 
 SMALL_BYTES: Final = 512
-"""
-The approximate memory overhead of a request, which is added to the size of each task in a queue.
+"""The size up to which a command or a reply counts as *small*. Those are limited only by their number."""
 
-It is also the size up to which a command or a reply counts as *small*. Those are limited only by their number.
-"""
+TASK_OVERHEAD_BYTES: Final = 512
+"""The approximate memory overhead of a request, which is added to the size of each task in a queue."""
 
-SHORT_QUEUE_BYTES: Final = 16 * SMALL_BYTES
+SHORT_QUEUE_BYTES: Final = 16 * TASK_OVERHEAD_BYTES
 """Queues up to this size are served before the others."""
 
 RECEIPT_BYTES: Final = 64 * 1024
@@ -64,12 +56,12 @@ RECEIPT_BYTES: Final = 64 * 1024
 RECEIPT_MS_MAX: Final = 10_000
 """How long to wait for a receipt. The transport normally disconnects an unresponsive client sooner."""
 
-DOUBTFUL_RECEIPT_MS_MAX: Final = 1000
+FIRST_RECEIPT_MS_MAX: Final = 1000
 """How long to wait for a receipt from a client that has never sent one. It may run version 0.1, which sends none."""
 
-BUSY_SHARE: Final = 8
+SLOW_CLIENT_DIVISOR: Final = 8
 """
-A client that owes a receipt gets no more replies once 1/BUSY_SHARE of the memory budget is in use.
+A client that owes a receipt gets no more replies once the memory budget, divided by this number, is in use.
 
 The rest of the budget is reserved for the clients that keep up.
 """
@@ -103,7 +95,7 @@ class _Task(NamedTuple):
 class _Unconfirmed(NamedTuple):
     """Replies for which a receipt has been requested."""
 
-    number: int  # the number of the receipt that will confirm these replies
+    receipt_number: int
     size_bytes: int
     sent_ms: int
 
@@ -112,14 +104,12 @@ class WorkScheduler:
     """
     Decides when a member does the work that its clients request.
 
-    The first group of methods manages the queues of work. The second group counts replies (`charge`) until the clients
-    confirm them (`take_receipt`).
-
     Attributes:
         clock: Returns the monotonic time in ms. Unlike a `now` argument, it advances within an iteration of the loop.
         log_has_room: Returns True if a command of the given size may be appended now.
-        notices: The notices to send. The kernel removes them, and must send them after the replies that it has passed
-            to `charge`. Otherwise a client could send a receipt before it has read the replies that this confirms.
+        notices: The *notices* to send, which are replies that answer no request. The kernel removes them, and must send
+            them after the replies that were passed to `charge`. Otherwise a client could send a receipt before it has
+            read the replies that this confirms.
         timers: The timers and their callbacks, to be added to the kernel's.
     """
 
@@ -141,8 +131,8 @@ class WorkScheduler:
         self._recent_bytes: dict[Asker, int] = {}  # sent to each client since the last request for a receipt
         self._unconfirmed: dict[Asker, deque[_Unconfirmed]] = {}  # oldest first
         self._unconfirmed_bytes = 0  # the total size of `_unconfirmed`
-        self._last_receipt = 0  # the number of the last receipt that was requested from any client
-        self._known_to_confirm: set[bytes] = set()  # the routes of the clients that have sent a receipt
+        self._last_receipt_number = 0  # receipts are numbered across all clients
+        self._receipt_senders: set[bytes] = set()  # the routes of the clients that have sent a receipt
 
         self._wake_timer = Timer()
         self._reminder_timer = Timer()
@@ -152,7 +142,7 @@ class WorkScheduler:
             self._reminder_timer: self._send_reminders,
         }
 
-    # -- work ----------------------------------------------------------------------------------------------
+    # -- admitting or deferring new work -------------------------------------------------------------------
 
     def admits(self, kind: WorkKind, client: Asker, size_bytes: int = 0) -> bool:
         """Return True if the caller may do this work now. Otherwise it must call `defer`."""
@@ -161,12 +151,12 @@ class WorkScheduler:
                 return False  # a large request must not take the room that others have been waiting for
             if (kind, client) in self._queues:
                 return False  # the request must not overtake the client's earlier work
-        if not self._has_memory(kind, client, size_bytes) or not self._slice.has_room():
+        if not self._has_room_for_result(kind, client, size_bytes) or not self._slice.has_room():
             return False
         self._slice.left_bytes -= size_bytes
         return True
 
-    def _has_memory(self, kind: WorkKind, client: Asker, size_bytes: int) -> bool:
+    def _has_room_for_result(self, kind: WorkKind, client: Asker, size_bytes: int) -> bool:
         """Return True if there is room for what the work produces: a reply, or an entry in the log."""
         if kind is WorkKind.FRAME:
             return True
@@ -174,7 +164,7 @@ class WorkScheduler:
             return self.log_has_room(size_bytes)
         budget_bytes = self._tuning.unconfirmed_size_bytes_max
         if client in self._unconfirmed:  # the client owes a receipt, so it may use only a share of the budget
-            return self._unconfirmed_bytes * BUSY_SHARE < budget_bytes
+            return self._unconfirmed_bytes * SLOW_CLIENT_DIVISOR < budget_bytes
         return self._unconfirmed_bytes < budget_bytes
 
     def defer(
@@ -218,23 +208,7 @@ class WorkScheduler:
         while key in self._queues:
             self._pop(key).run(now)
 
-    def _is_full(self, key: _QueueKey) -> bool:
-        """Return True if the queues of this kind have reached their limit, or if this queue alone uses half of it."""
-        kind, _ = key
-        limit_bytes = self._tuning.queued_size_bytes_max
-        return self._kind_bytes[kind] >= limit_bytes or 2 * self._queue_bytes[key] >= limit_bytes
-
-    def _push(self, key: _QueueKey, task: _Task) -> None:
-        kind, _ = key
-        self.counters["work_deferred"] += 1
-        self._queues.setdefault(key, deque()).append(task)
-        self._queue_bytes[key] += task.size_bytes + SMALL_BYTES
-        self._kind_bytes[kind] += task.size_bytes + SMALL_BYTES
-        self._reminder_timer.no_later_than(task.queued_ms + BUSY_MS)
-
-    def _refuse(self, refuse: Callable[[Overloaded], None]) -> None:
-        self.counters["work_refused"] += 1
-        refuse(Overloaded(f"member {self._node_id!r} has too much work. Nothing was changed; back off and retry"))
+    # -- running queued work -------------------------------------------------------------------------------
 
     def serve(self, now: int) -> None:
         """
@@ -264,15 +238,15 @@ class WorkScheduler:
 
     def _serve_queue(self, key: _QueueKey, now: int) -> bool:
         """
-        Give a queue its turn, and return False if none of its tasks could proceed.
+        Run some tasks from one queue, and return False if none of them could proceed.
 
-        A turn ends when the clock reaches the next millisecond, or when the tasks have used `RECEIPT_BYTES` or the rest
-        of the slice.
+        Stop when the clock reaches the next millisecond, or when the tasks have used `RECEIPT_BYTES` or the rest of the
+        slice.
         """
         began_ms = self.clock()
         stop_at_bytes = max(0, self._slice.left_bytes - RECEIPT_BYTES)  # `left_bytes` counts down to this value
         has_worked = False
-        while key in self._queues and self._can_proceed(key, now):
+        while key in self._queues and self._can_run_or_refuse(key, now):
             has_worked = True
             task = self._pop(key)
             # A frame, which has no `refuse`, runs however late it is, because it may contain a keep-alive.
@@ -285,39 +259,59 @@ class WorkScheduler:
                 break
         return has_worked
 
-    def _can_proceed(self, key: _QueueKey, now: int) -> bool:
+    def _can_run_or_refuse(self, key: _QueueKey, now: int) -> bool:
         """Return True if the queue's first task has the memory to run, or has waited so long that it is refused."""
         kind, client = key
         task = self._queues[key][0]
-        return now - task.queued_ms >= WAIT_MS_MAX or self._has_memory(kind, client, task.size_bytes)
+        return now - task.queued_ms >= WAIT_MS_MAX or self._has_room_for_result(kind, client, task.size_bytes)
+
+    def end_turn(self, now: int) -> None:
+        """Prepare for the next iteration of the node's loop, and have it begin at once if queued work can run."""
+        self._slice.renew()
+        if self._queues and any(self._can_run_or_refuse(key, now) for key in self._queues):
+            self._wake_timer.set(now)
+
+    def _refuse(self, refuse: Callable[[Overloaded], None]) -> None:
+        self.counters["work_refused"] += 1
+        refuse(Overloaded(f"member {self._node_id!r} has too much work. Nothing was changed; back off and retry"))
+
+    # -- the queues ----------------------------------------------------------------------------------------
+
+    def _is_full(self, key: _QueueKey) -> bool:
+        """Return True if the queues of this kind have reached their limit, or if this queue alone uses half of it."""
+        kind, _ = key
+        limit_bytes = self._tuning.queued_size_bytes_max
+        return self._kind_bytes[kind] >= limit_bytes or 2 * self._queue_bytes[key] >= limit_bytes
+
+    def _push(self, key: _QueueKey, task: _Task) -> None:
+        kind, _ = key
+        self.counters["work_deferred"] += 1
+        self._queues.setdefault(key, deque()).append(task)
+        self._queue_bytes[key] += task.size_bytes + TASK_OVERHEAD_BYTES
+        self._kind_bytes[kind] += task.size_bytes + TASK_OVERHEAD_BYTES
+        self._reminder_timer.no_later_than(task.queued_ms + BUSY_MS)
 
     def _pop(self, key: _QueueKey) -> _Task:
         """Remove and return the first task of a queue, and move that queue behind the others."""
         kind, _ = key
         queue = self._queues[key]
         task = queue.popleft()
-        self._kind_bytes[kind] -= task.size_bytes + SMALL_BYTES
-        self._queue_bytes[key] -= task.size_bytes + SMALL_BYTES
+        self._kind_bytes[kind] -= task.size_bytes + TASK_OVERHEAD_BYTES
+        self._queue_bytes[key] -= task.size_bytes + TASK_OVERHEAD_BYTES
         self._queues.move_to_end(key)
         if not queue:
             del self._queues[key], self._queue_bytes[key]
         return task
-
-    def end_turn(self, now: int) -> None:
-        """Prepare for the next iteration of the node's loop, and have it begin at once if queued work can run."""
-        self._slice.renew()
-        if self._queues and any(self._can_proceed(key, now) for key in self._queues):
-            self._wake_timer.set(now)
 
     def forget(self, route: bytes) -> None:
         """Discard the work of a client that has disconnected, and stop counting its replies."""
         for kind in WorkKind:
             self._queues.pop((kind, route), None)
             self._kind_bytes[kind] -= self._queue_bytes.pop((kind, route), 0)
-        self._confirm_up_to(route, self._last_receipt)  # as if the client had confirmed everything
-        self._known_to_confirm.discard(route)
+        self._confirm_up_to(route, self._last_receipt_number)  # as if the client had confirmed everything
+        self._receipt_senders.discard(route)
 
-    # -- replies -------------------------------------------------------------------------------------------
+    # -- counting replies until their receipts arrive ------------------------------------------------------
 
     def charge(self, client: Asker, size_bytes: int) -> None:
         """Count a reply that is about to be sent to `client`, and request a receipt once enough have been sent."""
@@ -327,13 +321,13 @@ class WorkScheduler:
         self._slice.left_bytes -= size_bytes
         self._reminder_timer.no_later_than(now + BUSY_MS)
         recent_bytes = self._recent_bytes.pop(client, 0) + size_bytes
-        # If the budget is very small, ask for a receipt sooner, so that the uncounted bytes stay below a client's share
-        # of it.
-        if recent_bytes < min(RECEIPT_BYTES, self._tuning.unconfirmed_size_bytes_max // BUSY_SHARE):
+        # Bytes count against the budget only once a receipt is requested, so with a very small budget, ask sooner.
+        slow_client_bytes_max = self._tuning.unconfirmed_size_bytes_max // SLOW_CLIENT_DIVISOR
+        if recent_bytes < min(RECEIPT_BYTES, slow_client_bytes_max):
             self._recent_bytes[client] = recent_bytes
             return
-        self._last_receipt += 1
-        self._unconfirmed.setdefault(client, deque()).append(_Unconfirmed(self._last_receipt, recent_bytes, now))
+        self._last_receipt_number += 1
+        self._unconfirmed.setdefault(client, deque()).append(_Unconfirmed(self._last_receipt_number, recent_bytes, now))
         self._unconfirmed_bytes += recent_bytes
         self._request_receipt(client)
 
@@ -350,38 +344,43 @@ class WorkScheduler:
         return True
 
     def _request_receipt(self, client: Asker) -> None:
-        body = cbor.encode((0, self._node_id, self._last_receipt))  # the body of every notice starts with 0
+        body = cbor.encode((0, self._node_id, self._last_receipt_number))  # the body of every notice starts with 0
         self.notices.append((client, Reply(NOTICE_ID, ReplyStatus.WANTS_RECEIPT, body)))
 
     def take_receipt(self, client: Asker, number: int) -> None:
         """Stop counting the replies that `client` received before the request for the receipt `number`."""
         if isinstance(client, bytes):  # a route, so the client is connected directly to this member
-            self._known_to_confirm.add(client)
+            self._receipt_senders.add(client)
         self._confirm_up_to(client, number)
 
     def _confirm_up_to(self, client: Asker, number: int) -> None:
         replies = self._unconfirmed.get(client)
-        while replies and replies[0].number <= number:
+        while replies and replies[0].receipt_number <= number:
             self._unconfirmed_bytes -= replies.popleft().size_bytes
         if not replies:
             self._unconfirmed.pop(client, None)
 
     def _send_reminders(self, now: int) -> None:
-        """Send the periodic notices. This runs every `BUSY_MS` for as long as work or receipts are outstanding."""
+        """
+        Send the periodic notices. This runs every `BUSY_MS` for as long as work or receipts are outstanding.
+
+        A BUSY notice tells a client that its work is queued, so that it neither resends the work nor switches to
+        another member.
+        """
         # Start counting again, so that a client that receives only a trickle of replies is never asked for a receipt.
         self._recent_bytes.clear()
         waiting_clients = dict.fromkeys(client for _, client in self._queues)
         for client in waiting_clients:
             self.notices.append((client, Reply(NOTICE_ID, ReplyStatus.BUSY, cbor.encode((0,)))))
         for client, replies in list(self._unconfirmed.items()):
-            self._chase_receipts(client, replies, now)
+            self._handle_late_receipts(client, replies, now)
         if self._queues or self._unconfirmed:
             self._reminder_timer.set(now + BUSY_MS)
 
-    def _chase_receipts(self, client: Asker, replies: deque[_Unconfirmed], now: int) -> None:
+    def _handle_late_receipts(self, client: Asker, replies: deque[_Unconfirmed], now: int) -> None:
         """Stop waiting for the client's receipts that are long overdue, and ask again for those that are only late."""
-        timeout_ms = RECEIPT_MS_MAX if client in self._known_to_confirm else DOUBTFUL_RECEIPT_MS_MAX
+        timeout_ms = RECEIPT_MS_MAX if client in self._receipt_senders else FIRST_RECEIPT_MS_MAX
         while replies and now - replies[0].sent_ms >= timeout_ms:
-            self._confirm_up_to(client, replies[0].number)  # this removes `replies[0]`
+            self._confirm_up_to(client, replies[0].receipt_number)  # this removes `replies[0]`
         if replies and now - replies[-1].sent_ms >= BUSY_MS:
             self._request_receipt(client)

@@ -6,7 +6,8 @@ is not running.
 
 * `host_supervisor` is that supervisor. Start reading there.
 * `server` runs the member, usually in a process of its own, and decides when it stops.
-* `directory` has the files through which the supervisors and the server coordinate.
+* `directory` has the files through which the supervisors and the server coordinate. `versions` decides with which
+  code and settings the member runs, and `owners` checks that its directory does not belong to another user.
 * `memory_supervisor` runs the in-memory member behind `local()`.
 * `restore` and `move` are offline tools. The first builds a data directory from a backup, and the second migrates a
   stopped cluster to or from etcd.

@@ -5,9 +5,8 @@ A host may run many application processes, each with its own cluster objects, bu
 whether the member is running, who needs it, and with which settings it should run. `host_supervisor` uses them to start
 the member, and `server` to decide when it stops.
 
-Each cluster object that needs the member *attaches* to it with a *version*: a fingerprint of the code and settings that
-it expects the member to have. Several versions can be attached at once, for example during a deployment. The member
-runs with the one that `wanted` chooses. A *run* is one life of the member, from its start to its exit.
+Each cluster object that needs the member *attaches* to it with a `MemberVersion`, which identifies the code and
+settings that it expects. A *run* is one life of the member, from its start to its exit.
 
 The files are kept in the member's `data_dir`, or in a private, temporary *runtime directory* if the log is in etcd::
 
@@ -93,8 +92,6 @@ class MemberDirectory:
     """
     The directory through which the processes on a host share a member. The module docstring lists its files.
 
-    The methods come in three groups: the directory and its lock, the `Run` record, and the attachments.
-
     All methods may block on the disk, and raise OSError unless documented otherwise.
     """
 
@@ -102,9 +99,12 @@ class MemberDirectory:
         assert settings.directory is not None
         self.path = settings.directory
         self._settings = settings
+        self._is_temporary = settings.data_dir is None  # a runtime directory, because the log is in etcd
         _, self._shard_count = place_of(settings.group)
-        # A cluster with shards has a member for each shard. `path` is then the shard's subdirectory of `_top`.
-        self._top = os.path.dirname(self.path) if self._shard_count > 1 else self.path
+        # A cluster with shards has a member for each shard. `path` is then the shard's subdirectory of `_root`.
+        self._root = os.path.dirname(self.path) if self._shard_count > 1 else self.path
+
+    # -- the directory and its lock ------------------------------------------------------------------------
 
     def make(self) -> None:
         """
@@ -115,47 +115,24 @@ class MemberDirectory:
         """
         settings = self._settings
         files = PosixFileSystem()
-        if settings.data_dir is None:  # the log is in etcd, so this is a runtime directory
+        if self._is_temporary:
             os.makedirs(self.path, 0o700, exist_ok=True)
             if not ownership.is_private(self.path):
                 raise StartError(f"{self.path} is not a private directory of this user: remove it, or set TMPDIR")
             return
         if problem := self.owner_problem():
             raise StartError(problem)
-        count = self._shard_count
-        top = self._top
-        check_shards(top, count)
+        check_shards(self._root, self._shard_count)
         # Create the directories of all shards, because a starting member records its shard in another shard's directory
         # (see `mark_shard`).
-        for index in range(count):
-            files.make_directory(directory_of(top, index, count))
+        for index in range(self._shard_count):
+            files.make_directory(directory_of(self._root, index, self._shard_count))
         if self.has_identity():
             check_identity(read_identity(files, self.path), self.path, settings.node, settings.cluster)
 
     def owner_problem(self) -> str:
         """Return the reason why the current user must not create files in the directory, or "" if there is none."""
-        return "" if self._settings.data_dir is None else owner_problem(self._top)
-
-    def version_for(self, made_ms: int, *, is_pinned: bool = False) -> MemberVersion:
-        """
-        Return the `MemberVersion` that describes this process's code and settings. This may block on a DNS lookup.
-
-        The version's `claim` determines which container runs the member when several containers share the directory but
-        not a network, since the other members can reach only one of them. A container that owns the member's address
-        ranks higher than one that does not. In a tie, as happens behind NAT, the container that arrived first ranks
-        higher.
-        """
-        version = MemberVersion.of(self._settings, made_ms, is_pinned=is_pinned)
-        attached = self.attached()
-        # Processes in the same network are equally reachable, so they all have the same claim.
-        if neighbours := [other for other in attached if other.shares_network(version)]:
-            return replace(version, claim=max(other.claim for other in neighbours))
-        host = host_of(self._settings.endpoint)
-        owns_address = not host or system.is_own_host(host)
-        claim = _CLAIM_WITH_ADDRESS if owns_address else _CLAIM_WITHOUT_ADDRESS
-        if not is_pinned and any(other.claim >= claim for other in attached):
-            claim -= 1
-        return replace(version, claim=claim)
+        return "" if self._is_temporary else owner_problem(self._root)
 
     def modified_ns(self) -> int:
         """Return the time at which a file was last added or removed, or 0 if the directory cannot be read."""
@@ -176,13 +153,11 @@ class MemberDirectory:
         lock.hand_over()  # only closes the descriptor
         return None
 
-    def has_lock(self, lock: PosixLock, version: MemberVersion | None = None) -> bool:
-        """
-        Return True if the file that `lock` refers to has not been deleted or replaced.
+    def is_lock_intact(self, lock: PosixLock) -> bool:
+        """Return True if the file of the directory lock has not been deleted or replaced since `try_lock`."""
+        return self._is_same_file(lock, LOCK_NAME)
 
-        The file is the directory's lock file by default, or the attachment file of `version` if one is given.
-        """
-        name = LOCK_NAME if version is None else ATTACHED_PREFIX + version.name
+    def _is_same_file(self, lock: PosixLock, name: str) -> bool:
         try:
             return os.path.samestat(os.fstat(lock.fileno()), os.stat(f"{self.path}/{name}"))
         except FileNotFoundError:
@@ -196,18 +171,22 @@ class MemberDirectory:
         with fork.starting:  # otherwise a forked child could inherit an untracked descriptor
             return PosixLock(os.open(f"{self.path}/{name}", flags | os.O_NOFOLLOW, 0o600))
 
+    def _open_directory(self) -> PosixLock:
+        """Open the directory itself, which can be locked like a file."""
+        return self._open(".", os.O_RDONLY)
+
     def remove_if_unused(self) -> None:
         """
         Remove a temporary runtime directory if no cluster object is attached to it.
 
         The caller must hold the directory lock.
         """
-        if self._settings.data_dir is None:
+        if self._is_temporary:
             with self._locking_attachments():
-                if not self._attached():
+                if not self._read_attached():
                     shutil.rmtree(self.path, ignore_errors=True)
 
-    # -- the record of the member's run
+    # -- the record of the member's run --------------------------------------------------------------------
 
     def read_run(self) -> Run:
         """
@@ -218,7 +197,7 @@ class MemberDirectory:
         """
         try:
             with open(f"{self.path}/{RUN_NAME}", "rb") as file:
-                values = _decode(file.read())
+                values = _parse_record(file.read())
             if values["version"]:
                 values["version"] = MemberVersion(**values["version"])
             return Run(**values)
@@ -230,12 +209,33 @@ class MemberDirectory:
         try:
             flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW
             with open(os.open(f"{self.path}/{RUN_NAME}", flags, 0o600), "wb") as file:
-                _overwrite(file.fileno(), asdict(run))
+                _write_record(file.fileno(), asdict(run))
         except OSError:
             return False
         return True
 
-    # -- attachments
+    # -- attachments ---------------------------------------------------------------------------------------
+
+    def version_for(self, made_ms: int, *, is_pinned: bool = False) -> MemberVersion:
+        """
+        Return the `MemberVersion` that describes this process's code and settings. This may block on a DNS lookup.
+
+        The version's `claim` determines which container runs the member when several containers share the directory but
+        not a network, since the other members can reach only one of them. A container that owns the member's address
+        ranks higher than one that does not. In a tie, as happens behind NAT, the container that arrived first ranks
+        higher.
+        """
+        version = MemberVersion.of(self._settings, made_ms, is_pinned=is_pinned)
+        attached = self.attached()
+        # Processes in the same network are equally reachable, so they all have the same claim.
+        if neighbours := [other for other in attached if other.shares_network(version)]:
+            return replace(version, claim=max(other.claim for other in neighbours))
+        host = host_of(self._settings.endpoint)
+        owns_address = not host or system.is_own_host(host)
+        claim = _CLAIM_WITH_ADDRESS if owns_address else _CLAIM_WITHOUT_ADDRESS
+        if not is_pinned and any(other.claim >= claim for other in attached):
+            claim -= 1  # another container with at least the same claim arrived first
+        return replace(version, claim=claim)
 
     def attach(self, version: MemberVersion) -> tuple[PosixLock, bool]:
         """
@@ -245,12 +245,12 @@ class MemberDirectory:
         version.
         """
         with self._locking_attachments():
-            lock = self._open(ATTACHED_PREFIX + version.name)
+            lock = self._open(_file_name(version))
             # The exclusive lock is available only if no other cluster object holds a shared one. The first object
             # describes the version in the file, and then converts its lock to a shared one.
             is_first = system.try_lock(lock.fileno())
             if is_first:
-                _overwrite(lock.fileno(), asdict(version))
+                _write_record(lock.fileno(), asdict(version))
             if not system.try_lock(lock.fileno(), is_shared=True):
                 raise OSError(f"{self.path}: a process that is paused keeps others from attaching")
         return lock, is_first
@@ -263,15 +263,19 @@ class MemberDirectory:
         """
         with self._locking_attachments():
             lock.release()
-            attached = self._attached()
+            attached = self._read_attached()
             if version not in attached:
-                Path(self.path, ATTACHED_PREFIX + version.name).unlink(missing_ok=True)
+                Path(self.path, _file_name(version)).unlink(missing_ok=True)
         return not attached
 
+    def is_attachment_intact(self, version: MemberVersion, lock: PosixLock) -> bool:
+        """Return True if the file that `attach` locked has not been deleted or replaced since."""
+        return self._is_same_file(lock, _file_name(version))
+
     def mark_failed(self, version: MemberVersion) -> None:
-        """Record that a member could not start with `version`, so that `wanted` prefers any other version."""
-        with self._locking_attachments(), open(f"{self.path}/{ATTACHED_PREFIX}{version.name}", "r+b") as file:
-            _overwrite(file.fileno(), asdict(replace(version, has_failed=True)))
+        """Record that a member could not start with `version`, so that `choose_version` prefers any other version."""
+        with self._locking_attachments(), open(f"{self.path}/{_file_name(version)}", "r+b") as file:
+            _write_record(file.fileno(), asdict(replace(version, has_failed=True)))
 
     def was_closed(self, version: MemberVersion) -> bool:
         """
@@ -279,41 +283,12 @@ class MemberDirectory:
 
         If its process was killed instead, the result is False, because a replacement process may attach soon.
         """
-        return not os.path.exists(f"{self.path}/{ATTACHED_PREFIX}{version.name}")
+        return not os.path.exists(f"{self.path}/{_file_name(version)}")
 
     def attached(self) -> list[MemberVersion]:
         """Return the member versions requested by the cluster objects that are currently using this directory."""
         with self._locking_attachments():
-            return self._attached()
-
-    def mark_standby(self) -> PosixLock:
-        """
-        Record that `coordlib locks run`, rather than an application, keeps the member running.
-
-        The mark is a shared lock on the directory itself, and lasts until the returned lock is released. Any user who
-        can read the directory can lock it too, so no code may wait for this lock.
-        """
-        with self._locking_attachments():
-            mark = self._open(".", os.O_RDONLY)
-            system.try_lock(mark.fileno(), is_shared=True)
-        return mark
-
-    def is_vacant(self) -> bool:
-        """
-        Return True if `coordlib locks run` may take charge of the member without disturbing an application.
-
-        That is the case if nothing is attached. It is also the case if the only attached version is our own, and
-        another such command has called `mark_standby`.
-        """
-        with self._locking_attachments():
-            attached = self._attached()
-            if self._settings.data_dir is None or attached != [MemberVersion.of(self._settings, made_ms=0)]:
-                return not attached
-            mark = self._open(".", os.O_RDONLY)
-            try:
-                return not system.try_lock(mark.fileno())  # locking fails if `mark_standby` holds its shared lock
-            finally:
-                mark.release()
+            return self._read_attached()
 
     def remove_unused_versions(self) -> None:
         """
@@ -322,24 +297,24 @@ class MemberDirectory:
         Call this before starting a member, while holding the directory lock.
         """
         with self._locking_attachments():
-            names = set(self._attached_names())
-            in_use = {ATTACHED_PREFIX + version.name for version in self._attached()}
+            names = set(self._attachment_files())
+            in_use = {_file_name(version) for version in self._read_attached()}
             for name in names - in_use:
                 os.unlink(f"{self.path}/{name}")
 
-    def _attached_names(self) -> list[str]:
+    def _attachment_files(self) -> list[str]:
         return [name for name in os.listdir(self.path) if name.startswith(ATTACHED_PREFIX)]
 
-    def _attached(self) -> list[MemberVersion]:
+    def _read_attached(self) -> list[MemberVersion]:
         """Return the versions whose files are in use. The caller must hold the attachments lock."""
         versions = []
-        for name in self._attached_names():
+        for name in self._attachment_files():
             lock = self._open(name, os.O_RDONLY)
             try:
                 is_in_use = not system.try_lock(lock.fileno())
                 if is_in_use:
                     content = os.pread(lock.fileno(), 1 << 16, 0)  # far more than the size of the file
-                    versions.append(MemberVersion(**_decode(content)))
+                    versions.append(MemberVersion(**_parse_record(content)))
             except (ValueError, TypeError):
                 pass  # the file is damaged, or the first process to attach could not write it
             finally:
@@ -357,7 +332,7 @@ class MemberDirectory:
         """
         # A `data_dir` has a file for this lock, because any user who can read a directory could lock the directory
         # itself. A runtime directory is locked directly, because it is private, and is removed under this lock.
-        lock = self._open(".", os.O_RDONLY) if self._settings.data_dir is None else self._open(ATTACHMENTS_LOCK_NAME)
+        lock = self._open_directory() if self._is_temporary else self._open(ATTACHMENTS_LOCK_NAME)
         try:
             deadline = time.monotonic() + LOCK_WAIT_SECONDS_MAX
             while not system.try_lock(lock.fileno()) and time.monotonic() < deadline:
@@ -366,8 +341,44 @@ class MemberDirectory:
         finally:
             lock.release()
 
+    # -- the standby mark of `coordlib locks run` ----------------------------------------------------------
 
-def _overwrite(descriptor: int, values: dict[str, Any]) -> None:
+    def mark_standby(self) -> PosixLock:
+        """
+        Record that `coordlib locks run`, rather than an application, keeps the member running.
+
+        The mark is a shared lock on the directory itself, and lasts until the returned lock is released. Any user who
+        can read the directory can lock it too, so no code may wait for this lock.
+        """
+        with self._locking_attachments():
+            mark = self._open_directory()
+            system.try_lock(mark.fileno(), is_shared=True)
+        return mark
+
+    def is_vacant(self) -> bool:
+        """
+        Return True if `coordlib locks run` may take charge of the member without disturbing an application.
+
+        That is the case if nothing is attached. It is also the case if the only attached version is our own, and
+        another such command has called `mark_standby`.
+        """
+        with self._locking_attachments():
+            attached = self._read_attached()
+            if self._is_temporary or attached != [MemberVersion.of(self._settings, made_ms=0)]:
+                return not attached
+            # Only our own version is attached, so the answer depends on whether there is a standby mark.
+            mark = self._open_directory()
+            try:
+                return not system.try_lock(mark.fileno())  # locking fails if `mark_standby` holds its shared lock
+            finally:
+                mark.release()
+
+
+def _file_name(version: MemberVersion) -> str:
+    return ATTACHED_PREFIX + version.name
+
+
+def _write_record(descriptor: int, values: dict[str, Any]) -> None:
     """
     Replace the file's content with `values`, as checksummed JSON.
 
@@ -379,8 +390,8 @@ def _overwrite(descriptor: int, values: dict[str, Any]) -> None:
     os.ftruncate(descriptor, len(data))
 
 
-def _decode(data: bytes) -> dict[str, Any]:
-    """Parse the checksummed JSON written by `_overwrite`. Raise ValueError or TypeError if it is damaged."""
+def _parse_record(data: bytes) -> dict[str, Any]:
+    """Parse the checksummed JSON written by `_write_record`. Raise ValueError or TypeError if it is damaged."""
     values = dict(json.loads(data))
     if values.pop("checksum", None) != crc32(json.dumps(values).encode()):
         raise ValueError("the checksum is wrong")

@@ -7,7 +7,7 @@ Each started cluster object has a *supervisor*, whose job is to keep this host's
 The supervisors on a host coordinate through the files in the member's directory (see `MemberDirectory`):
 
 * Each one *attaches* there with its *version*, a fingerprint of its cluster object's code and settings. If the attached
-  versions differ, `wanted` chooses the one that the member should run with.
+  versions differ, `choose_version` chooses the one that the member should run with.
 * A running member holds the *directory lock*, so a free lock means that no member is running.
 * The `Run` record says how the last member ended, and when the next one may start.
 
@@ -45,7 +45,7 @@ from coordlib.machine import commands
 from coordlib.node.client.supervisor import END_SECONDS, Supervisor
 from coordlib.node.loop import log
 from coordlib.node.process.directory import MemberDirectory, Run
-from coordlib.node.process.versions import MemberVersion, wanted
+from coordlib.node.process.versions import MemberVersion, choose_version
 from coordlib.node.timers import NEVER
 from coordlib.operations.backoff import backoff
 from coordlib.storage.files import PosixLock
@@ -168,7 +168,7 @@ class HostSupervisor(Supervisor):
 
     def _attach(self) -> None:
         """Register this cluster object in the directory, or register it again if its file there has been removed."""
-        if self._attachment is not None and self._directory.has_lock(self._attachment, self._version):
+        if self._attachment is not None and self._directory.is_attachment_intact(self._version, self._attachment):
             return
         if self.has_run and self._settings.data_dir is not None:
             # If the directory has been deleted, recreate it, so that the `Run` record can tell new workers that it has
@@ -279,7 +279,7 @@ class HostSupervisor(Supervisor):
         is_backing_off = run.problem and run.next_ms - BACKOFF_MS_MAX <= now < run.next_ms
         if (run.is_final or is_backing_off) and not self._is_newcomer:
             return False
-        return wanted(self._directory.attached()) == self._version
+        return choose_version(self._directory.attached()) == self._version
 
     def _start(self, lock: PosixLock, last: Run, now: int) -> None:
         """Record a new run in the directory, and start a member that takes over `lock`."""
@@ -340,7 +340,7 @@ class HostSupervisor(Supervisor):
         if self._attachment is None:
             return False
         running = self._directory.read_run()
-        chosen = wanted(self._directory.attached()) or self._version
+        chosen = choose_version(self._directory.attached()) or self._version
         if chosen != self._version:
             self._is_newcomer = False
             self._warn_of_differences(chosen)

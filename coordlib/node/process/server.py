@@ -30,7 +30,7 @@ from coordlib.errors import ConfigError, CoordError, FatalError, StartError, Sto
 from coordlib.node.loop import log, monotonic_ms
 from coordlib.node.member.driver import STOP_SECONDS, MemberDriver, ServerDriver
 from coordlib.node.process.directory import MemberDirectory
-from coordlib.node.process.versions import MemberVersion, wanted
+from coordlib.node.process.versions import MemberVersion, choose_version
 from coordlib.storage.eventual import EventualFile
 from coordlib.storage.files import PosixFileSystem, PosixLock
 from coordlib.storage.segments import SegmentStorage
@@ -156,19 +156,19 @@ class Server:
 
     def _has_successor(self, attached: list[MemberVersion]) -> bool:
         """Return True if the member should make way for one with another of the `attached` versions."""
-        successor = wanted(attached)
+        successor = choose_version(attached)
         if successor is None or successor == self._version:
             return False
-        # `wanted` may choose an older version, for example while our killed workers are being replaced. Make way only
-        # for `coordlib serve` (pinned), for a network that other members are more likely to reach (`claim`), or, if the
-        # claims are equal, for a version that is at least as new.
+        # `choose_version` may choose an older version, for example while our killed workers are being replaced. Make
+        # way only for `coordlib serve` (pinned), for a network that other members are more likely to reach (`claim`),
+        # or, if the claims are equal, for a version that is at least as new.
         is_preferred = (successor.claim, successor.made_ms) >= (self._version.claim, self._version.made_ms)
         return successor.is_pinned or is_preferred
 
     def _is_removed(self) -> bool:
         """Return True if the directory, or at least its lock file, has been deleted or replaced."""
         with contextlib.suppress(OSError):  # if the disk is failing, the member's next write will show it
-            return not self._directory.has_lock(self._lock)
+            return not self._directory.is_lock_intact(self._lock)
         return False
 
     def finish(self) -> tuple[CoordError | None, bool]:

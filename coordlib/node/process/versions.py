@@ -3,7 +3,7 @@ Decides with which code and settings the member of a host runs.
 
 Each cluster object that needs the member asks for a *version*: a fingerprint of the code and settings that it expects
 the member to have. Several versions can be in use on a host at once, for example during a deployment. The member runs
-with the one that `wanted` chooses.
+with the one that `choose_version` chooses.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from coordlib.config.model import MemberSettings
 from coordlib.system import fork
 from coordlib.wire.keys import ClusterKeys
 
-__all__ = ["MemberVersion", "wanted"]
+__all__ = ["MemberVersion", "choose_version"]
 
 # These settings affect only clients, so they are no part of a `MemberVersion`.
-_CLIENT_TIMES: Final = ("session_ttl_ms", "request_timeout_ms", "start_timeout_ms", "transaction_timeout_ms")
+_CLIENT_ONLY_SETTINGS: Final = ("session_ttl_ms", "request_timeout_ms", "start_timeout_ms", "transaction_timeout_ms")
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ class MemberVersion:
         values["network"] = system.identify_network()
         # The secrets are represented by `key_ids` instead. `is_restart` differs from one start to the next, and the two
         # paths only say where this directory is.
-        for name in ("secrets", "is_restart", "data_dir", "runtime_dir", *_CLIENT_TIMES):
+        for name in ("secrets", "is_restart", "data_dir", "runtime_dir", *_CLIENT_ONLY_SETTINGS):
             del values[name]
         keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster)
         key_ids = [key_id.hex() for key_id in keys.epoch_ids]
@@ -72,7 +72,7 @@ class MemberVersion:
 
     @fork.cached_property
     def name(self) -> str:
-        """The part of the version's file name after `ATTACHED_PREFIX`. Equal versions have the same name."""
+        """The name that identifies this version in the member's directory. Equal versions have the same name."""
         return _digest([self.digests, self.key_ids, self.is_pinned])
 
     def shares_network(self, other: MemberVersion) -> bool:
@@ -86,7 +86,7 @@ class MemberVersion:
         return ", ".join(sorted(names))
 
 
-def wanted(attached: Sequence[MemberVersion]) -> MemberVersion | None:
+def choose_version(attached: Sequence[MemberVersion]) -> MemberVersion | None:
     """
     Choose which of the versions requested by this host's cluster objects the member should run with.
 
@@ -99,9 +99,9 @@ def wanted(attached: Sequence[MemberVersion]) -> MemberVersion | None:
     """
     if not attached:
         return None
-    strongest = max(version.claim for version in attached)
-    entitled = [version for version in attached if version.claim == strongest]
-    usable = [version for version in entitled if not version.has_failed] or entitled
+    highest_claim = max(version.claim for version in attached)
+    eligible = [version for version in attached if version.claim == highest_claim]
+    usable = [version for version in eligible if not version.has_failed] or eligible
     oldest_first = sorted(usable, key=lambda version: (version.made_ms, version.name))
     newest = None
     for index, version in enumerate(oldest_first):

@@ -131,11 +131,11 @@ MUTANTS = (
         Seeds(0),
         [
             Edit(
-                "coordlib.node.member.requests:RequestService._command",
+                "coordlib.node.member.requests:RequestService._append_command",
                 "        self._pending_bytes += len(body)\n",
                 "        self._pending_bytes += len(body)\n"
                 "        if body[1:3] == b'\\x18\\x20' and key is not None:\n"
-                "            self._reply(source, request.request_id, ReplyStatus.OK, "
+                "            self._reply(asker, request.request_id, ReplyStatus.OK, "
                 "_mutant_hit(b'\\x82\\x00\\x01'))\n",
             )
         ],

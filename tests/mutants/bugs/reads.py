@@ -26,14 +26,14 @@ MUTANTS = (
                 "        if not self.is_ready and self._log.is_leader:\n"
                 "            for request in requests:\n"
                 "                if request.kind == RequestKind.QUERY:\n"
-                "                    self._confirm(source, _mutant_hit(request))\n"
+                "                    self._confirm_leadership(asker, _mutant_hit(request))\n"
                 "            requests = [request for request in requests if request.kind != RequestKind.QUERY]\n"
                 "        if not self.is_ready:\n",
             ),
             Edit(
                 "coordlib.node.member.requests:RequestService.settle",
-                "            if self.term:\n                self._try_to_get_ready(now)\n            return\n",
-                "            if self.term:\n                self._try_to_get_ready(now)\n",
+                "            if self.is_leading:\n                self._try_to_get_ready(now)\n            return\n",
+                "            if self.is_leading:\n                self._try_to_get_ready(now)\n",
             ),
         ],
     ),
@@ -85,12 +85,12 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.node.member.requests:RequestService._hold_or_redirect",
-                "            self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, hint)\n",
+                "            self._reply(asker, request.request_id, ReplyStatus.NOT_LEADER, hint)\n",
                 "            if request.kind == RequestKind.QUERY and _mutant_hit():\n"
-                "                self._reply(source, request.request_id, ReplyStatus.OK, "
+                "                self._reply(asker, request.request_id, ReplyStatus.OK, "
                 "self._machine.query(request.body))\n"
                 "            else:\n"
-                "                self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, hint)\n",
+                "                self._reply(asker, request.request_id, ReplyStatus.NOT_LEADER, hint)\n",
             )
         ],
     ),

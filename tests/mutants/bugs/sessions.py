@@ -21,7 +21,7 @@ MUTANTS = (
                 "stored_reply = None",
             ),
             Edit(
-                "coordlib.node.member.requests:RequestService._command",
+                "coordlib.node.member.requests:RequestService._append_command",
                 "            if reply is not None:\n",
                 "            if reply is not None and not _mutant_hit():\n",
             ),
@@ -85,8 +85,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.node.member.requests:RequestService._redirect_waiting",
-                "self._reply(source, request_id, ReplyStatus.UNKNOWN, hint)",
-                "self._reply(source, request_id, ReplyStatus.ERROR, "
+                "self._reply(asker, request_id, ReplyStatus.UNKNOWN, hint)",
+                "self._reply(asker, request_id, ReplyStatus.ERROR, "
                 'commands.encode_error(_mutant_hit(NotLeader("leadership was lost"))))',
             )
         ],
@@ -109,9 +109,9 @@ MUTANTS = (
         unit_test("node/network/test_calls.py", "test_a_call_is_delivered_once_and_only_to_its_session"),
         [
             Edit(
-                "coordlib.node.network.calls:CallTracker._is_new",
-                "        if call_id <= self._newest_from.get(source, 0):\n",
-                "        if call_id < self._newest_from.get(source, 0) + _mutant_hit(0):\n",
+                "coordlib.node.network.calls:CallTracker.is_new",
+                "        if call_id <= self._highest_id_from.get(source, 0):\n",
+                "        if call_id < self._highest_id_from.get(source, 0) + _mutant_hit(0):\n",
             )
         ],
     ),

@@ -146,7 +146,7 @@ MUTANTS = (
         Seeds(5),
         [
             Edit(
-                "coordlib.node.network.call_client:Calls._replied",
+                "coordlib.node.network.call_client:Calls._take_reply",
                 "not isinstance(call, EarlyCall)",
                 "not isinstance(call, EarlyCall) or _mutant_hit()",
             )

@@ -723,13 +723,13 @@ class Invariants:
     def _check_leftovers(process: Observed) -> None:
         service = process.service
         left = {
-            "proposed": len(service._proposed) + len(service._by_key) + len(service._pending_of),
+            "proposed": len(service._proposed) + len(service._proposed_by_key) + len(service._pending_counts),
             "proposed bytes": service._pending_bytes,
             "held": len(service._held),
             # Keep-alives never stop, so allow one pending read per session.
-            "reads": max(0, len(service._reads) + service._reads_asked - len(process.machine.sessions)),
-            "waits": len(service._waits) + service._waits_count,
-            "keep-alives": sum(map(len, service._expiring.values())),
+            "reads": max(0, len(service._confirmed_reads) + service._unconfirmed_count - len(process.machine.sessions)),
+            "waits": len(service._lock_waits.by_session) + service._lock_waits.count,
+            "keep-alives": sum(map(len, service.sessions._expiring.values())),
             "running snapshot transfers": process.transfers,
             "open files": max(0, process.fs.open_files - FILES_OPEN_MAX),
         }

@@ -42,14 +42,14 @@ def _die(service: RequestService, moment: str, index: int) -> None:
 
 def _crash_when_proposed() -> None:
     """Make the leader crash after it appends a decision to its log, but before it replicates the entry."""
-    original = RequestService._command
+    original = RequestService._append_command
 
     def command(self: RequestService, source: Asker, request: WireRequest, now: int) -> None:
         original(self, source, request, now)
         if _is_decision(request.body):
             _die(self, "proposed", self._log.last_index)
 
-    RequestService._command = command  # type: ignore[method-assign]
+    RequestService._append_command = command  # type: ignore[method-assign]
 
 
 def _crash_when_committed() -> None:

@@ -49,8 +49,7 @@ class ClockFaults:
     def _check_wall_clock(self, process: Process, checks_left: int) -> None:
         """Count `step_wall_told` as covered once the leader detects the jump in this process's wall clock."""
         leader = self._world.leader
-        # `service.term` is 0 unless the member is serving as the leader.
-        if leader is not None and leader.service.term and process.is_up:
+        if leader is not None and leader.service.is_leading and process.is_up:
             # The leader records each voter's wall clock as an offset from its own monotonic clock. If the recorded
             # offset is close to the actual one, the leader has received a reading from after the jump.
             recorded_offset_ms = leader.service.log_clock._walls.get(process.name)

@@ -365,7 +365,7 @@ def test_a_leader_that_cannot_append_an_expiry_retries_after_a_delay() -> None:
     leader.apply()
     leader.log.is_full = True
     leader.pass_time(400)
-    assert leader.service.expiry_timer.at > leader.now
+    assert leader.service.sessions.timer.at > leader.now
     leader.log.is_full = False
     leader.pass_time(200)
     leader.apply()
@@ -384,4 +384,4 @@ def test_a_wait_is_removed_when_its_acquisition_is_withdrawn() -> None:
         world.run(1000)
         service = leader.service
         assert service is not None
-        assert (service._waits, service._waits_count) == ({}, 0)
+        assert (service._lock_waits.by_session, service._lock_waits.count) == ({}, 0)

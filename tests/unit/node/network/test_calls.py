@@ -621,7 +621,7 @@ def test_the_deadlines_of_completed_calls_do_not_pile_up() -> None:
         client.call(OTHER, deadline_ms=client.now + 600_000)
         to, message = client.sent_one()
         client.receive(to, RoutedReply(message.call_id, CallStatus.OK, b""))
-    assert len(client.calls._deadlines) < 100
+    assert len(client.calls._tracker._deadlines) < 100
     live = client.call(OTHER, deadline_ms=client.now + 600_000)
     for _ in range(1000):
         client.call(OTHER, deadline_ms=client.now + 5)
@@ -671,15 +671,15 @@ def test_a_draining_member_waits_until_its_last_reply_has_arrived() -> None:
     router.receive(ROUTE, RoutedReply(forwarded.call_id, CallStatus.OK, b"answer"))
     router.pass_time(0)
     (_, reply), (_, notice) = router.sent()
-    assert (reply.body, router.calls.is_draining) == (b"answer", True)
+    assert (reply.body, router.calls.has_calls_to_drain) == (b"answer", True)
     router.receive(ANOTHER, RoutedReply(notice.call_id, CallStatus.UNREACHABLE, b""))
-    assert not router.calls.is_draining
+    assert not router.calls.has_calls_to_drain
 
 
 def test_a_draining_member_warns_about_calls_that_outlast_its_deadline() -> None:
     router, _ = draining_router()
     router.pass_time(5000)
-    assert not router.calls.is_draining
+    assert not router.calls.has_calls_to_drain
     assert [event.name for event in router.actions.events] == ["calls.not-drained"]
 
 
