@@ -43,10 +43,12 @@ from coordlib.api.recipes.groups import AsyncGroup, Group, Roster
 from coordlib.api.recipes.latches import AsyncLatch, Latch
 from coordlib.api.recipes.leases import AsyncLease, Lease, LeaseGrant
 from coordlib.api.recipes.prefixes import AsyncObserver, Observer
-from coordlib.api.streams.aggregates import Aggregates, AsyncAggregates
-from coordlib.api.streams.stream import Appended, AsyncStream, Event, Stream
+from coordlib.api.streams.events import Event
+from coordlib.api.streams.repositories import Aggregates, AsyncAggregates
+from coordlib.api.streams.stream import Appended, AsyncStream, Stream
 from coordlib.api.streams.subscriptions import AsyncSubscription, Subscription
-from coordlib.api.transactions.exports import AsyncCalleeTransaction, CalleeTransaction, ExportedCall
+from coordlib.api.transactions.exports import ExportedCall
+from coordlib.api.transactions.joining import AsyncCalleeTransaction, CalleeTransaction
 from coordlib.api.transactions.lookup import Outcome
 from coordlib.api.transactions.options import Propagation, TransactionOptions
 from coordlib.api.transactions.services import AsyncService, Service

@@ -13,8 +13,9 @@ from coordlib.api.maps.batches import Delete, Equals, Put, Unchanged
 from coordlib.api.maps.map import Map
 from coordlib.api.maps.watches import Change
 from coordlib.api.streams.aggregates import Aggregate
-from coordlib.api.streams.events import event
-from coordlib.api.streams.stream import ANY, EXISTS, NO_STREAM, AsyncStream, Event, Stream
+from coordlib.api.streams.event_decorator import event
+from coordlib.api.streams.events import Event
+from coordlib.api.streams.stream import ANY, EXISTS, NO_STREAM, AsyncStream, Stream
 from coordlib.api.transactions.service_errors import raises
 from coordlib.api.transactions.transaction import AsyncTransaction, Transaction
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from coordlib import ANY
 from coordlib.api.feeds.positions import with_part
-from coordlib.api.streams.stream import Event
+from coordlib.api.streams.events import Event
 from coordlib.cli.client import Client
 from coordlib.cli.options import add_actions, add_list_options
 from coordlib.cli.output import show

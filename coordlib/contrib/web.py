@@ -38,16 +38,9 @@ from coordlib import AsyncCluster, Cluster
 from coordlib.api.context.declarations import independent_calls
 from coordlib.api.context.lookup import innermost_scope, request_scope
 from coordlib.api.context.scope import Scope, changed_context, leave_finished_transactions
-from coordlib.api.transactions.enlisting import install_patches
-from coordlib.api.transactions.exports import (
-    AsyncCalleeTransaction,
-    CalleeTransaction,
-    ExportedCall,
-    export_gen,
-    join_gen,
-    note_callee_failure,
-    set_abort_advice,
-)
+from coordlib.api.transactions.exports import ExportedCall, export_gen, note_callee_failure
+from coordlib.api.transactions.joining import AsyncCalleeTransaction, CalleeTransaction, join_gen, set_abort_advice
+from coordlib.api.transactions.patching import install_patches
 from coordlib.databases.row_locks import SAFE_METHODS, LockingBlock
 from coordlib.errors import HEADER_REJECTION, AuthenticationError, ConfigError, TransactionAborted
 from coordlib.integrations.observers import join_observers

@@ -11,7 +11,7 @@ imports its adapter only when it is called, because the other ORM may not be ins
 
 from __future__ import annotations
 
-from coordlib.api.transactions.enlisting import AutoEnlisterFinder
+from coordlib.api.transactions.auto_enlisting import AutoEnlisterFinder
 
 __all__ = ["guard_configured_django", "guard_django", "guard_sqlalchemy"]
 

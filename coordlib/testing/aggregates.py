@@ -14,7 +14,8 @@ from typing import Any, Generic, Self, TypeVar
 from coordlib.api.encoding.codec import encode_value
 from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.streams.aggregates import Aggregate, methods_of, replay
-from coordlib.api.streams.events import NewEvent, type_of
+from coordlib.api.streams.event_types import type_of
+from coordlib.api.streams.events import NewEvent
 
 __all__ = ["given", "stored"]
 

@@ -18,8 +18,8 @@ proxy may deliver a request twice, late, or without its response, so each *execu
 which is part of its bquals. Such a branch commits only if DECIDE lists it, which means that the caller has received the
 vote of that very execution.
 
-`api.transactions.exports` uses this module on both sides: `seal` and `unseal` for the messages, `Callee` to stand for
-the call in the caller's transaction, and `Listener` to let a callee learn the outcome.
+`exports` and `joining` in `api.transactions` use `seal` and `unseal` for the messages, `Callee` to stand for the call
+in the caller's transaction, and `Listener` to let a callee learn the outcome.
 
 On the wire, a header or a vote is ``base64url(CBOR array) "." base64url(MACs)``. It is signed, but not encrypted. There
 is one MAC for each secret of the sender, so the secret can be rotated without downtime. A header's MAC also covers the

@@ -140,7 +140,7 @@ class CurrentTransaction(Protocol):
     """
     The interface through which an ORM resource uses the transaction that the calling code is in.
 
-    `api.transactions.enlisting.AutoEnlister` implements it.
+    `api.transactions.auto_enlisting.AutoEnlister` implements it.
     """
 
     @property

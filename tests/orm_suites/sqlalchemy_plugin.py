@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session, close_all_sessions
 from sqlalchemy.util import greenlet_spawn
 
 import coordlib
-from coordlib.api.transactions.enlisting import AutoEnlisterFinder
+from coordlib.api.transactions.auto_enlisting import AutoEnlisterFinder
 from coordlib.databases import AsyncSQLAlchemy, SQLAlchemy
 from coordlib.databases.sqlalchemy.sessions import watch_sessions
 from tests.orm_suites.results import Result, save

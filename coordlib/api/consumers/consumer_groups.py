@@ -21,7 +21,8 @@ from coordlib.api.feeds.positions import distance, earliest, index_of, just_befo
 from coordlib.api.recipes.prefixes import KeyPrefix, unique_name
 from coordlib.api.routing import shard_for
 from coordlib.api.streams.backends import ReplicatedStreams
-from coordlib.api.streams.stream import ReadingAll, encode_category
+from coordlib.api.streams.filtering import encode_category
+from coordlib.api.streams.reading import ReadingAll
 from coordlib.config.model import milliseconds
 from coordlib.errors import ConditionFailed, KeyMissing, UsageError
 from coordlib.operations.request import OpGen, Pause

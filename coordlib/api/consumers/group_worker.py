@@ -37,7 +37,7 @@ from coordlib.api.encoding.codec import encode_value
 from coordlib.api.feeds.positions import earliest, index_of, just_before, latest, part_of, reaches
 from coordlib.api.recipes.groups import Roster
 from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix
-from coordlib.api.streams.stream import Event
+from coordlib.api.streams.events import Event
 from coordlib.api.streams.subscriptions import BatchSubscription
 from coordlib.errors import RevisionCompacted
 from coordlib.frameworks import like_a_request

@@ -15,8 +15,8 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from coordlib.api.base import Node
+from coordlib.api.streams.events import Event
 from coordlib.api.streams.selection import Selection
-from coordlib.api.streams.stream import Event
 from coordlib.errors import FlavourError, UsageError
 from coordlib.operations.aio import asyncio
 from coordlib.operations.request import Do, OpGen

@@ -34,7 +34,7 @@ from coordlib.api.locks.spec import LockSpec, lock_spec
 from coordlib.api.owners import Owner
 from coordlib.api.recipes.prefixes import KeyPrefix
 from coordlib.api.streams.backends import ReplicatedStreams
-from coordlib.api.streams.stream import Event
+from coordlib.api.streams.events import Event
 from coordlib.api.streams.subscriptions import BatchSubscription
 from coordlib.errors import ClusterClosed, CoordError, ForkedError
 from coordlib.frameworks import like_a_request

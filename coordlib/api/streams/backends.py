@@ -20,37 +20,28 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from hashlib import blake2b
-from typing import Any, Final, NamedTuple, cast
-from uuid import UUID, uuid4, uuid5
+from typing import Any, NamedTuple, cast
+from uuid import UUID
 
 from coordlib.api.base import Node, ask_gen, encode_name
 from coordlib.api.context.guards import EncodedGuard
 from coordlib.api.context.lookup import check_for_escape, current_buffer
 from coordlib.api.context.write_buffer import WriteBuffer
-from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.feeds.positions import join, part_of, parts_of, widen_error, with_part
 from coordlib.api.routing import Shard, ask_each_gen, count_gen
 from coordlib.api.streams.events import NewEvent, RecordedEvent
-from coordlib.errors import LockLost, QuotaExceeded, RevisionCompacted, UsageError, VersionConflict
+from coordlib.api.streams.packing import as_recorded, digest_of, pack, unpack
+from coordlib.errors import LockLost, QuotaExceeded, RevisionCompacted, VersionConflict
 from coordlib.machine import commands
 from coordlib.machine.commands import UINT_MAX, Part
 from coordlib.machine.restore_gaps import check_not_lost, without_gaps
-from coordlib.machine.stream_events import EventFields, StoredEvent, fields_of, id_of
+from coordlib.machine.stream_events import EventFields, id_of
 from coordlib.machine.stream_replies import AppendReceipt, EventSpan, StreamAppendReply, StreamPage
 from coordlib.machine.streams import ANY, EXISTS, NO_STREAM, Streams, check_digest, is_expected, version_query
 from coordlib.operations.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["TRANSACTION", "Page", "ReplicatedStreams", "streams_of", "unpack"]
-
-SCHEMA: Final = "schema"
-"""The metadata key under which an event's schema version is stored."""
-
-TRANSACTION: Final = "coordlib.tx"
-"""The metadata key for the id of an event's transaction, if that had participants such as databases. See `gate`."""
-
-_ID_MAX: Final = (1 << 128) - 1
+__all__ = ["Page", "ReplicatedStreams", "streams_of"]
 
 
 class Page(NamedTuple):
@@ -61,6 +52,12 @@ class Page(NamedTuple):
     revision: int  # the cluster's revision (log index) when the page was read
     is_more: bool  # further events are in the requested range
     events: list[RecordedEvent]
+
+
+def streams_of(node: Node, within: WriteBuffer | None = None) -> ReplicatedStreams:
+    """Return the backend for the transaction whose buffer is `within`, or else for the caller's transaction, if any."""
+    buffer = within or current_buffer(node)
+    return ReplicatedStreams(node) if buffer is None else TransactionStreams(node, buffer)
 
 
 class ReplicatedStreams:
@@ -93,8 +90,8 @@ class ReplicatedStreams:
         Raises:
             VersionConflict: The stream is not at the expected version.
         """
-        packed = _pack(stream, events, id, metadata)
-        digest = 0 if id is None else _digest(events)
+        packed = pack(stream, events, id, metadata)
+        digest = 0 if id is None else digest_of(events)
         try:
             return (yield from self._write_gen(stream, expected, packed, digest, guard))
         except (VersionConflict, LockLost, QuotaExceeded):
@@ -342,7 +339,7 @@ class TransactionStreams(ReplicatedStreams):
         """Read a page as `ReplicatedStreams` does, as if the buffered events followed the stored ones."""
         name = encode_name(stream, "stream")
         version, deleted = yield from self._version_gen(name)
-        buffered = _as_recorded(name, self._buffered_events(name), first_version=(version or deleted) + 1)
+        buffered = as_recorded(name, self._buffered_events(name), first_version=(version or deleted) + 1)
         newest = buffered[-1].version if buffered else version
         before = before or UINT_MAX
         buffered = [event for event in buffered if after < event.version < before]
@@ -359,79 +356,3 @@ class TransactionStreams(ReplicatedStreams):
             raise self._buffer.conflict(f"stream {stream!r} was deleted while the transaction was reading it")
         events = page.events if page.is_more else page.events + buffered
         return Page(newest, deleted, page.revision, page.is_more, events)
-
-
-def streams_of(node: Node, within: WriteBuffer | None = None) -> ReplicatedStreams:
-    """Return the backend for the transaction whose buffer is `within`, or else for the caller's transaction, if any."""
-    buffer = within or current_buffer(node)
-    return ReplicatedStreams(node) if buffer is None else TransactionStreams(node, buffer)
-
-
-def _digest(events: Sequence[NewEvent]) -> int:
-    """
-    Return a non-zero hash of `events`, used to detect an id that is reused for different events.
-
-    Metadata is left out, because values such as trace ids may change when an append is retried.
-    """
-    digest = blake2b(digest_size=7)  # 7 bytes, so that the result still fits in a 64-bit integer after adding 1
-    for type, data, _ in events:
-        digest.update(b"%a%d:%b" % (type, len(data), data))
-    return int.from_bytes(digest.digest()) + 1
-
-
-def _pack(stream: str, events: Sequence[NewEvent], id: UUID | None, metadata: Mapping[str, Any]) -> list[EventFields]:
-    """Convert `events` to the format that the state machine expects. The first event is given the id of the append."""
-    for key in (SCHEMA, TRANSACTION):
-        if key in metadata:
-            raise UsageError(f"{key!r} is a reserved key in the metadata: choose another key")
-    plain_metadata = encode_value(dict(metadata), "metadata") if metadata else b""
-    first_id = id or uuid4()
-    # The other events get consecutive ids, counted from `base`. A caller may number its appends consecutively too, so
-    # counting from its id could produce the ids of its other appends. Count from a hash of that id instead.
-    base = first_id
-    if id is not None and len(events) != 1:
-        base = uuid5(id, stream)
-    packed = []
-    for offset, (type, data, schema) in enumerate(events):
-        if offset == 0:
-            event_id = first_id.bytes
-        else:
-            event_id = ((base.int + offset) & _ID_MAX).to_bytes(16)
-        if schema == 1:  # the default, which is not stored
-            packed.append((event_id, type, data, plain_metadata))
-        else:
-            packed.append((event_id, type, data, encode_value({**metadata, SCHEMA: schema})))
-    return packed
-
-
-def unpack(stored: bytes, index: int = 0, others: int = 0) -> RecordedEvent:
-    """
-    Decode a stored event from shard `index`.
-
-    A position has one part per shard. `others` supplies the parts for all the other shards.
-    """
-    event = _recorded(fields_of(stored))
-    if index or others:
-        return event._replace(position=with_part(others, index, event.position))
-    return event
-
-
-def _as_recorded(stream: bytes, buffered: list[EventFields], first_version: int) -> list[RecordedEvent]:
-    """Return a transaction's buffered events in the form of stored ones. They have no position or time yet."""
-    recorded = []
-    for version, (id, type, data, metadata) in enumerate(buffered, first_version):
-        event = StoredEvent(
-            position=0, version=version, time_ms=0, id=id, stream=stream, type=type, metadata=metadata, data=data
-        )
-        recorded.append(_recorded(event))
-    return recorded
-
-
-def _recorded(event: tuple[Any, ...]) -> RecordedEvent:
-    """Convert the fields of a `StoredEvent`, and remove the library's own keys from the metadata."""
-    position, version, time_ms, id, stream, type, encoded_metadata, data = event
-    metadata = decode_value(encoded_metadata) if encoded_metadata else {}
-    metadata.pop(TRANSACTION, None)
-    schema = metadata.pop(SCHEMA, 1)
-    fields = (type, data, schema, stream.decode(), version, position, time_ms, id, metadata)
-    return tuple.__new__(RecordedEvent, fields)  # twice as fast as the constructor

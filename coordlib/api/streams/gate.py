@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 from coordlib.api.base import Node
 from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.feeds.feed import RETRY_SECONDS, Feed
-from coordlib.api.streams.backends import TRANSACTION
+from coordlib.api.streams.packing import TRANSACTION
 from coordlib.errors import Overloaded
 from coordlib.machine.stream_events import EventFields, StoredEvent
 from coordlib.machine.streams import Streams

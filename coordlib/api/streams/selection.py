@@ -18,14 +18,18 @@ the reader receives an inherited event anyway, provided that it has selected the
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
+from coordlib.api.encoding.codec import decode_value
 from coordlib.api.stored_names import NameUse, StoredNames, is_same_class
 from coordlib.api.streams.aggregates import category_use, classes_of_stream
-from coordlib.api.streams.events import EventMethod, category_of, reader_of, type_of
+from coordlib.api.streams.event_methods import EventMethod
+from coordlib.api.streams.event_types import category_of, type_of
+from coordlib.api.streams.events import RecordedEvent
+from coordlib.config.model import plain_name
 
-__all__ = ["Selection"]
+__all__ = ["Selection", "reader_of"]
 
 T = TypeVar("T")
 
@@ -137,3 +141,16 @@ class Selection(Generic[T]):
                     if base is stream_class or is_same_class(base, selected_class):
                         return value
         return self._in_any_stream.get(name)
+
+
+def reader_of(kind: Any) -> tuple[Sequence[str], Callable[[RecordedEvent], Any]]:
+    """
+    Return the stored names of an event type, and a function that decodes the data of such an event.
+
+    Args:
+        kind: An event class, an aggregate's event method, or a type name. If it is a name, events are decoded as dicts.
+    """
+    if isinstance(kind, str):
+        return (plain_name(kind),), lambda event: decode_value(event.data)
+    event_type = kind.type if isinstance(kind, EventMethod) else type_of(kind)
+    return event_type.names, event_type.decode

@@ -29,7 +29,8 @@ from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.encoding.hints import field_names
 from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.encoding.value_types import TypedCodec, describe
-from coordlib.api.streams.events import EventMethod, RecordedEvent
+from coordlib.api.streams.event_methods import EventMethod
+from coordlib.api.streams.events import RecordedEvent
 from coordlib.cbor import CBORError
 from coordlib.errors import UsageError
 from coordlib.system import fork

@@ -25,9 +25,10 @@ from coordlib.api.feeds.feed import Feed, ShardsFeed
 from coordlib.api.feeds.iterators import AsyncFeedIterator, FeedIterator, FeedIteratorBase
 from coordlib.api.feeds.positions import join, with_part
 from coordlib.api.routing import count_gen, root_of
-from coordlib.api.streams.backends import unpack
+from coordlib.api.streams.events import Event
+from coordlib.api.streams.filtering import Readers, encode_category
 from coordlib.api.streams.gate import Gate
-from coordlib.api.streams.stream import Event, Readers, encode_category
+from coordlib.api.streams.packing import unpack
 from coordlib.errors import NoQuorum, UsageError
 from coordlib.machine.commands import decode_reply
 from coordlib.machine.stream_events import StoredEvent

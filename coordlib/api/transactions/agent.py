@@ -34,7 +34,9 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib.api.base import Node
+from coordlib.api.transactions.forgetting import ForgetQueue
 from coordlib.api.transactions.gtids import GtidSource
+from coordlib.api.transactions.search_state import SearchState, _log_in_doubt, _log_search
 from coordlib.errors import (
     ClusterClosed,
     CoordError,
@@ -45,22 +47,19 @@ from coordlib.errors import (
     StorageFailed,
     UsageError,
 )
-from coordlib.machine.transactions import Transactions
 from coordlib.operations.aio import asyncio
 from coordlib.operations.pool import WorkerPool, join
-from coordlib.operations.request import FOREVER_MS, OpGen, Request
+from coordlib.operations.request import FOREVER_MS, OpGen
 from coordlib.system.threads import DaemonThread
 from coordlib.txn.branches import Recoverable
 from coordlib.txn.commit import CommitContext, Unfinished
 from coordlib.txn.frameworks import FrameworkResource
 from coordlib.txn.gtid import mint_ms_of, text_of
 from coordlib.txn.journal import JournalResource
-from coordlib.txn.outcomes import ALL_HIGHEST
 from coordlib.txn.participants import abandon_branches, needs_event_loop
 from coordlib.txn.recovery import InDoubt, complete_gen, process_name_of, recover_gen, sweep_gen
 from coordlib.txn.service_branches import ServiceBranches
 from coordlib.txn.service_record import ServiceBranch
-from coordlib.wire.messages import RequestKind
 
 __all__ = ["RecoveryAgent"]
 
@@ -74,89 +73,11 @@ SEARCH_EVERY_MS: Final = 5_000
 SEARCH_AGAIN_MS: Final = 2_000
 """The interval for a resource that has branches in doubt, or that could not be reached."""
 
-FORGET_BATCH_MAX: Final = 512
-FORGET_EVERY_MS: Final = 500
-"""Finished branches are forgotten in batches: once this time has passed since the last one, or when a batch is full."""
-
 UNFINISHED_MAX: Final = 10_000
 """The maximum number of transactions queued for finishing. Any others are left to the periodic recovery searches."""
 
 HELPERS: Final = 8  # the threads for searches, sweeps and other background jobs
 RECOVERY_THREADS: Final = 8  # the threads that finish interrupted commits
-
-
-def _log_failure(error: BaseException) -> None:
-    if isinstance(error, ClusterClosed | ForkedError | FatalError):
-        return  # other processes with the same resources will finish the work
-    if isinstance(error, CoordError):
-        log.warning("transactions: %s", error, extra={"event": "transaction.agent"})
-    else:
-        log.error("transactions: a bug", exc_info=error, extra={"event": "transaction.bug"})
-
-
-class _FinishedBranches:
-    """
-    A queue of finished transaction branches whose records can be removed from the replicated state.
-
-    The removals are sent in batches, because each command costs as much as a commit decision.
-
-    If this process dies or cannot send a batch, the sweeps of other processes find those branches.
-    """
-
-    def __init__(self, node: Node, count: Callable[[str], None]) -> None:
-        self.pending: list[tuple[bytes, bytes]] = []  # the gtid and bqual of each branch
-        self.is_sending = False
-        self._node = node
-        self._count = count  # increments the counter with the given name
-        self._lock = threading.RLock()
-        self._due_ms = 0  # from this time on, a batch is sent even if it is not full
-
-    def add(self, branches: Sequence[tuple[bytes, bytes]]) -> bool:
-        """Queue finished branches for removal. Return True if the caller should now call `flush`."""
-        with self._lock:
-            self.pending += branches
-            return len(self.pending) >= FORGET_BATCH_MAX or self._node.clock() >= self._due_ms
-
-    def flush(self) -> None:
-        """Start sending the queued branches in the background."""
-        with self._lock:
-            if self.is_sending or not self.pending:
-                return
-            self._due_ms = self._node.clock() + FORGET_EVERY_MS
-            try:
-                self.is_sending = True
-                self._node.run_in_background(self.send_gen(FOREVER_MS))
-            except BaseException as error:
-                self.is_sending = False
-                if not isinstance(error, ClusterClosed):  # `RecoveryAgent.close` sends what is left in the queue
-                    raise
-
-    def send_gen(self, deadline_ms: int) -> OpGen[None]:
-        """Send one batch, and then further ones for as long as they are full."""
-        has_more = True
-        while has_more:
-            with self._lock:
-                batch = self.pending[:FORGET_BATCH_MAX]
-                del self.pending[:FORGET_BATCH_MAX]
-            try:
-                if batch:
-                    # `ALL_HIGHEST` sends the command to every shard.
-                    yield Request(RequestKind.COMMAND, Transactions.forget.encode(batch), deadline_ms, to=ALL_HIGHEST)
-                    self._count("log_entries_lazy")
-                has_more = len(self.pending) >= FORGET_BATCH_MAX
-            except CoordError:
-                has_more = False  # the session or the node has ended
-        self.is_sending = False
-
-
-class _SearchState:
-    """The next due time and the latest result of the periodic search for prepared branches in one resource."""
-
-    def __init__(self) -> None:
-        self.lock = threading.RLock()  # so that an older search cannot overwrite the result of a newer one
-        self.due_ms = 0
-        self.in_doubt: list[InDoubt] = []
-        self.error = ""  # why the latest search failed, or "" if it succeeded
 
 
 class RecoveryAgent:
@@ -186,10 +107,10 @@ class RecoveryAgent:
         # The transactions of this process.
         self._running: set[bytes] = set()  # gtids that this process has begun, and is still working on
         self._unfinished: set[bytes] = set()  # gtids that `finish_later` is working on
-        self._finished = _FinishedBranches(node, self.count)
+        self._finished = ForgetQueue(node, self.count)
 
         # The state of the periodic jobs.
-        self._searches: dict[str, _SearchState] = {}
+        self._searches: dict[str, SearchState] = {}
         self._is_checking_callers = False
         self._sweep_due_ms = 0
         self._pending_at_last_sweep: frozenset[tuple[bytes, bytes]] = frozenset()
@@ -481,40 +402,17 @@ class RecoveryAgent:
 
     def last_search(self, name: str) -> tuple[str, list[InDoubt]]:
         """Return the error of the latest search of a resource, or "", and the branches that were last left in doubt."""
-        search = self._searches.get(name, _SearchState())
+        search = self._searches.get(name, SearchState())
         return search.error, search.in_doubt
 
-    def _search_state(self, resource: Recoverable) -> _SearchState:
-        return self._searches.setdefault(resource.name, _SearchState())
+    def _search_state(self, resource: Recoverable) -> SearchState:
+        return self._searches.setdefault(resource.name, SearchState())
 
 
-def _log_search(resource: Recoverable, search: _SearchState, error: str) -> None:
-    """Log a failed recovery search of `resource`, or the first success after a failure. Skip repeated errors."""
-    if error == search.error:
-        return
-    search.error = error
-    extra = {"event": "transaction.search"}
-    if error:
-        message = "resource %r could not be searched, which is retried in the background: %s"
-        log.warning(message, resource.name, error, extra=extra)
+def _log_failure(error: BaseException) -> None:
+    if isinstance(error, ClusterClosed | ForkedError | FatalError):
+        return  # other processes with the same resources will finish the work
+    if isinstance(error, CoordError):
+        log.warning("transactions: %s", error, extra={"event": "transaction.agent"})
     else:
-        log.info("resource %r can be searched again", resource.name, extra=extra)
-
-
-def _log_in_doubt(resource: Recoverable, before: Sequence[InDoubt], now: Sequence[InDoubt]) -> None:
-    """
-    Warn about the branches that were in doubt in two consecutive searches.
-
-    One search is not enough, because under load it also finds branches that are merely in the middle of voting.
-    """
-    seen = {doubt.branch for doubt in before}
-    for doubt in now:
-        if doubt.branch in seen:
-            log.warning(
-                "transaction %s is in doubt in %r, as branch %s: %s",
-                text_of(doubt.branch.gtid),
-                resource.name,
-                doubt.branch.bqual.hex(),
-                doubt.why,
-                extra={"event": "transaction.in-doubt"},
-            )
+        log.error("transactions: a bug", exc_info=error, extra={"event": "transaction.bug"})

@@ -237,7 +237,7 @@ class ServiceCallee(_Callee):
 
 
 class _Ballot(Protocol):
-    """The object that puts an HTTP callee's vote in its response. `exports._Request` implements it."""
+    """The object that puts an HTTP callee's vote in its response. `joining._AcceptedRequest` implements it."""
 
     def explain_oversize(self, vote: ServiceReply) -> str:
         """Return an error message if the response has no room for `vote`, or "" otherwise."""

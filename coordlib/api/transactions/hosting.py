@@ -9,22 +9,10 @@ The hosting side of services: objects whose methods are called by other applicat
 
     cluster.host_services()
 
-The hosted object is the service's *handler*, and its public methods are the *operations*. A call may belong to the
-caller's transaction, whose id (*gtid*) it then carries. The service's work in that transaction is its *branch*. Later
-messages of the two-phase commit ask the branch to prepare, and then to commit or abort.
-
-An operation that uses a database opens `cluster.transaction()`, which joins the caller's transaction. A service with
-any other kind of state implements `prepare`, `commit`, `abort` and `restore` (see `coordlib.txn.journal.Handler`), and
-gets a *journal* that keeps its prepared work across a restart.
-
-Each call occupies one of coordlib's threads until it is answered. For an `async def` method, that thread waits for the
-event loop. A service runs at most `THREADS` new calls at a time and queues the rest. The caller marks the calls that
-can be queued with `may_wait`. Messages of a transaction that has already done work somewhere bypass the queue, because
-that transaction may hold a row for which all of those threads are waiting.
-
-The first part of this module finds the operations of a handler. In the second, `Host` takes each message through
-`_dispatch`, `_serve` and `_answer`. The protocol is in `coordlib.txn.service` and `coordlib.txn.service_branches`, and
-`node.network.calls` transports the messages.
+`Host` registers each service with the cluster, receives the messages for it, and answers them on worker threads. A
+plain call goes straight to the `HostedService`. A call within the caller's transaction goes through `ServiceBranches`,
+which records the service's work in that transaction as a *branch*. So do the later messages of the two-phase commit,
+which ask that branch to prepare, and then to commit or abort.
 """
 
 from __future__ import annotations
@@ -35,23 +23,23 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine
-from functools import partial, partialmethod, singledispatchmethod
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, cast
 
 from coordlib.api.activities import Activities, Activity, ActivityKind
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.transactions.callee import ServiceCallee, log_late_call
 from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.handler_methods import operations_of
+from coordlib.api.transactions.hosted_service import HostedService, _contain_exit, _exit_error
 from coordlib.api.transactions.lifecycle import Lifecycle
 from coordlib.api.transactions.service_errors import report_error
-from coordlib.api.transactions.signatures import Operation
 from coordlib.api.transactions.transaction import Transaction
 from coordlib.errors import (
     ConfigError,
     CoordError,
     FatalError,
-    FlavourError,
     Overloaded,
     RemoteProtocolError,
     UsageError,
@@ -65,7 +53,6 @@ from coordlib.operations.pool import WorkerPool
 from coordlib.operations.request import Do, OpGen, Pause, SessionState, SessionView
 from coordlib.operations.tasks import wait_in_loop
 from coordlib.system import ownership, triggers
-from coordlib.txn.aborts import quote_error
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.gtid import node_tag, text_of
 from coordlib.txn.journal import Handler, JournalBranch, JournalResource, MemoryJournal, SqliteJournal
@@ -81,11 +68,10 @@ from coordlib.txn.service_branches import ServiceBranches
 from coordlib.txn.service_record import Key, ServiceBranch
 from coordlib.wire.messages import CallStatus, RequestKind
 
-__all__ = ["Host", "operations_of"]
+__all__ = ["Host"]
 
 log = logging.getLogger("coordlib")
 
-THREADS: Final = 16
 CALLS_MAX: Final = 1024
 """
 The maximum number of running and queued calls.
@@ -94,127 +80,6 @@ More are refused with Overloaded. The limit does not apply to the messages of th
 """
 
 REGISTER_AGAIN_SECONDS: Final = 0.5
-_HANDLER_METHODS: Final = frozenset(("prepare", "restore", "commit", "abort"))
-
-
-class _HostedService:
-    """A service that this process hosts. `resource` is its journal, or None if its handler has no `prepare`."""
-
-    def __init__(
-        self,
-        name: str,
-        handler: Any,
-        operations: dict[str, Operation],
-        resource: JournalResource | None,
-        *,
-        is_async: bool,
-    ) -> None:
-        self.name = name
-        self.handler = handler
-        self.operations = operations
-        self.resource = resource
-        self.is_async = is_async
-        self.pool = WorkerPool("coordlib-services", THREADS)
-        self.is_registered = False  # whether `Host.add` has succeeded in announcing it to the cluster
-
-
-def _is_method(attribute: object, kind: type) -> bool:
-    """Return True if `attribute` is a method defined with `def` in the class `kind` or one of its base classes."""
-    function = attribute.__func__ if isinstance(attribute, staticmethod | classmethod) else attribute
-    if isinstance(function, partialmethod | singledispatchmethod):
-        return _is_method(function.func, kind)
-    if callable(function) and not inspect.isfunction(function):
-        # A decorator has replaced the method with an object, as `functools.cache` does. Judge the original function if
-        # `__wrapped__` has it. Otherwise, accept a third party's object that binds `self` as a method would.
-        wrapped = inspect.getattr_static(function, "__wrapped__", None)
-        if not inspect.isfunction(wrapped):
-            binds_self = attribute is function and inspect.ismethoddescriptor(function)
-            is_from_standard_library = type(function).__module__ in ("builtins", "functools")
-            return binds_self and not is_from_standard_library
-        function = wrapped
-    if not inspect.isfunction(function) or function.__name__ == "<lambda>":
-        return False
-    # For a qualified name such as "Shop.Inventory.reserve", the function was defined in "Inventory".
-    enclosing_path, _, _ = function.__qualname__.rpartition(".")
-    _, _, defined_in = enclosing_path.rpartition(".")
-    if defined_in == "<locals>":
-        # A decorator without `functools.wraps` hides where its method was defined. Such a wrapper still takes `self`.
-        return not isinstance(attribute, staticmethod)
-    return any(defined_in == base.__name__ for base in kind.__mro__)
-
-
-def operations_of(name: str, handler: Any, *, is_async: bool) -> dict[str, Operation]:
-    """
-    Return the methods of `handler` that callers may invoke, by name.
-
-    Raises:
-        UsageError: The handler has `prepare`, but lacks one of the other methods of `Handler`.
-        FlavourError: A method is an `async def` where only a plain function can be run.
-    """
-    has_journal = hasattr(handler, "prepare")
-    instance_attributes = getattr(handler, "__dict__", ())
-    methods = {}
-    # Only the class's methods count: a callable in an attribute is usually a dependency, which callers must not reach.
-    for method_name, _ in inspect.getmembers_static(type(handler), partial(_is_method, kind=type(handler))):
-        is_for_journal = has_journal and method_name in _HANDLER_METHODS
-        if method_name.startswith("_") or is_for_journal or method_name in instance_attributes:
-            continue
-        methods[method_name] = getattr(handler, method_name)
-    if not is_async:
-        _check_none_is_async(methods)
-    if has_journal:
-        _check_journal_methods(name, handler)
-    return {method_name: Operation(method_name, method) for method_name, method in methods.items()}
-
-
-def _check_none_is_async(methods: dict[str, Any]) -> None:
-    for name, method in methods.items():
-        if inspect.iscoroutinefunction(method):
-            raise FlavourError(
-                f"{name} is an `async def`: host the service with an AsyncCluster, or make it a plain function"
-            )
-
-
-def _check_journal_methods(service: str, handler: Any) -> None:
-    """Check that `handler` has all four methods of `Handler`, and that they are plain functions."""
-    for name in sorted(_HANDLER_METHODS):
-        if inspect.iscoroutinefunction(getattr(handler, name, None)):
-            raise FlavourError(f"{name}() must be a plain function, because it is called from a thread")
-    missing = [name for name in sorted(_HANDLER_METHODS) if not hasattr(handler, name)]
-    if missing:
-        raise UsageError(f"service {service!r} has prepare(), so it also needs {', '.join(missing)}()")
-
-
-async def _contain_exit(operation: Coroutine[Any, Any, Any]) -> Any:
-    """Await an operation of a service, without letting its `sys.exit()` stop the application's event loop."""
-    try:
-        return await operation
-    except (SystemExit, KeyboardInterrupt) as error:
-        raise _exit_error(error) from error
-
-
-def _exit_error(error: BaseException) -> RuntimeError:
-    return RuntimeError(f"the operation raised {quote_error(error)}")
-
-
-class _BranchActivity(Activity):
-    """A branch as work that `Cluster.close` waits for, from its first call until its outcome hooks have begun."""
-
-    def __init__(self, record: Activities, branch: ServiceBranch) -> None:
-        kind = ActivityKind.HANDLER if branch.service else ActivityKind.JOINED  # an HTTP request has no service name
-        super().__init__(record, kind, f"transaction {text_of(branch.gtid)}", gtid=branch.gtid)
-        self._branch = branch
-
-    def is_overdue(self, now_ms: int) -> bool:
-        return self._branch.has_committed is None and now_ms >= self._branch.expires_ms + GRACE_MS
-
-    def warn_of_lost_hooks(self) -> None:
-        if self._branch.on_outcome:
-            log.warning(
-                "the cluster object is closing before %s has finished here, so its hooks may be lost",
-                self.name,
-                extra={"event": "transaction.hook-failed"},
-            )
 
 
 class Host:
@@ -245,7 +110,7 @@ class Host:
             on_begin=self._begin_branch,
             on_end=self._end_branch,
         )
-        self._hosted: dict[str, _HostedService] = {}
+        self._hosted: dict[str, HostedService] = {}
         self._bypass_pool = WorkerPool("coordlib-services", sys.maxsize)  # for messages that bypass the queue
         # Start one thread now, because closing may need it at exit, when Python 3.12 refuses to start any.
         self._bypass_pool.submit(lambda: None)
@@ -288,15 +153,15 @@ class Host:
         self._node.run(self._register_gen(name))
         hosted.is_registered = True
 
-    def _load_service(self, name: str, handler: Any, directory: str | None, is_async: bool) -> _HostedService:
+    def _load_service(self, name: str, handler: Any, directory: str | None, is_async: bool) -> HostedService:
         operations = operations_of(name, handler, is_async=is_async)
         if not hasattr(handler, "prepare"):
-            return _HostedService(name, handler, operations, resource=None, is_async=is_async)
+            return HostedService(name, handler, operations, resource=None, is_async=is_async)
         if self._journal is None:
             self._journal = _open_journal(directory)
         resource = JournalResource(name, self._journal, cast(Handler, handler))
         resource.start()
-        return _HostedService(name, handler, operations, resource, is_async=is_async)
+        return HostedService(name, handler, operations, resource, is_async=is_async)
 
     def _register_gen(self, name: str) -> OpGen[None]:
         body = Services.register.encode(name, self._process_name)
@@ -462,7 +327,7 @@ class Host:
         return result
 
     def _call_and_log(
-        self, hosted: _HostedService, operation: str, payload: bytes, branch: ServiceBranch | None = None
+        self, hosted: HostedService, operation: str, payload: bytes, branch: ServiceBranch | None = None
     ) -> bytes:
         """
         Run a method of a hosted service.
@@ -478,7 +343,7 @@ class Host:
             raise
 
     def _log_exception(
-        self, hosted: _HostedService, operation: str, error: Exception, branch: ServiceBranch | None
+        self, hosted: HostedService, operation: str, error: Exception, branch: ServiceBranch | None
     ) -> None:
         """Log an operation's exception, with a traceback unless it is declared, or is a conflict before the timeout."""
         message = f"{hosted.name}.{operation} raised {type(error).__name__}"
@@ -497,7 +362,7 @@ class Host:
         else:
             log.warning("%s", message, exc_info=error, extra=extra)
 
-    def _call_method(self, hosted: _HostedService, operation: str, payload: bytes) -> bytes:
+    def _call_method(self, hosted: HostedService, operation: str, payload: bytes) -> bytes:
         """Decode the arguments, call the handler's method, and return its encoded result."""
         method = hosted.operations.get(operation)
         if method is None:
@@ -539,6 +404,26 @@ class Host:
             pool.close(max(0.0, deadline - time.monotonic()), drain=True)
         if self._journal is not None:
             self._journal.close()
+
+
+class _BranchActivity(Activity):
+    """A branch as work that `Cluster.close` waits for, from its first call until its outcome hooks have begun."""
+
+    def __init__(self, record: Activities, branch: ServiceBranch) -> None:
+        kind = ActivityKind.HANDLER if branch.service else ActivityKind.JOINED  # an HTTP request has no service name
+        super().__init__(record, kind, f"transaction {text_of(branch.gtid)}", gtid=branch.gtid)
+        self._branch = branch
+
+    def is_overdue(self, now_ms: int) -> bool:
+        return self._branch.has_committed is None and now_ms >= self._branch.expires_ms + GRACE_MS
+
+    def warn_of_lost_hooks(self) -> None:
+        if self._branch.on_outcome:
+            log.warning(
+                "the cluster object is closing before %s has finished here, so its hooks may be lost",
+                self.name,
+                extra={"event": "transaction.hook-failed"},
+            )
 
 
 def _open_journal(directory: str | None) -> MemoryJournal:

@@ -32,7 +32,7 @@ from coordlib.api.context.scope import Scope, ScopeRole, TransactionBlock, reset
 from coordlib.api.locks.acquisition import hold_references
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.api.transactions.enlisting import install_patches
+from coordlib.api.transactions.patching import install_patches
 from coordlib.errors import TransactionRefused, UsageError
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import OpGen, RequestDriver

@@ -14,8 +14,8 @@ import pytest
 import coordlib
 from coordlib import Aggregate
 from coordlib.api.encoding.value_types import describe
-from coordlib.api.streams import aggregates as module
 from coordlib.api.streams.backends import ReplicatedStreams
+from coordlib.api.streams.repositories import CACHE_AFTER_EVENTS
 from coordlib.errors import RevisionCompacted, TransactionConflict, UsageError, ValueUnreadable, VersionConflict
 from coordlib.testing import given, stored
 from coordlib.types import Aggregates
@@ -606,7 +606,7 @@ def test_invalid_declarations_are_refused() -> None:
 def test_threads_share_the_cache(cluster: coordlib.Cluster) -> None:
     accounts = cluster.aggregates(Account, cache_size=2)
     for name in "abcdef":
-        accounts.update(name, lambda a: [a.deposited(1) for _ in range(module.CACHE_AFTER_EVENTS)])
+        accounts.update(name, lambda a: [a.deposited(1) for _ in range(CACHE_AFTER_EVENTS)])
 
     def read() -> None:
         for _ in range(10):
@@ -615,7 +615,7 @@ def test_threads_share_the_cache(cluster: coordlib.Cluster) -> None:
 
     balances: set[int] = set()
     in_threads(4, read)
-    assert balances == {module.CACHE_AFTER_EVENTS}
+    assert balances == {CACHE_AFTER_EVENTS}
 
 
 # --- in transactions

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 import coordlib
-from coordlib.api.transactions import hosting, service_calls
+from coordlib.api.transactions import hosted_service, hosting, service_calls
 from coordlib.api.transactions.hosting import Host
 from coordlib.errors import ServiceUnreachable, TransactionAborted, TransactionConflict
 from coordlib.node.actions import InboundCall
@@ -280,7 +280,7 @@ def test_a_transaction_in_progress_does_not_wait_behind_new_calls(
 
     The new calls may be occupying all of the service's threads, waiting for a row that the transaction has locked.
     """
-    monkeypatch.setattr(hosting, "THREADS", 1)
+    monkeypatch.setattr(hosted_service, "THREADS", 1)
     is_waiting, row_is_free = threading.Event(), threading.Event()
     rows = cluster.resource(Store("rows"))
 

@@ -85,7 +85,7 @@ def simulate(seed: int, plan: Plan | None = None, *, history: HistoryWriter | No
     run = ShardedRun(plan, history) if plan.shards > 1 else _Run(plan, history)
     try:
         ids = (UUID(int=number << 96) for number in count(1))  # real event ids would differ between runs
-        with patch("coordlib.api.streams.backends.uuid4", ids.__next__):
+        with patch("coordlib.api.streams.packing.uuid4", ids.__next__):
             return run.execute()
     except Violation as violation:
         violation.at_ms = run.world.now

@@ -14,9 +14,11 @@ import pytest
 import coordlib
 from coordlib.api.context.scope import Scope, ScopeRole, TransactionBlock
 from coordlib.api.context.write_buffer import WriteBuffer
-from coordlib.api.streams.aggregates import SNAPSHOT, _AggregatesBase
+from coordlib.api.streams.aggregates import SNAPSHOT
 from coordlib.api.streams.backends import ReplicatedStreams
-from coordlib.api.streams.stream import ANY, EXISTS, ReadingAll, _Reading, _StreamBase, keep_events_gen
+from coordlib.api.streams.reading import Reading, ReadingAll
+from coordlib.api.streams.repositories import _AggregatesBase
+from coordlib.api.streams.stream import ANY, EXISTS, _StreamBase, keep_events_gen
 from coordlib.api.streams.subscriptions import BatchSubscription
 from coordlib.errors import (
     CommitTimeout,
@@ -225,7 +227,7 @@ class Run:
 
     # --- checks
 
-    def read(self, reading: _Reading) -> list[tuple[int, int, int]]:
+    def read(self, reading: Reading) -> list[tuple[int, int, int]]:
         pages = iter(lambda: self.run(reading.next_gen()), [])
         return [(event.position, event.version, event.data.get("value", 0)) for page in pages for event in page]
 

@@ -14,8 +14,9 @@ import pytest
 import coordlib
 from coordlib import cbor
 from coordlib.api.base import Node, ask_gen
-from coordlib.api.transactions.agent import FORGET_BATCH_MAX, HELPERS, RECOVERY_THREADS, RecoveryAgent
+from coordlib.api.transactions.agent import HELPERS, RECOVERY_THREADS, RecoveryAgent
 from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.forgetting import FORGET_BATCH_MAX
 from coordlib.errors import NoQuorum, SessionExpired, StorageFailed
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.loop import monotonic_ms

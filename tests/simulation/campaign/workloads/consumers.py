@@ -14,7 +14,7 @@ from coordlib.api.consumers import consumer_groups as consumers
 from coordlib.api.consumers.group_state import ALL_PARTITIONS, Claim, partition_of
 from coordlib.api.consumers.group_worker import GroupWorker
 from coordlib.api.consumers.handlers import Handlers
-from coordlib.api.streams.stream import Event
+from coordlib.api.streams.events import Event
 from coordlib.errors import RevisionCompacted
 from coordlib.operations.request import OpGen, Pause
 from coordlib.testing.simulation.choices import RandomStream

@@ -33,8 +33,8 @@ from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.consumers.projections import Projection
 from coordlib.api.maps.map import Map
 from coordlib.api.streams.aggregates import Aggregate
-from coordlib.api.streams.events import event as declare
-from coordlib.api.streams.stream import Event
+from coordlib.api.streams.event_decorator import event as declare
+from coordlib.api.streams.events import Event
 from coordlib.errors import DefiniteError, IndeterminateError, LockLost, NoQuorum, UsageError
 from coordlib.sharding import shard_of, tag_of
 from coordlib.testing.simulation.processes import ClientProcess

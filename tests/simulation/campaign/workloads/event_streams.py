@@ -10,10 +10,13 @@ from dataclasses import field
 from typing import Final, NamedTuple
 from uuid import UUID
 
-from coordlib.api.streams.aggregates import SNAPSHOT, Aggregate, _AggregatesBase
+from coordlib.api.streams.aggregates import SNAPSHOT, Aggregate
 from coordlib.api.streams.backends import ReplicatedStreams
-from coordlib.api.streams.events import event as declare
-from coordlib.api.streams.stream import ANY, EXISTS, Event, ReadingAll, _Reading, _StreamBase, keep_events_gen
+from coordlib.api.streams.event_decorator import event as declare
+from coordlib.api.streams.events import Event
+from coordlib.api.streams.reading import Reading, ReadingAll
+from coordlib.api.streams.repositories import _AggregatesBase
+from coordlib.api.streams.stream import ANY, EXISTS, _StreamBase, keep_events_gen
 from coordlib.api.streams.subscriptions import _SubscriptionBase
 from coordlib.errors import RevisionCompacted, VersionConflict
 from coordlib.operations.request import OpGen
@@ -69,7 +72,7 @@ def _subscribe(worker: Worker, after: int, category: str | None) -> _Subscriptio
     return _SubscriptionBase(worker.process, after, (), category)
 
 
-def _read_gen(reading: _Reading) -> OpGen[list[Event]]:
+def _read_gen(reading: Reading) -> OpGen[list[Event]]:
     found: list[Event] = []
     while events := (yield from reading.next_gen()):
         found += events

@@ -1,0 +1,148 @@
+"""
+Event types, which convert between the instances of an event class and their stored form.
+
+The fields of an event are encoded in the same way as map values (see `value_types`). Each stored event also records
+the name of its type and the *schema version* of its fields. If that version is an old one, the application's
+*upcasters* convert the fields to the current version before they are decoded.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from functools import cache
+from typing import (
+    Any,
+    Final,
+    NamedTuple,
+    TypeVar,
+)
+
+from coordlib.api.encoding.codec import decode_value, encode_value
+from coordlib.api.encoding.unfit import Unfit
+from coordlib.api.encoding.value_types import TypedCodec
+from coordlib.api.stored_names import NameUse
+from coordlib.api.streams.events import NewEvent, RecordedEvent
+from coordlib.errors import UsageError, ValueUnreadable
+
+__all__ = [
+    "Declaration",
+    "EventType",
+    "Upcaster",
+    "attach_declaration",
+    "category_of",
+    "has_explicit_category",
+    "type_of",
+]
+
+T = TypeVar("T")
+
+Upcaster = Callable[[dict[str, Any]], Mapping[str, Any]]
+"""A function that converts the fields of an old event to the next schema version."""
+
+_DECLARATION_ATTRIBUTE: Final = "__coordlib_event__"  # the attribute of an event class that holds its `Declaration`
+
+
+class Declaration(NamedTuple):
+    """The arguments of the `event` decorator and, for an event method, where it was declared."""
+
+    name: str | None = None
+    upcasters: tuple[Upcaster, ...] = ()
+    formerly: tuple[str, ...] = ()
+    owner: type | None = None  # the aggregate class or mixin that declares the method; None for an event class
+    # The owner's category, with which `StoredNames` detects that two aggregates use one name by accident. It is empty
+    # for an event class, and for a method that shares its name on purpose (see `EventMethod.is_shared`).
+    category: str = ""
+
+
+def attach_declaration(content: type[T], declared: Declaration) -> type[T]:
+    setattr(content, _DECLARATION_ATTRIBUTE, declared)
+    return content
+
+
+class EventType:
+    """
+    A declared event type, which encodes and decodes the events of one class.
+
+    Attributes:
+        names: The type names under which its events may be stored. New events use the first name.
+        uses: The same names, each with the class that declares it. `StoredNames` checks these for clashes.
+        content: The class of the events.
+        schema: The current schema version, which is the number of upcasters plus one.
+    """
+
+    def __init__(self, content: type[Any]) -> None:
+        if inspect.isfunction(content):
+            raise UsageError(f"{content.__qualname__} is not an event: decorate it with `@coordlib.event`")
+        declared = vars(content).get(_DECLARATION_ATTRIBUTE, Declaration())
+        self.names = (declared.name or content.__name__, *declared.formerly)
+        origin = declared.owner or content
+        is_explicit = bool(declared.name) or has_explicit_category(declared.owner)
+        current = NameUse("event type", self.names[0], origin, is_explicit, declared.category)
+        former = [current._replace(name=name, is_explicit=True, renamed_to=current.name) for name in declared.formerly]
+        self.uses = [current, *former]
+        self.content = content
+        self.schema = len(declared.upcasters) + 1
+        self._upcasters = declared.upcasters
+        self._codec = TypedCodec(content)
+
+    def encode(self, event: Any) -> NewEvent:
+        """
+        Encode `event` with the current type name and schema version.
+
+        Raises:
+            UsageError: The value of a field does not match its declared type.
+        """
+        return NewEvent(self.names[0], self._codec.encode(event), self.schema)
+
+    def decode(self, stored: NewEvent | RecordedEvent) -> Any:
+        """
+        Decode a stored event, upcasting it first if it has an older schema version.
+
+        Raises:
+            ValueUnreadable: The event does not match this type, or was written by a newer version of the program.
+        """
+        data = stored.data
+        if stored.schema > self.schema:
+            raise _unreadable(
+                stored,
+                f"it has version {stored.schema}, and this program knows versions up to {self.schema}. Deploy the "
+                "program that reads a new version before the one that writes it",
+            )
+        if stored.schema < self.schema:
+            fields = decode_value(data)
+            try:
+                for upcast in self._upcasters[stored.schema - 1 :]:  # the upcaster at index 0 reads version 1
+                    fields = dict(upcast(fields))
+                data = encode_value(fields)
+            except Exception as error:
+                raise _unreadable(stored, f"an upcaster has failed with {error!r}") from error
+        try:
+            return self._codec.decode(data)
+        except Unfit as unfit:
+            raise _unreadable(
+                stored, f"{unfit.place('event')}: {unfit.why}. Give new fields a default, or `event` an upcaster"
+            ) from None
+
+
+def _unreadable(stored: NewEvent | RecordedEvent, why: str) -> ValueUnreadable:
+    return ValueUnreadable(
+        f"an event of type {stored.type!r} cannot be read: {why}",
+        type=stored.type,
+        schema=stored.schema,
+        value=decode_value(stored.data),
+    )
+
+
+type_of: Callable[[Any], EventType] = cache(EventType)
+"""Return the `EventType` of an event class."""
+
+
+def category_of(owner: type) -> str:
+    """Return the category of an aggregate class. A mixin has none, so its name is used instead."""
+    return getattr(owner, "_category", owner.__name__)
+
+
+def has_explicit_category(owner: type | None) -> bool:
+    """Return True if `owner` is an aggregate class that was declared with `category=`."""
+    return getattr(owner, "_has_explicit_category", False)

@@ -1,0 +1,90 @@
+"""The filters of reads and subscriptions, which select events by their type or by the category of their stream."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from coordlib.api.base import Node, encode_name
+from coordlib.api.streams.aggregates import classes_of_stream
+from coordlib.api.streams.events import Event, RecordedEvent
+from coordlib.api.streams.selection import Selection, reader_of
+from coordlib.errors import UsageError
+
+__all__ = ["Readers", "encode_category"]
+
+log = logging.getLogger("coordlib")
+
+REPORTED_MAX: Final = 1024  # warnings that a reader remembers; beyond this, it may repeat them
+
+
+class Readers:
+    """
+    A filter that selects events by type, together with the decoder for each type.
+
+    Args:
+        types: Event classes, event methods of aggregates, or type names. If it is empty, all events are selected and
+            are decoded as dicts.
+        is_confined: True if the events come from only one stream or category. This relaxes the check that no two
+            classes use the same stored name, because the other class may belong to different streams.
+
+    Attributes:
+        names: The stored names of the selected types, or an empty list if all events are selected.
+        depends_on_stream: True if the name of an event is not enough to select it. If the aggregates `Order` and
+            `Invoice` inherit an event method, they store it under one name, and only the stream tells them apart.
+    """
+
+    def __init__(self, node: Node, types: Sequence[Any], *, is_confined: bool) -> None:
+        if isinstance(types, str | type):
+            raise UsageError(f"types must be a list of event types; got {types!r}")
+        self._decoders: Selection[Callable[[RecordedEvent], Any]] = Selection(
+            node.stored_names, is_confined=is_confined
+        )
+        for kind in types:
+            _, decode = reader_of(kind)
+            self._decoders.add(kind, decode)
+        _, self._read_dict = reader_of("")  # the decoder for any type name, even an empty one, returns a dict
+        self.names = self._decoders.names
+        self.depends_on_stream = self._decoders.depends_on_stream
+        self._reported: set[tuple[str, str]] = set()  # the (type, category) pairs that have had a warning
+
+    def is_wanted(self, event: RecordedEvent) -> bool:
+        """Return True if `event` is selected. Warn if a missing aggregate class makes that uncertain."""
+        if not self.names or self._decoders.find(event.type, event.stream):
+            return True
+        if event.type not in self.names or classes_of_stream(event.stream):
+            return False
+        # The name is selected, but only for certain aggregates. This process knows no class for the event's stream, so
+        # it cannot tell whether that stream belongs to a subclass of one of them.
+        self._warn_of_unknown_aggregate(event)
+        return False
+
+    def _warn_of_unknown_aggregate(self, event: RecordedEvent) -> None:
+        """Warn once for each type and category."""
+        category, _, _ = event.stream.partition("-")
+        unknown = (event.type, category)
+        if unknown in self._reported:
+            return
+        if len(self._reported) == REPORTED_MAX:
+            self._reported.clear()
+        self._reported.add(unknown)
+        log.warning(
+            "the inherited event %r is ignored in %r and the rest of its category, because this process has not "
+            "imported that aggregate's class. Import it, or select the event through the class that declares it",
+            event.type,
+            event.stream,
+            extra={"event": "events.unknown-aggregate"},
+        )
+
+    def read(self, event: RecordedEvent) -> Event:
+        """Wrap a selected event in the `Event` object that applications receive."""
+        return Event(event, self._decoders.find(event.type, event.stream) or self._read_dict)
+
+
+def encode_category(category: str | None) -> bytes | None:
+    """Validate and encode a stream category. None, which selects all streams, is returned unchanged."""
+    name = None if category is None else encode_name(category, "category")
+    if name and b"-" in name:
+        raise UsageError(f"a category is the part of a stream's name before the first '-'; got {category!r}")
+    return name

@@ -1,0 +1,161 @@
+"""
+The objects through which an ORM finds the caller's transaction, and adds its database to that transaction.
+
+The application does not call `Transaction.enlist` for an ORM. Instead, the ORM's adapter in `coordlib.databases` asks
+an `AutoEnlisterFinder` for the current transaction, and gets the database's branch from the resulting `AutoEnlister`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, TypeVar, cast
+
+from coordlib.api.base import Node
+from coordlib.api.context.hooks import Hook
+from coordlib.api.context.lookup import current_scope, innermost_scope
+from coordlib.api.context.scope import Scope, ScopeRole, current_context
+from coordlib.api.transactions.opening import aopen_branch, branch_of, open_branch
+from coordlib.errors import RefusalReason, UsageError
+from coordlib.operations.aio import running_loop
+from coordlib.sql.statements import Statement
+from coordlib.txn.advisory import RELEASED_EARLY
+from coordlib.txn.branches import Branch, Resource
+from coordlib.txn.frameworks import InThread, Origin, OrmSessions
+
+__all__ = ["AutoEnlister", "AutoEnlisterFinder"]
+
+S = TypeVar("S", bound=OrmSessions)
+
+
+@dataclass(frozen=True)
+class AutoEnlisterFinder:
+    """
+    The object through which an ORM's adapter finds the caller's transaction on the cluster object of `node`.
+
+    It implements `txn.frameworks.TransactionFinder`, which documents the methods.
+    """
+
+    node: Node
+
+    @staticmethod
+    def peek() -> object:
+        return current_context.get().block
+
+    def __call__(self) -> AutoEnlister | None:
+        return AutoEnlister.of(current_scope(self.node))
+
+    @staticmethod
+    def innermost() -> AutoEnlister | None:
+        return None if current_context.get().block is None else AutoEnlister.of(innermost_scope())
+
+    def owns(self, transaction: object) -> bool:
+        return isinstance(transaction, AutoEnlister) and transaction.scope.node is self.node
+
+
+@dataclass(frozen=True)
+class AutoEnlister:
+    """
+    An adapter through which an ORM automatically enlists in the current transaction.
+
+    It gives the adapters in `coordlib.databases` a narrow view of a `Scope`. It implements
+    `txn.frameworks.CurrentTransaction`, which documents the properties and methods.
+    """
+
+    scope: Scope
+
+    @classmethod
+    def of(cls, scope: Scope | None) -> AutoEnlister | None:
+        """Wrap `scope`. Return None if there is no transaction, or if it belongs to the parent of a forked process."""
+        return None if scope is None or scope.is_inherited else cls(scope)
+
+    @property
+    def gtid(self) -> bytes:
+        return self.scope.work.gtid
+
+    @property
+    def is_open(self) -> bool:
+        return self.scope.is_open
+
+    @property
+    def has_committed(self) -> bool | None:
+        return self.scope.work.has_committed
+
+    @property
+    def written_databases(self) -> dict[object, object]:
+        return self.scope.work.written_databases
+
+    @property
+    def is_current_request(self) -> bool:
+        return self.scope.is_current_request
+
+    @property
+    def has_independent_calls(self) -> bool:
+        return current_context.get().independent_calls_id is not None
+
+    @property
+    def is_callee(self) -> bool:
+        return self.scope.role is not ScopeRole.INITIATOR
+
+    @property
+    def is_service(self) -> bool:
+        return self.scope.role is ScopeRole.SERVICE
+
+    @property
+    def blocks_event_loop(self) -> bool:
+        return self.scope.blocks_event_loop
+
+    def check_open(self) -> None:
+        try:
+            self.scope.check_active()
+        except UsageError as error:
+            # Log the error too. A task that has outlived its transaction is rarely awaited, so it could go unnoticed.
+            self.scope.work.log_refusal(str(error))
+            raise
+
+    def refuse(self, reason: RefusalReason, why: str) -> Exception:
+        return self.scope.refuse(reason, why)
+
+    def find_branch(self, resource: Resource[Any]) -> Branch[Any] | None:
+        return branch_of(self.scope, resource)
+
+    def branch_in(self, resource: Resource[Any]) -> Branch[Any]:
+        if running_loop() is not None:
+            self.scope.has_blocked_loop = True
+        self.check_open()
+        if (branch := branch_of(self.scope, resource)) is not None:
+            return branch
+        with self.scope.refusing_if_callee():
+            return open_branch(self.scope, resource, using=...)
+
+    async def abranch_in(self, resource: Resource[Any]) -> Branch[Any]:
+        self.check_open()
+        if (branch := branch_of(self.scope, resource)) is not None:
+            return branch
+        with self.scope.refusing_if_callee():
+            return await aopen_branch(self.scope, resource, using=...)
+
+    def sessions(self, create: Callable[[], S]) -> S:
+        with self.scope.enlisting:
+            if self.scope.sessions is None:
+                sessions = create()
+                self.scope.sessions = sessions
+                self.scope.work.observers.append(sessions.note_outcome)
+            return cast(S, self.scope.sessions)
+
+    def before_lock_statement(self, statement: Statement, connection: object) -> None:
+        """Keep the database's advisory locks that `statement` is about to release, or else prevent the commit."""
+        work = self.scope.work
+        if not self.is_open:
+            return
+        may_commit = work.advisory_locks.protect(statement, connection, work.participants)
+        if may_commit:
+            return
+        if self.scope.node.clock() < work.expires_ms:  # otherwise the timeout is the reason for the abort
+            work.refuse(RELEASED_EARLY)
+
+    def capture_origin(self) -> Origin:
+        return self.scope.capture_origin()
+
+    def on_commit(self, hook: Hook, in_thread: InThread, origin: Origin | None) -> None:
+        self.scope.add_hook("on_commit", hook, in_thread, origin)
