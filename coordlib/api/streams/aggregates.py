@@ -20,12 +20,24 @@ from coordlib.api.streams.event_types import category_of, has_explicit_category
 from coordlib.api.streams.events import NewEvent, RecordedEvent
 from coordlib.errors import UsageError, ValueUnreadable
 
-__all__ = ["Aggregate", "category_use", "classes_of_stream", "methods_of", "replay"]
+__all__ = [
+    "SNAPSHOT",
+    "Aggregate",
+    "attach_snapshot",
+    "category_use",
+    "classes_of_stream",
+    "finish_editing",
+    "make_read_only",
+    "methods_of",
+    "replay",
+    "schema_of",
+]
 
 A = TypeVar("A", bound="Aggregate")
 
+# The two resting values of `Aggregate._refusal`. It has another text while an event is applied, or after that failed.
+_WRITABLE: Final = ""
 _READ_ONLY: Final = "the aggregate can be changed only in `with aggregates.edit(id)`, or in `update`"
-"""The `_refusal` of an aggregate that was loaded with `get`, or whose changes have been saved."""
 
 SNAPSHOT: Final = "$snapshot"
 """The event type of snapshots. The "$" keeps it apart from the names of classes and methods."""
@@ -76,9 +88,7 @@ class Aggregate:
     version: int
     position: int
     _caused: list[NewEvent]  # the events recorded since it was loaded
-    # Why the aggregate cannot record events, as the text of the error. This also tells its three states apart:
-    # "" if it can record events, `_READ_ONLY`, or any other text while an event is being applied or after that failed.
-    _refusal: str
+    _refusal: str  # `_WRITABLE`, or else the text of the error that says why it cannot record an event
     _snapshot: list[NewEvent]  # one snapshot of the loaded state if one is due, and otherwise empty
 
     def __init_subclass__(cls, *, category: str = "", schema: int = 1) -> None:
@@ -106,13 +116,13 @@ class Aggregate:
         self.position = 0
         self._caused = []
         self._snapshot = []
-        self._refusal = ""
+        self._refusal = _WRITABLE
         return self
 
     @property
     def _is_applying(self) -> bool:
         """True while an event method is running, and after one has failed."""
-        return self._refusal not in ("", _READ_ONLY)
+        return self._refusal not in (_WRITABLE, _READ_ONLY)
 
     def _cause(self, method: EventMethod[Any], /, *args: Any, **kwargs: Any) -> None:
         """Apply and record a new event. This is what calling an event method on an instance does."""
@@ -122,7 +132,7 @@ class Aggregate:
             # so run the inherited body without recording a second event.
             method.apply(self, method(*args, **kwargs))
             return
-        if self._refusal:
+        if self._refusal != _WRITABLE:
             raise UsageError(f"{name}() was not recorded: {self._refusal}")
         event = method.type.encode(method(*args, **kwargs))  # calling `method` itself only builds the event object
         if _overrides(type(self), method):
@@ -141,7 +151,10 @@ class Aggregate:
             if attribute not in self.__dataclass_fields__:  # type: ignore[attr-defined]  # it is a dataclass
                 raise UsageError(f"{name}() sets {attribute}, which {type(self).__name__} does not declare as a field")
         self._caused.append(event)
-        self._refusal = ""
+        self._refusal = _WRITABLE
+
+
+# -- inspecting aggregate classes
 
 
 def _check_mixins(kind: type[Any]) -> None:
@@ -180,6 +193,11 @@ def category_use(kind: type) -> NameUse:
     return NameUse("category", category_of(kind), kind, has_explicit_category(kind))
 
 
+def schema_of(kind: type[Aggregate]) -> int:
+    """Return the `schema` that the class was declared with, which versions its snapshots."""
+    return kind._schema
+
+
 def _find_methods(kind: type[Aggregate]) -> dict[str, EventMethod[Any]]:
     methods: dict[str, EventMethod[Any]] = {}
     for attribute in dir(kind):
@@ -202,6 +220,9 @@ def _overrides(kind: type[Aggregate], method: EventMethod[Any]) -> bool:
     return methods_of(kind).get(method.type.names[0]) is not method
 
 
+# -- loading and saving; these are not methods, so that they cannot clash with the names in an application's subclass
+
+
 def replay(aggregate: A, events: Iterable[NewEvent | RecordedEvent]) -> A:
     """
     Apply stored events to `aggregate`, oldest first, and return the aggregate.
@@ -221,5 +242,27 @@ def replay(aggregate: A, events: Iterable[NewEvent | RecordedEvent]) -> A:
                 type=event.type,
             )
         method.apply(aggregate, method.type.decode(event))
-    aggregate._refusal = ""
+    aggregate._refusal = _WRITABLE
     return aggregate
+
+
+def make_read_only(aggregate: Aggregate) -> None:
+    aggregate._refusal = _READ_ONLY
+
+
+def attach_snapshot(aggregate: Aggregate, data: bytes) -> None:
+    """Keep the encoded state of a freshly loaded aggregate, until `finish_editing` returns it as a snapshot event."""
+    aggregate._snapshot = [NewEvent(SNAPSHOT, data, aggregate._schema)]
+
+
+def finish_editing(aggregate: Aggregate, stream: str) -> tuple[list[NewEvent], list[NewEvent]]:
+    """
+    Make `aggregate` read-only, and return two lists: its attached snapshot, if any, and the events it has recorded.
+
+    Raises:
+        UsageError: It is already read-only, or one of its event methods has failed.
+    """
+    if aggregate._refusal != _WRITABLE:
+        raise UsageError(f"nothing was appended to {stream!r}: {aggregate._refusal}")
+    make_read_only(aggregate)
+    return aggregate._snapshot, aggregate._caused

@@ -4,23 +4,15 @@ The backends that append and read encoded events on behalf of streams, aggregate
 `streams_of` chooses one. Outside a transaction, `ReplicatedStreams` sends each request to the cluster. Inside one,
 `TransactionStreams` buffers appends until the commit, and adds the buffered events to what the transaction reads.
 
-This module uses these terms:
-
-* An event's *version* is its number within its stream. Deleting a stream hides its events and makes it report version
-  0, but the numbering continues: if 5 events were deleted, the next event has version 6.
-* An event's *position* is its number among the events of all streams. Each shard numbers its own events, so a position
-  packs one number, or *part*, for each shard into a single int (see `feeds.positions`).
-* Restoring a backup skips some positions, which leaves a *gap*. Old events are *dropped* by the retention limits.
-* An append names the version that it *expects* the stream to have, or else NO_STREAM, EXISTS or ANY.
-* The caller may give an append an id, so that it is safe to repeat. The cluster then keeps a *receipt* for a while,
-  with the append's result and a *digest* (hash) of its events. A digest of 0 means that there is no id or no receipt.
+An event's *version* is its number within its stream, and its *position* is its number among the events of all streams.
+Each shard numbers its own events, so a position packs one *part* per shard into a single int (see `feeds.positions`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 
 from coordlib.api.base import Node, ask_gen, encode_name
@@ -43,12 +35,20 @@ from coordlib.wire.messages import RequestKind
 
 __all__ = ["Page", "ReplicatedStreams", "streams_of"]
 
+_NO_DIGEST: Final = 0
+"""The digest of an append without an id, and of a receipt that does not exist. `digest_of` never returns it."""
+
 
 class Page(NamedTuple):
-    """One page of events read from a stream, together with the state of the stream at that time."""
+    """
+    One page of events read from a stream, together with the state of the stream at that time.
+
+    Deleting a stream hides its events, but the numbering continues. After 5 events have been deleted, `version` is 0,
+    `deleted_up_to` is 5, and the next event has version 6.
+    """
 
     version: int  # the stream's version, or 0 if it has had no event since it was last deleted
-    deleted: int  # the version up to which the stream is deleted, or 0 if it has never been deleted
+    deleted_up_to: int  # the version of the last deleted event, or 0 if the stream has never been deleted
     revision: int  # the cluster's revision (log index) when the page was read
     is_more: bool  # further events are in the requested range
     events: list[RecordedEvent]
@@ -71,6 +71,8 @@ class ReplicatedStreams:
         """The index of the node's shard, which is only known after the first reply."""
         return self._node.index if isinstance(self._node, Shard) else 0
 
+    # -- appending
+
     def append_gen(
         self,
         stream: str,
@@ -84,21 +86,22 @@ class ReplicatedStreams:
         Append `events` to `stream`, and return the version and position of the last event.
 
         Args:
-            id: The idempotency id of the append. If an append with this id has already succeeded, its result is
-                returned again. None generates a new id.
+            expected: The version that the stream must have, or else NO_STREAM, EXISTS or ANY.
+            id: An id that makes the append safe to repeat. The cluster then keeps a *receipt* for a while, with the
+                result and a *digest* (hash) of the events, and a repetition returns the same result.
 
         Raises:
             VersionConflict: The stream is not at the expected version.
         """
         packed = pack(stream, events, id, metadata)
-        digest = 0 if id is None else digest_of(events)
+        digest = _NO_DIGEST if id is None else digest_of(events)
         try:
             return (yield from self._write_gen(stream, expected, packed, digest, guard))
         except (VersionConflict, LockLost, QuotaExceeded):
-            if not digest:  # without an id, this cannot be the repetition of an earlier append
+            if id is None:  # without an id, this cannot be the repetition of an earlier append
                 raise
             # The error would be misleading if an earlier attempt with the same id has succeeded.
-            earlier_result = yield from self._find_earlier_gen(stream, expected, packed, digest)
+            earlier_result = yield from self._find_earlier_attempt_gen(stream, expected, packed, digest)
             if earlier_result is None:
                 raise
             return earlier_result
@@ -114,7 +117,7 @@ class ReplicatedStreams:
         reply = StreamAppendReply(*fields)
         return reply.version, with_part(0, self._shard_index, reply.position)
 
-    def _find_earlier_gen(
+    def _find_earlier_attempt_gen(
         self, stream: str, expected: int, events: list[EventFields], digest: int
     ) -> OpGen[tuple[int, int] | None]:
         """
@@ -135,7 +138,7 @@ class ReplicatedStreams:
             start = expected  # the earlier attempt's events would follow this version
             if expected == NO_STREAM:  # they would follow the deleted events, if there are any
                 empty_page = yield from self.page_gen(stream, after=UINT_MAX)
-                start = empty_page.deleted
+                start = empty_page.deleted_up_to
             # Read the one event at the version that the append's last event would have.
             page = yield from self.page_gen(stream, after=start + len(events) - 1, limit=1)
             if page.events:
@@ -144,6 +147,8 @@ class ReplicatedStreams:
                 if (stored.id, stored.type, stored.data) == (id, type, data):
                     return stored.version, stored.position
         return None
+
+    # -- reading one stream
 
     def page_gen(
         self,
@@ -174,6 +179,10 @@ class ReplicatedStreams:
         index = self._shard_index
         events = [unpack(event, index) for event in page.events]
         return Page(page.version, page.deleted, page.revision, page.is_more, events)
+
+    # -- the positions of all streams
+    #
+    # Old events are *dropped* by the retention limits. Restoring a backup skips some positions, which leaves a *gap*.
 
     def _spans_gen(self) -> OpGen[list[EventSpan]]:
         """Return the range of retained events on each shard."""
@@ -240,9 +249,9 @@ class TransactionStreams(ReplicatedStreams):
         super().__init__(node)
         self._buffer = buffer
 
-    def _version_gen(self, name: bytes) -> OpGen[tuple[int, int]]:
+    def _stored_version_gen(self, name: bytes) -> OpGen[tuple[int, int]]:
         """
-        Return the `version` and `deleted` fields (see `Page`) of a stream, and make the commit depend on them.
+        Return `version` and `deleted_up_to` (see `Page`) of a stream, and make the commit depend on them.
 
         Events that this transaction has only buffered are not counted.
         """
@@ -273,10 +282,10 @@ class TransactionStreams(ReplicatedStreams):
         return cast("list[EventFields]", events)
 
     def _buffered_digest(self, name: bytes, append_id: bytes) -> int:
-        """Return the digest of the append that this transaction has buffered under `append_id`, or 0 for none."""
+        """Return the digest of the append that this transaction has buffered under `append_id`, or `_NO_DIGEST`."""
         write = self._buffer.written(Streams.receipt.part(name, append_id))
         if write is None:
-            return 0
+            return _NO_DIGEST
         _operation, _stream, _append_id, digest, _last_id = write  # a call of `Streams.remember`
         return int(digest)
 
@@ -292,21 +301,23 @@ class TransactionStreams(ReplicatedStreams):
         name = encode_name(stream, "stream")
         append_id = id_of(events[0])
         last_id = id_of(events[-1])
-        if digest:  # the append has an id, so it may have been committed before this transaction
+        has_id = digest != _NO_DIGEST
+        if has_id:  # the append may have been committed before this transaction
             earlier = yield from self._receipt_gen(name, append_id)
-            if earlier.digest:
+            if earlier.digest != _NO_DIGEST:
                 check_digest(earlier.digest, digest)
                 return earlier.version, with_part(0, self._shard_index, earlier.position)
 
         if expected == ANY:  # reading the version would make the transaction conflict with other appends
-            version = deleted = 0
+            version = deleted_up_to = 0
         else:
-            version, deleted = yield from self._version_gen(name)
-        start = version or deleted  # the last version that was used, even in a deleted stream; buffered events follow
+            version, deleted_up_to = yield from self._stored_version_gen(name)
+        start = version or deleted_up_to  # the buffered events follow this version, even in a deleted stream
         buffered = self._buffered_events(name)
 
-        # In both cases, `count` is the number of buffered events up to and including the last event of this append.
-        if buffered_digest := self._buffered_digest(name, append_id):  # the transaction repeats one of its appends
+        # In both cases, `count` is the number of buffered events up to and including the last one of this append.
+        buffered_digest = self._buffered_digest(name, append_id)
+        if buffered_digest != _NO_DIGEST:  # the transaction repeats one of its appends
             check_digest(buffered_digest, digest)
             count = [id_of(event) for event in buffered].index(last_id) + 1
         else:
@@ -320,7 +331,7 @@ class TransactionStreams(ReplicatedStreams):
             count = len(buffered) + len(events)
             # The buffer keeps one write per stream, under the query that reads the stream, so extend that write.
             self._buffer.write(version_query(name), Streams.append_events.part(name, [*buffered, *events]), guard)
-            if digest:
+            if has_id:
                 remember = Streams.remember.part(name, append_id, digest, last_id)
                 self._buffer.write(Streams.receipt.part(name, append_id), remember)
         last_version = 0 if expected == ANY else start + count
@@ -338,21 +349,21 @@ class TransactionStreams(ReplicatedStreams):
     ) -> OpGen[Page]:
         """Read a page as `ReplicatedStreams` does, as if the buffered events followed the stored ones."""
         name = encode_name(stream, "stream")
-        version, deleted = yield from self._version_gen(name)
-        buffered = as_recorded(name, self._buffered_events(name), first_version=(version or deleted) + 1)
+        version, deleted_up_to = yield from self._stored_version_gen(name)
+        buffered = as_recorded(name, self._buffered_events(name), first_version=(version or deleted_up_to) + 1)
         newest = buffered[-1].version if buffered else version
         before = before or UINT_MAX
         buffered = [event for event in buffered if after < event.version < before]
         if is_backward and buffered:  # the stored events come on later pages
-            return Page(newest, deleted, revision, is_more=True, events=buffered[::-1][:limit])
+            return Page(newest, deleted_up_to, revision, is_more=True, events=buffered[::-1][:limit])
         if not version:  # there are no stored events
-            return Page(newest, deleted, revision, is_more=False, events=buffered)
+            return Page(newest, deleted_up_to, revision, is_more=False, events=buffered)
 
         before = min(before, version + 1)  # ignore what was appended after the transaction read the version
         page = yield from super().page_gen(
             stream, after, before, is_backward=is_backward, limit=limit, revision=revision
         )
-        if page.deleted > deleted:
+        if page.deleted_up_to > deleted_up_to:
             raise self._buffer.conflict(f"stream {stream!r} was deleted while the transaction was reading it")
         events = page.events if page.is_more else page.events + buffered
-        return Page(newest, deleted, page.revision, page.is_more, events)
+        return Page(newest, deleted_up_to, page.revision, page.is_more, events)

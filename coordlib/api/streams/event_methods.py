@@ -26,11 +26,11 @@ from typing import (
 )
 
 from coordlib.api.streams.event_types import (
-    _DECLARATION_ATTRIBUTE,
     Declaration,
     EventType,
     attach_declaration,
     category_of,
+    is_event_class,
     type_of,
 )
 from coordlib.errors import UsageError
@@ -84,7 +84,7 @@ class EventMethod(Generic[P]):
 
     def __get__(self, aggregate: Any, owner: type) -> EventMethod[P] | Callable[P, None]:
         if aggregate is not None:
-            return partial(aggregate._cause, self)
+            return partial(aggregate._cause, self)  # calling this records and applies the event
         if not self._owners or owner is self.reached_through:
             return self
         inherited = self._inherited.get(owner)
@@ -130,7 +130,7 @@ class EventMethod(Generic[P]):
             # The only argument is the event, but it may have been passed by keyword. None stands in for `self`.
             bound = inspect.signature(self._function).bind(None, *args, **kwargs)
             return bound.args[1]  # the argument after `self`
-        return self.type.content(*args, **kwargs)
+        return self.type.event_class(*args, **kwargs)
 
     @fork.cached_property
     def _fields(self) -> list[_FieldSpec]:
@@ -157,10 +157,7 @@ class EventMethod(Generic[P]):
     @fork.cached_property
     def _takes_event_object(self) -> bool:
         """True if the method takes the whole event as a single argument, instead of one argument per field."""
-        if len(self._fields) != 1:
-            return False
-        annotation = self._fields[0].annotation
-        return isinstance(annotation, type) and _DECLARATION_ATTRIBUTE in vars(annotation)
+        return len(self._fields) == 1 and is_event_class(self._fields[0].annotation)
 
     @fork.cached_property
     def type(self) -> EventType:

@@ -32,6 +32,7 @@ __all__ = [
     "attach_declaration",
     "category_of",
     "has_explicit_category",
+    "is_event_class",
     "type_of",
 ]
 
@@ -55,9 +56,14 @@ class Declaration(NamedTuple):
     category: str = ""
 
 
-def attach_declaration(content: type[T], declared: Declaration) -> type[T]:
-    setattr(content, _DECLARATION_ATTRIBUTE, declared)
-    return content
+def attach_declaration(event_class: type[T], declared: Declaration) -> type[T]:
+    setattr(event_class, _DECLARATION_ATTRIBUTE, declared)
+    return event_class
+
+
+def is_event_class(annotation: object) -> bool:
+    """Return True for a class that has itself been decorated with `event`."""
+    return isinstance(annotation, type) and _DECLARATION_ATTRIBUTE in vars(annotation)
 
 
 class EventType:
@@ -67,24 +73,23 @@ class EventType:
     Attributes:
         names: The type names under which its events may be stored. New events use the first name.
         uses: The same names, each with the class that declares it. `StoredNames` checks these for clashes.
-        content: The class of the events.
         schema: The current schema version, which is the number of upcasters plus one.
     """
 
-    def __init__(self, content: type[Any]) -> None:
-        if inspect.isfunction(content):
-            raise UsageError(f"{content.__qualname__} is not an event: decorate it with `@coordlib.event`")
-        declared = vars(content).get(_DECLARATION_ATTRIBUTE, Declaration())
-        self.names = (declared.name or content.__name__, *declared.formerly)
-        origin = declared.owner or content
+    def __init__(self, event_class: type[Any]) -> None:
+        if inspect.isfunction(event_class):
+            raise UsageError(f"{event_class.__qualname__} is not an event: decorate it with `@coordlib.event`")
+        declared = vars(event_class).get(_DECLARATION_ATTRIBUTE, Declaration())
+        self.names = (declared.name or event_class.__name__, *declared.formerly)
+        origin = declared.owner or event_class
         is_explicit = bool(declared.name) or has_explicit_category(declared.owner)
         current = NameUse("event type", self.names[0], origin, is_explicit, declared.category)
         former = [current._replace(name=name, is_explicit=True, renamed_to=current.name) for name in declared.formerly]
         self.uses = [current, *former]
-        self.content = content
+        self.event_class = event_class
         self.schema = len(declared.upcasters) + 1
         self._upcasters = declared.upcasters
-        self._codec = TypedCodec(content)
+        self._codec = TypedCodec(event_class)
 
     def encode(self, event: Any) -> NewEvent:
         """
@@ -139,7 +144,7 @@ type_of: Callable[[Any], EventType] = cache(EventType)
 
 
 def category_of(owner: type) -> str:
-    """Return the category of an aggregate class. A mixin has none, so its name is used instead."""
+    """Return the category of an aggregate class, which begins the names of its streams. For a mixin, use its name."""
     return getattr(owner, "_category", owner.__name__)
 
 

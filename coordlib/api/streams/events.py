@@ -50,11 +50,11 @@ class Event:
     .. versionadded:: 0.1
     """
 
-    __slots__ = ("_data", "_read", "_recorded")
+    __slots__ = ("_data", "_decode", "_recorded")
 
     def __init__(self, recorded: RecordedEvent, read: Callable[[RecordedEvent], Any]) -> None:
         self._recorded = recorded
-        self._read: Callable[[RecordedEvent], Any] | None = read  # the decoder, or None once `_data` has its result
+        self._decode: Callable[[RecordedEvent], Any] | None = read  # None once `_data` has its result
         self._data: Any = None
 
     def __repr__(self) -> str:
@@ -69,9 +69,9 @@ class Event:
     @property
     def data(self) -> Any:
         """The payload of the event, as an instance of its class or as a dict."""
-        if self._read is not None:
-            self._data = self._read(self._recorded)
-            self._read = None
+        if self._decode is not None:
+            self._data = self._decode(self._recorded)
+            self._decode = None
         return self._data
 
     @property

@@ -9,17 +9,17 @@ from typing import Any, Final
 from coordlib.api.base import Node, encode_name
 from coordlib.api.streams.aggregates import classes_of_stream
 from coordlib.api.streams.events import Event, RecordedEvent
-from coordlib.api.streams.selection import Selection, reader_of
+from coordlib.api.streams.selection import Selection, names_and_decoder_of
 from coordlib.errors import UsageError
 
-__all__ = ["Readers", "encode_category"]
+__all__ = ["EventFilter", "encode_category"]
 
 log = logging.getLogger("coordlib")
 
-REPORTED_MAX: Final = 1024  # warnings that a reader remembers; beyond this, it may repeat them
+WARNINGS_MAX: Final = 1024  # warnings that a filter remembers; beyond this, it may repeat them
 
 
-class Readers:
+class EventFilter:
     """
     A filter that selects events by type, together with the decoder for each type.
 
@@ -42,12 +42,14 @@ class Readers:
             node.stored_names, is_confined=is_confined
         )
         for kind in types:
-            _, decode = reader_of(kind)
+            _, decode = names_and_decoder_of(kind)
             self._decoders.add(kind, decode)
-        _, self._read_dict = reader_of("")  # the decoder for any type name, even an empty one, returns a dict
+        _, self._decode_as_dict = names_and_decoder_of(
+            ""
+        )  # the decoder for any type name, even an empty one, returns a dict
         self.names = self._decoders.names
         self.depends_on_stream = self._decoders.depends_on_stream
-        self._reported: set[tuple[str, str]] = set()  # the (type, category) pairs that have had a warning
+        self._warned_of: set[tuple[str, str]] = set()  # the (type, category) pairs that have had a warning
 
     def is_wanted(self, event: RecordedEvent) -> bool:
         """Return True if `event` is selected. Warn if a missing aggregate class makes that uncertain."""
@@ -64,11 +66,11 @@ class Readers:
         """Warn once for each type and category."""
         category, _, _ = event.stream.partition("-")
         unknown = (event.type, category)
-        if unknown in self._reported:
+        if unknown in self._warned_of:
             return
-        if len(self._reported) == REPORTED_MAX:
-            self._reported.clear()
-        self._reported.add(unknown)
+        if len(self._warned_of) == WARNINGS_MAX:
+            self._warned_of.clear()
+        self._warned_of.add(unknown)
         log.warning(
             "the inherited event %r is ignored in %r and the rest of its category, because this process has not "
             "imported that aggregate's class. Import it, or select the event through the class that declares it",
@@ -77,13 +79,13 @@ class Readers:
             extra={"event": "events.unknown-aggregate"},
         )
 
-    def read(self, event: RecordedEvent) -> Event:
+    def wrap(self, event: RecordedEvent) -> Event:
         """Wrap a selected event in the `Event` object that applications receive."""
-        return Event(event, self._decoders.find(event.type, event.stream) or self._read_dict)
+        return Event(event, self._decoders.find(event.type, event.stream) or self._decode_as_dict)
 
 
 def encode_category(category: str | None) -> bytes | None:
-    """Validate and encode a stream category. None, which selects all streams, is returned unchanged."""
+    """Validate and encode a category, such as "order" for the stream "order-1". None (all streams) stays None."""
     name = None if category is None else encode_name(category, "category")
     if name and b"-" in name:
         raise UsageError(f"a category is the part of a stream's name before the first '-'; got {category!r}")

@@ -66,15 +66,15 @@ def digest_of(events: Sequence[NewEvent]) -> int:
     return int.from_bytes(digest.digest()) + 1
 
 
-def unpack(stored: bytes, index: int = 0, others: int = 0) -> RecordedEvent:
+def unpack(stored: bytes, shard_index: int = 0, other_parts: int = 0) -> RecordedEvent:
     """
-    Decode a stored event from shard `index`.
+    Decode a stored event from shard `shard_index`.
 
-    A position has one part per shard. `others` supplies the parts for all the other shards.
+    A position has one part per shard. `other_parts` supplies the parts for all the other shards.
     """
-    event = _recorded(fields_of(stored))
-    if index or others:
-        return event._replace(position=with_part(others, index, event.position))
+    event = _to_recorded(fields_of(stored))
+    if shard_index or other_parts:
+        return event._replace(position=with_part(other_parts, shard_index, event.position))
     return event
 
 
@@ -85,11 +85,11 @@ def as_recorded(stream: bytes, buffered: list[EventFields], first_version: int) 
         event = StoredEvent(
             position=0, version=version, time_ms=0, id=id, stream=stream, type=type, metadata=metadata, data=data
         )
-        recorded.append(_recorded(event))
+        recorded.append(_to_recorded(event))
     return recorded
 
 
-def _recorded(event: tuple[Any, ...]) -> RecordedEvent:
+def _to_recorded(event: tuple[Any, ...]) -> RecordedEvent:
     """Convert the fields of a `StoredEvent`, and remove the library's own keys from the metadata."""
     position, version, time_ms, id, stream, type, encoded_metadata, data = event
     metadata = decode_value(encoded_metadata) if encoded_metadata else {}

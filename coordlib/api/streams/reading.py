@@ -15,7 +15,7 @@ from coordlib.api.feeds.positions import part_of, widen_error, with_part
 from coordlib.api.routing import count_gen
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.events import Event, RecordedEvent
-from coordlib.api.streams.filtering import Readers, encode_category
+from coordlib.api.streams.filtering import EventFilter, encode_category
 from coordlib.api.streams.packing import unpack
 from coordlib.errors import RevisionCompacted, UsageError
 from coordlib.machine import streams as machine
@@ -46,10 +46,10 @@ class Reading:
         self._after = after
         self._before = UINT_MAX
         self._is_backward = is_backward
-        self._left = UINT_MAX if limit is None else min(limit, UINT_MAX)  # events that may still be returned
-        self._readers = Readers(node, types, is_confined=is_confined)
-        # The leader serves the first page, while this is 0. It then holds the revision of the latest page, and any
-        # member that has reached that revision can serve the next.
+        self._events_left = UINT_MAX if limit is None else min(limit, UINT_MAX)
+        self._filter = EventFilter(node, types, is_confined=is_confined)
+        # The cluster's revision (log index) when the latest page was read. Any member that has reached it can serve the
+        # next page. It is 0 before the first page, which the leader serves.
         self._revision = 0
         self._is_more = True
 
@@ -59,13 +59,13 @@ class Reading:
 
     def next_gen(self) -> OpGen[list[Event]]:
         """Return the next batch of selected events, or an empty list at the end."""
-        readers = self._readers
+        event_filter = self._filter
         batch: list[Event] = []
-        while not batch and self._is_more and self._left:
+        while not batch and self._is_more and self._events_left:
             events = yield from self._page_gen()
-            selected = [readers.read(event) for event in events if readers.is_wanted(event)]
-            batch = selected[: self._left]
-            self._left -= len(batch)
+            selected = [event_filter.wrap(event) for event in events if event_filter.is_wanted(event)]
+            batch = selected[: self._events_left]
+            self._events_left -= len(batch)
         return batch
 
     def iterate(self, node: Node) -> Iterator[Event]:
@@ -94,20 +94,19 @@ class ReadingOne(Reading):
         super().__init__(node, after, is_backward, limit, types, is_confined=True)
         self._backend = backend
         self._stream = stream
-        # The version up to which the stream was deleted, as of the first page.
-        self._deleted_at_start: int | None = None
+        self._deleted_up_to_at_start: int | None = None  # None until the first page has been read
 
     def _page_gen(self) -> OpGen[list[RecordedEvent]]:
         # With a filter, it is not known how many events must be read to find enough.
-        limit = machine.PAGE_EVENTS_MAX if self._readers.names else self._left
+        limit = machine.PAGE_EVENTS_MAX if self._filter.names else self._events_left
         page = yield from self._backend.page_gen(
             self._stream, self._after, self._before, is_backward=self._is_backward, limit=limit, revision=self._revision
         )
         self._revision = page.revision
-        last_version = page.version or page.deleted  # `version` is 0 if the stream has had no event since its deletion
+        last_version = page.version or page.deleted_up_to  # a deleted stream reports version 0
         if self._after > last_version:
             yield from self._check_not_restored_gen(last_version)
-        self._check_not_deleted(page.deleted)
+        self._check_not_deleted(page.deleted_up_to)
 
         self._is_more = page.is_more and bool(page.events)
         if page.events and self._is_backward:
@@ -130,13 +129,13 @@ class ReadingOne(Reading):
                 kept=last_version,
             )
 
-    def _check_not_deleted(self, deleted: int) -> None:
+    def _check_not_deleted(self, deleted_up_to: int) -> None:
         """Raise RevisionCompacted if versions after `after` have been deleted since the first page."""
-        if self._deleted_at_start is None:
-            self._deleted_at_start = deleted
-        elif deleted > max(self._deleted_at_start, self._after):
+        if self._deleted_up_to_at_start is None:
+            self._deleted_up_to_at_start = deleted_up_to
+        elif deleted_up_to > max(self._deleted_up_to_at_start, self._after):
             raise RevisionCompacted(
-                f"stream {self._stream!r} was deleted while it was read", revision=self._after, oldest=deleted + 1
+                f"stream {self._stream!r} was deleted while it was read", revision=self._after, oldest=deleted_up_to + 1
             )
 
 
@@ -144,7 +143,8 @@ class ReadingAll(Reading):
     """
     A paginated read of the events of all streams or of one category, which visits one shard at a time.
 
-    Its bounds, `_after` and `_before`, are positions within the current shard.
+    Each shard numbers its own events, so a position packs one *part* per shard into a single integer (see
+    `feeds.positions`). The bounds `_after` and `_before` are parts, which belong to the current shard.
 
     Attributes:
         shards: The indexes of the shards that are still to be read, beginning with the current one. The first page
@@ -157,7 +157,7 @@ class ReadingAll(Reading):
         super().__init__(node, after, is_backward, limit, types, is_confined=category is not None)
         self._node = node
         self._category = encode_category(category)
-        self._scan_size = self._left  # the number of events that the next query examines
+        self._scan_size = self._events_left  # the number of events that the next query examines
         # The position with the parts of all shards. When reading forwards, it advances whenever a shard is finished.
         self._position = self._after
         self.shards: list[int] = []
@@ -167,14 +167,15 @@ class ReadingAll(Reading):
             shard_count = yield from count_gen(self._node)
             self.shards = sorted(range(shard_count), reverse=self._is_backward)
         index = self.shards[0]
-        if not self._revision:  # the first page from this shard
+        is_first_page_of_shard = self._revision == 0
+        if is_first_page_of_shard:
             self._after = part_of(self._position, index)
             self._before = UINT_MAX
 
         body = machine.Streams.scan.encode(
-            self._after, self._before, self._is_backward, self._category, self._readers.names, self._scan_size
+            self._after, self._before, self._is_backward, self._category, self._filter.names, self._scan_size
         )
-        kind = RequestKind.LOCAL_QUERY if self._revision else RequestKind.QUERY
+        kind = RequestKind.QUERY if is_first_page_of_shard else RequestKind.LOCAL_QUERY
         try:
             fields = yield from ask_gen(self._node, kind, body, self._revision, to=index)
         except RevisionCompacted as error:
@@ -186,7 +187,7 @@ class ReadingAll(Reading):
         self._after = scan.after
         self._before = scan.before
         # Each event's position includes the other shards' parts, so that the application can resume after that event.
-        others = with_part(self._position, index, 0)
+        other_parts = with_part(self._position, index, 0)
         if self._after + 1 >= self._before:  # this shard has nothing left between the bounds
             del self.shards[0]
             self._revision = 0
@@ -194,4 +195,4 @@ class ReadingAll(Reading):
             self._position = with_part(self._position, index, self._after)
         # If another page is needed, few events may be matching the filter, so examine more of them next time.
         self._scan_size = min(_SCAN_GROWTH * self._scan_size, UINT_MAX)
-        return [unpack(event, index, others) for event in scan.events]
+        return [unpack(event, index, other_parts) for event in scan.events]

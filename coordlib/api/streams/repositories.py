@@ -1,8 +1,8 @@
 """
 The repositories `Aggregates` and `AsyncAggregates`, which load and save the aggregates of one class.
 
-A load does not have to apply every event. It reads the aggregate's stream backwards until it finds one of two starting
-points, and applies only the events after it:
+A load does not have to apply every event. It reads the aggregate's stream backwards until it finds a *checkpoint*,
+and applies only the events after that. A checkpoint comes from one of two places:
 
 * A *snapshot* is a special event in the same stream, which holds the state after all the events before it. When one is
   due, a save appends it just ahead of the new events, so it can never be ahead of its stream or disagree with it.
@@ -23,8 +23,19 @@ from uuid import UUID
 
 from coordlib.api.base import Node
 from coordlib.api.routing import stream_shard
-from coordlib.api.streams.aggregates import _READ_ONLY, SNAPSHOT, Aggregate, category_use, methods_of, replay
+from coordlib.api.streams.aggregates import (
+    SNAPSHOT,
+    Aggregate,
+    attach_snapshot,
+    category_use,
+    finish_editing,
+    make_read_only,
+    methods_of,
+    replay,
+    schema_of,
+)
 from coordlib.api.streams.backends import streams_of
+from coordlib.api.streams.event_types import category_of
 from coordlib.api.streams.events import NewEvent, RecordedEvent
 from coordlib.api.streams.snapshots import Snapshots
 from coordlib.config.model import plain_name
@@ -48,8 +59,8 @@ A cached state must be copied for each load, which costs as much as applying a f
 """
 
 
-class _State(NamedTuple):
-    """The state of an aggregate immediately after a particular event in its stream."""
+class _Checkpoint(NamedTuple):
+    """The state of an aggregate immediately after one event in its stream, from a snapshot or from the cache."""
 
     # The version alone would not identify the event. After a backup is restored, another event may get that version.
     event: RecordedEvent
@@ -63,9 +74,10 @@ class _AggregatesBase(Generic[A]):
     def __init__(self, node: Node, kind: type[A], snapshot_every: int = 100, cache_size: int = 1000) -> None:
         self._node = node
         self._kind = kind
+        self._category = category_of(kind)
         self._snapshot_every = snapshot_every
         self._cache_size = cache_size
-        self._cache: dict[str, _State] = {}  # least recently used first
+        self._cache: dict[str, _Checkpoint] = {}  # least recently used first
         self._lock = threading.Lock()
         methods = methods_of(kind)  # raises if two events have the same type
         node.stored_names.add([category_use(kind)])
@@ -73,23 +85,32 @@ class _AggregatesBase(Generic[A]):
         # type's name is "confined", and a clash with another aggregate is only a warning.
         for method in methods.values():
             node.stored_names.add(use._replace(is_confined=True) for use in method.type.uses)
-        self._snapshots = Snapshots(kind, kind._schema, methods)
+        self._snapshots = Snapshots(kind, schema_of(kind), methods)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} of {self._kind.__name__}>"
 
     def _stream(self, id: str) -> str:
-        return f"{self._kind._category}-{id}"
+        return f"{self._category}-{id}"
 
     def _shard(self, id: str) -> Node:
         return stream_shard(self._node, self._stream(id))
 
-    def _load_gen(self, id: str, refusal: str = "") -> OpGen[A]:
-        """
-        Read a stream backwards to its latest snapshot or cached state, and apply the events that came after that.
+    # -- loading
 
-        Args:
-            refusal: Why the aggregate may not record events, or empty if it may.
+    def _load_gen(self, id: str, *, is_read_only: bool = False) -> OpGen[A]:
+        checkpoint, events = yield from self._read_back_gen(id)
+        # A read-only aggregate is never saved, so it needs no snapshot.
+        aggregate = self._build(id, checkpoint, events, may_snapshot=not is_read_only)
+        if is_read_only:
+            make_read_only(aggregate)
+        return aggregate
+
+    def _read_back_gen(self, id: str) -> OpGen[tuple[_Checkpoint | None, list[RecordedEvent]]]:
+        """
+        Read a stream backwards to its latest checkpoint. Return that and the events after it, newest first.
+
+        If there is no usable checkpoint, return None and all the events.
         """
         stream = self._stream(id)
         cached = self._cache.get(id)
@@ -104,85 +125,82 @@ class _AggregatesBase(Generic[A]):
                 stream, after, before, is_backward=True, limit=self._snapshot_every + 1, revision=revision
             )
             revision = page.revision
-            # `page.deleted` is the version up to which the stream has been deleted, or 0.
-            if events and page.deleted >= events[0].version:  # the stream was deleted during the read, so start again
+            if events and page.deleted_up_to >= events[0].version:  # it was deleted during the read, so start again
                 events = []
                 continue
             for event in page.events:
                 if cached and event == cached.event:
-                    state = cached._replace(aggregate=_copy(cached.aggregate))
-                    return self._build(id, state, events, refusal)
+                    return cached._replace(aggregate=_copy(cached.aggregate)), events
                 if event.type == SNAPSHOT:
                     restored = self._snapshots.read(event)
                     if restored is not None:  # otherwise this version of the class cannot use the snapshot
-                        return self._build(id, _State(event, event.version, restored), events, refusal)
+                        return _Checkpoint(event, event.version, restored), events
                 events.append(event)
             if not page.is_more:
-                if after <= page.deleted:  # the read has reached the beginning of the stream
-                    return self._build(id, None, events, refusal)
+                if after <= page.deleted_up_to:  # the read has reached the beginning of the stream
+                    return None, events
                 cached = None  # the read stopped where the cached event should be, without finding it; read further
 
-    def _build(self, id: str, state: _State | None, events: list[RecordedEvent], refusal: str) -> A:
+    def _build(self, id: str, checkpoint: _Checkpoint | None, events: list[RecordedEvent], *, may_snapshot: bool) -> A:
         """
-        Build an aggregate by applying `events`, which are listed newest first, to `state`.
+        Build an aggregate by applying `events`, which are listed newest first, to `checkpoint`.
 
-        If `state` is None, start from a new instance. Also cache the result if the load was expensive, and prepare a
+        Without a checkpoint, start from a new instance. Also cache the result if the load was expensive, and prepare a
         snapshot if one is due.
         """
-        aggregate: A = state.aggregate if state else self._kind()
+        aggregate: A = checkpoint.aggregate if checkpoint else self._kind()
         aggregate.id = id
         replay(aggregate, [event for event in reversed(events) if event.type != SNAPSHOT])
-        if state is not None:
-            last_event = events[0] if events else state.event
-            snapshot_version = state.snapshot_version
+        if checkpoint is not None:
+            last_event = events[0] if events else checkpoint.event
+            snapshot_version = checkpoint.snapshot_version
         elif events:
             last_event = events[0]
             snapshot_version = events[-1].version - 1  # there is no snapshot, so count from the first event
         else:  # the stream is empty
-            aggregate._refusal = refusal
             return aggregate
 
-        is_from_snapshot = state is not None and state.event.type == SNAPSHOT
+        is_from_snapshot = checkpoint is not None and checkpoint.event.type == SNAPSHOT
         was_costly = len(events) >= CACHE_AFTER_EVENTS or is_from_snapshot
-        # An event at position 0 is only buffered by a transaction that may still abort, so do not cache its result.
-        if was_costly and self._cache_size and last_event.position:
+        is_committed = last_event.position != 0  # otherwise it is only buffered, by a transaction that may still abort
+        if was_costly and is_committed and self._cache_size:
             with suppress(Exception):  # if the aggregate cannot be copied, the next load applies the events again
-                self._add_to_cache(id, _State(last_event, snapshot_version, _copy(aggregate)))
+                self._add_to_cache(id, _Checkpoint(last_event, snapshot_version, _copy(aggregate)))
         is_snapshot_due = last_event.version - snapshot_version >= self._snapshot_every
-        if is_snapshot_due and not refusal:  # a read-only aggregate is never saved, so it needs no snapshot
+        if is_snapshot_due and may_snapshot:
             self._prepare_snapshot(aggregate, last_event.stream)
         aggregate.version = last_event.version
         aggregate.position = last_event.position
-        aggregate._refusal = refusal
         return aggregate
 
     def _prepare_snapshot(self, aggregate: A, stream: str) -> None:
         """Encode the loaded state now, so that `_save_gen` can append it ahead of the new events."""
         try:
-            data = self._snapshots.write(aggregate)
-            aggregate._snapshot = [NewEvent(SNAPSHOT, data, self._kind._schema)]
+            attach_snapshot(aggregate, self._snapshots.write(aggregate))
         except CoordError as error:
             log.warning("no snapshot of %r can be stored, so loading it will be slower: %s", stream, error)
 
-    def _add_to_cache(self, id: str, state: _State) -> None:
+    def _add_to_cache(self, id: str, state: _Checkpoint) -> None:
         with self._lock:
             self._cache.pop(id, None)  # move it to the end
             self._cache[id] = state
             if len(self._cache) > self._cache_size:
                 del self._cache[next(iter(self._cache))]
 
+    # -- saving
+
     def _save_gen(self, aggregate: A, metadata: Mapping[str, Any] | None) -> OpGen[None]:
-        if aggregate._refusal:
-            raise UsageError(f"nothing was appended to {self._stream(aggregate.id)!r}: {aggregate._refusal}")
-        aggregate._refusal = _READ_ONLY
-        if aggregate._caused:
-            events = [*aggregate._snapshot, *aggregate._caused]
-            if not _fits_in_one_append(events):
-                events = aggregate._caused  # leave the snapshot to a later, smaller append
-            backend = streams_of(self._shard(aggregate.id))
-            aggregate.version, aggregate.position = yield from backend.append_gen(
-                self._stream(aggregate.id), expected=aggregate.version, events=events, id=None, metadata=metadata or {}
-            )
+        stream = self._stream(aggregate.id)
+        snapshot, recorded = finish_editing(aggregate, stream)
+        if not recorded:
+            return
+        events = [*snapshot, *recorded]
+        if not _fits_in_one_append(events):
+            events = recorded  # leave the snapshot to a later, smaller append
+        backend = streams_of(self._shard(aggregate.id))
+        aggregate.version, aggregate.position = yield from backend.append_gen(
+            stream, expected=aggregate.version, events=events, id=None, metadata=metadata or {}
+        )
 
     def _update_gen(
         self, id: str, change: Callable[[A], T], retries: int, metadata: Mapping[str, Any] | None
@@ -234,8 +252,8 @@ class Aggregates(_AggregatesBase[A]):
                 declaration.
             RevisionCompacted: Old events have been dropped, and no later snapshot exists.
         """
-        id = _text_of(id)
-        return self._shard(id).run(self._load_gen(id, _READ_ONLY), "aggregates.load")
+        id = _id_as_text(id)
+        return self._shard(id).run(self._load_gen(id, is_read_only=True), "aggregates.load")
 
     @contextmanager
     def edit(self, id: str | int | UUID, *, metadata: Mapping[str, Any] | None = None) -> Iterator[A]:
@@ -249,7 +267,7 @@ class Aggregates(_AggregatesBase[A]):
             CommitTimeout, LeadershipLost: The events may have been appended, or may still be. Read the aggregate again
                 to find out.
         """
-        id = _text_of(id)
+        id = _id_as_text(id)
         aggregate = self._shard(id).run(self._load_gen(id), "aggregates.load")
         yield aggregate
         self._shard(id).run(self._save_gen(aggregate, metadata), "aggregates.save")
@@ -272,7 +290,7 @@ class Aggregates(_AggregatesBase[A]):
             VersionConflict: Every attempt ended in a conflict. Nothing was changed.
             CommitTimeout, LeadershipLost: The outcome is unknown, as in `edit`. These errors are not retried.
         """
-        id = _text_of(id)
+        id = _id_as_text(id)
         return self._shard(id).run(self._update_gen(id, change, retries, metadata), "aggregates.update")
 
 
@@ -285,13 +303,13 @@ class AsyncAggregates(_AggregatesBase[A]):
 
     async def get(self, id: str | int | UUID) -> A:
         """Load an aggregate for reading. See `Aggregates.get`."""
-        id = _text_of(id)
-        return await self._shard(id).arun(self._load_gen(id, _READ_ONLY), "aggregates.load")
+        id = _id_as_text(id)
+        return await self._shard(id).arun(self._load_gen(id, is_read_only=True), "aggregates.load")
 
     @asynccontextmanager
     async def edit(self, id: str | int | UUID, *, metadata: Mapping[str, Any] | None = None) -> AsyncIterator[A]:
         """Load an aggregate for an `async with` block, and append the events that it records. See `Aggregates.edit`."""
-        id = _text_of(id)
+        id = _id_as_text(id)
         aggregate = await self._shard(id).arun(self._load_gen(id), "aggregates.load")
         yield aggregate
         await self._shard(id).arun(self._save_gen(aggregate, metadata), "aggregates.save")
@@ -305,11 +323,11 @@ class AsyncAggregates(_AggregatesBase[A]):
         metadata: Mapping[str, Any] | None = None,
     ) -> T:
         """Load an aggregate, pass it to the plain function `change`, and append the events. See `Aggregates.update`."""
-        id = _text_of(id)
+        id = _id_as_text(id)
         return await self._shard(id).arun(self._update_gen(id, change, retries, metadata), "aggregates.update")
 
 
-def _text_of(id: object) -> str:
+def _id_as_text(id: object) -> str:
     """Return an aggregate's id as it appears in the name of its stream."""
     if isinstance(id, UUID):
         return str(id)

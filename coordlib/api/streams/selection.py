@@ -29,7 +29,7 @@ from coordlib.api.streams.event_types import category_of, type_of
 from coordlib.api.streams.events import RecordedEvent
 from coordlib.config.model import plain_name
 
-__all__ = ["Selection", "reader_of"]
+__all__ = ["Selection", "names_and_decoder_of"]
 
 T = TypeVar("T")
 
@@ -89,7 +89,7 @@ class Selection(Generic[T]):
         """
         self._stored_names.add(self._uses_of(kind))
         replaced = {}
-        names, _ = reader_of(kind)
+        names, _ = names_and_decoder_of(kind)
         for name in names:
             if isinstance(kind, EventMethod) and kind.is_shared(name):
                 self._stored_names.add([category_use(kind.reached_through)])
@@ -143,7 +143,7 @@ class Selection(Generic[T]):
         return self._in_any_stream.get(name)
 
 
-def reader_of(kind: Any) -> tuple[Sequence[str], Callable[[RecordedEvent], Any]]:
+def names_and_decoder_of(kind: Any) -> tuple[Sequence[str], Callable[[RecordedEvent], Any]]:
     """
     Return the stored names of an event type, and a function that decodes the data of such an event.
 

@@ -37,7 +37,7 @@ EXISTS: Final = machine.EXISTS
 
 AGE_MS_MAX: Final = 100 * 366 * 86_400_000  # a century: the longest retention that `keep_events` accepts
 
-_PLAIN: Final = dict | tuple | list | str | bytes | int | float | None  # types that are not event classes
+_NOT_EVENT_CLASSES: Final = dict | tuple | list | str | bytes | int | float | None
 
 
 class Appended(NamedTuple):
@@ -267,7 +267,7 @@ def _encode(event: Any, stored_names: StoredNames) -> NewEvent:
         name, fields = event
         if isinstance(name, str) and type(fields) is dict:
             return NewEvent(plain_name(name), encode_value(fields, "event"))
-    if isinstance(event, _PLAIN):
+    if isinstance(event, _NOT_EVENT_CLASSES):
         raise UsageError(
             "an event must be an instance of a class, such as a dataclass, or a pair of a type's name "
             f"and a dict; got {event!r:.50}"

@@ -26,7 +26,7 @@ from coordlib.api.feeds.iterators import AsyncFeedIterator, FeedIterator, FeedIt
 from coordlib.api.feeds.positions import join, with_part
 from coordlib.api.routing import count_gen, root_of
 from coordlib.api.streams.events import Event
-from coordlib.api.streams.filtering import Readers, encode_category
+from coordlib.api.streams.filtering import EventFilter, encode_category
 from coordlib.api.streams.gate import Gate
 from coordlib.api.streams.packing import unpack
 from coordlib.errors import NoQuorum, UsageError
@@ -66,18 +66,18 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
     ) -> None:
         if after is not None and (type(after) is not int or after < 0):
             raise UsageError(f"after must be the position of an event or a subscription; got {after!r}")
-        readers = Readers(node, types, is_confined=category is not None)
-        self._readers = readers
+        event_filter = EventFilter(node, types, is_confined=category is not None)
+        self._filter = event_filter
         encoded_category = encode_category(category)
         node = root_of(node)
-        question = partial(_question, encoded_category, tuple(readers.names), is_whole)
+        question = partial(_question, encoded_category, tuple(event_filter.names), is_whole)
 
         def is_wanted(stored: bytes) -> bool:
-            return readers.is_wanted(unpack(stored))
+            return event_filter.is_wanted(unpack(stored))
 
         # Members filter by the name of the type. Aggregates that inherit an event method store it under the same name,
         # so selecting it for only one of them takes a second filter here (see `selection`).
-        keep = is_wanted if readers.depends_on_stream else None
+        keep = is_wanted if event_filter.depends_on_stream else None
         feed_class = Feed if node.shard_count == 1 else ShardsFeed
         feed = feed_class(node, question, after or 0, keep)
         super().__init__(node, feed, has_start=after is not None)
@@ -140,7 +140,7 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
     def _to_item(self, found: Any) -> Event:
         """Convert a stored event to the `Event` that the application receives."""
         # Include the other shards' parts in the position, so that the application can resume after this event.
-        return self._readers.read(unpack(found, self._feed.shard, self._feed.position_of_other_shards))
+        return self._filter.wrap(unpack(found, self._feed.shard, self._feed.position_of_other_shards))
 
 
 class BatchSubscription(_SubscriptionBase):
@@ -174,7 +174,7 @@ class BatchSubscription(_SubscriptionBase):
                 break
         events = []
         while found := self._found:  # read again each time, because the gate may hold back any of the events
-            events.append(self._readers.read(unpack(found.popleft(), self._feed.shard)))
+            events.append(self._filter.wrap(unpack(found.popleft(), self._feed.shard)))
         return events
 
 

@@ -23,13 +23,16 @@ Several objects could be called "the transaction", and each has one job:
 The modules of this package, in an order for reading:
 
 * `transaction` has the public classes, and `lifecycle` their state machine. `initiator` and `callee` are the finishers.
-* `enlisting` adds databases to a transaction, `locks` retains its locks, and `failures` reports why it has failed.
+* `enlisting` adds databases to a transaction, and `auto_enlisting` does so for ORMs. Both use `opening`.
+* `locks` retains a transaction's locks, `failures` reports why it has failed, and `patching` patches other libraries.
 * `options` validates the options of a transaction, and `lookup` finds its outcome in the log.
 * `decorators` runs a function again after a conflict.
 * `services` has the proxies for other applications. `service_calls` makes their calls, to the hosts that
-  `service_directory` finds, and `hosting` answers them. `signatures` and `service_errors` convert their values and
-  exceptions. `exports` carries a transaction over HTTP.
+  `service_directory` finds, and `hosting` answers them. `handler_methods` finds the operations of a service, and
+  `hosted_service` runs them. `signatures` and `service_errors` convert their values and exceptions.
+* `exports` sends a transaction over HTTP, `joining` receives it, and `sealing` has the keys that both sign with.
 * `admission` limits the transactions that run at once, and `stalls` finishes those whose event loop is blocked.
 * `coordinator` is shared by all transactions of a cluster object. It assigns their ids (`gtids`), and has the `agent`
-  that finishes interrupted commits. `migrations` waits for that agent before a schema migration.
+  that finishes interrupted commits, with `forgetting` and `search_state`. `migrations` waits for that agent before a
+  schema migration.
 """

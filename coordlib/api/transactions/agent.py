@@ -1,25 +1,13 @@
 """
 The background work for transactions: finishing interrupted commits, and recovering the branches of dead processes.
 
-A *resource* is a registered database, or the journal of a hosted service. A *branch* is the part of a transaction in
-one resource, and is named by the transaction's id (*gtid*) and its own (*bqual*). In a two-phase commit, each branch is
+A *branch* is the part of a transaction in one *resource*, such as a database. In a two-phase commit, each branch is
 first *prepared*, then the cluster's log records the outcome, and then each branch is *finished*, which means committed
-or rolled back. A prepared branch keeps its rows locked, so some process must finish it even if its own has died. It is
-*in doubt* while its outcome is not known here.
+or rolled back. A prepared branch keeps its rows locked, so some process must finish it even if its own has died.
 
-The agent has five kinds of job, whose logic is in `coordlib.txn.recovery` and `coordlib.txn.service_branches`:
-
-* `finish_later` takes over a commit or a rollback that this process began but could not complete.
-* A *search* lists the prepared branches in a resource, and finishes those whose outcome is known.
-* A *forget* command tells the log that a branch has finished. Until then, the log lists the branch as *pending*, its
-  transaction's locks cannot be granted to another holder, and the transaction's events are not delivered.
-* A *sweep* forgets the branches that are still pending although they have finished, or their process has died.
-* An *inquiry* concerns work that this process does as a *callee*, in another application's transaction. It asks the log
-  for the outcome of prepared work, and rolls back unprepared work that has timed out or lost its caller.
-
-The agent's thread starts when it is first needed. A process that runs a cluster member always starts it, so that some
-process always sweeps. Once a second, the thread hands the jobs that are due to a pool, so that a database that hangs
-does not delay anything else.
+`RecoveryAgent` only schedules that work, whose logic is in `coordlib.txn.recovery` and `coordlib.txn.service_branches`.
+`finish_later` takes over a commit that this process could not complete. The other jobs are periodic: once a second, the
+agent's thread hands those that are due to a pool, so that a database that hangs does not delay anything else.
 """
 
 from __future__ import annotations
@@ -36,7 +24,7 @@ from typing import Any, Final
 from coordlib.api.base import Node
 from coordlib.api.transactions.forgetting import ForgetQueue
 from coordlib.api.transactions.gtids import GtidSource
-from coordlib.api.transactions.search_state import SearchState, _log_in_doubt, _log_search
+from coordlib.api.transactions.search_state import SearchState
 from coordlib.errors import (
     ClusterClosed,
     CoordError,
@@ -76,8 +64,8 @@ SEARCH_AGAIN_MS: Final = 2_000
 UNFINISHED_MAX: Final = 10_000
 """The maximum number of transactions queued for finishing. Any others are left to the periodic recovery searches."""
 
-HELPERS: Final = 8  # the threads for searches, sweeps and other background jobs
-RECOVERY_THREADS: Final = 8  # the threads that finish interrupted commits
+JOB_THREADS: Final = 8  # for searches, sweeps and other background jobs
+FINISHING_THREADS: Final = 8  # for `finish_later`
 
 
 class RecoveryAgent:
@@ -106,8 +94,8 @@ class RecoveryAgent:
 
         # The transactions of this process.
         self._running: set[bytes] = set()  # gtids that this process has begun, and is still working on
-        self._unfinished: set[bytes] = set()  # gtids that `finish_later` is working on
-        self._finished = ForgetQueue(node, self.count)
+        self._finishing: set[bytes] = set()  # gtids that were passed to `finish_later`
+        self._forget_queue = ForgetQueue(node, self.count)
 
         # The state of the periodic jobs.
         self._searches: dict[str, SearchState] = {}
@@ -116,13 +104,13 @@ class RecoveryAgent:
         self._pending_at_last_sweep: frozenset[tuple[bytes, bytes]] = frozenset()
 
         # The threads and tasks that run the jobs.
-        self._helpers = WorkerPool("coordlib-transactions-help", HELPERS, on_error=_log_failure)
-        self.call_later = self._helpers.submit
+        self._job_pool = WorkerPool("coordlib-transactions-help", JOB_THREADS, on_error=_log_failure)
+        self.call_later = self._job_pool.submit
         # `finish_later` has its own pool, because waiting for a dead participant can take a minute and a half.
-        self._recovery_pool = WorkerPool("coordlib-transactions-finish", RECOVERY_THREADS, on_error=_log_failure)
+        self._finishing_pool = WorkerPool("coordlib-transactions-finish", FINISHING_THREADS, on_error=_log_failure)
         # An inquiry that runs hooks or uses an asynchronous connection may have to wait for a blocked event loop. Each
         # gets its own thread from this unlimited pool, so that it cannot hold up the other jobs.
-        self._loop_waiters = WorkerPool(
+        self._loop_waiting_pool = WorkerPool(
             "coordlib-transactions-help", sys.maxsize, idle_seconds=POLL_SECONDS, on_error=_log_failure
         )
         self._tasks: set[asyncio.Task[None]] = set()  # kept alive here, because event loops only refer to them weakly
@@ -167,7 +155,7 @@ class RecoveryAgent:
             "registered last, and give different databases different names"
         )
 
-    # -- transactions
+    # -- this process's transactions, each identified by its global id (*gtid*)
 
     def began(self, gtid: bytes) -> None:
         """Mark a transaction as running, so that recovery leaves it alone until `ended` is called."""
@@ -188,30 +176,30 @@ class RecoveryAgent:
         return process_name_of(self._node.driver.view.session_id)
 
     def forget(self, branches: Sequence[tuple[bytes, bytes]]) -> None:
-        """Arrange for finished branches to be removed from the log's records."""
-        if self._finished.add(branches):
-            self._flush()
+        """Arrange for finished branches, given as (gtid, bqual), to be removed from the log. See `forgetting`."""
+        if self._forget_queue.add(branches):
+            self._flush_forget_queue()
         elif self._thread is None:
             self.start()  # the thread flushes the queue once a second
 
-    def _flush(self) -> None:
+    def _flush_forget_queue(self) -> None:
         if not self._is_closed:
-            self._finished.flush()
+            self._forget_queue.flush()
 
     def finish_later(self, unfinished: Unfinished) -> None:
-        """Finish a transaction in the background, unless that is already happening."""
+        """Take over a commit or rollback that this process could not complete, unless that is already happening."""
         gtid = unfinished.gtid
-        if gtid in self._unfinished:
+        if gtid in self._finishing:
             return
-        if self._is_closed or self._recovery_pool.backlog >= UNFINISHED_MAX:
+        if self._is_closed or self._finishing_pool.backlog >= UNFINISHED_MAX:
             abandon_branches(unfinished.participants)  # a recovery search will find those that are prepared
             return
         try:
-            self._unfinished.add(gtid)
+            self._finishing.add(gtid)
             abandon_branches(unfinished.participants)
-            self._recovery_pool.submit(partial(self._finish, unfinished))
+            self._finishing_pool.submit(partial(self._finish, unfinished))
         except BaseException:
-            self._unfinished.discard(gtid)
+            self._finishing.discard(gtid)
             raise
 
     def _finish(self, unfinished: Unfinished) -> None:
@@ -223,8 +211,8 @@ class RecoveryAgent:
                     extra={"event": "transaction.left"},
                 )
         finally:
-            self._unfinished.discard(unfinished.gtid)
-            self._flush()  # without delay, because the transaction's locks stay taken until its branches are forgotten
+            self._finishing.discard(unfinished.gtid)
+            self._flush_forget_queue()  # at once, because its locks stay taken until its branches are forgotten
 
     def stats(self) -> dict[str, Any]:
         """Return this process's transaction counters, including the number of transactions known to be in doubt."""
@@ -235,8 +223,8 @@ class RecoveryAgent:
             in_doubt.update(self.service_branches.prepared())
         oldest_ms = min(map(mint_ms_of, in_doubt), default=0)
         return {
-            "live": len(self._running | self._unfinished),
-            "backlog": self._helpers.backlog + self._loop_waiters.backlog + self._recovery_pool.backlog,
+            "live": len(self._running | self._finishing),
+            "backlog": self._job_pool.backlog + self._loop_waiting_pool.backlog + self._finishing_pool.backlog,
             "in_doubt": len(in_doubt),
             "in_doubt_oldest_ms": max(0, self.gtids.estimate_ms() - oldest_ms) if in_doubt else 0,
             "counters": dict(sorted(self.context.counters.copy().items())),
@@ -250,7 +238,7 @@ class RecoveryAgent:
             with suppress(RuntimeError):
                 loop.call_soon_threadsafe(self._start_task, operation)
                 return
-        self._helpers.submit(partial(self._node.run, operation))
+        self._job_pool.submit(partial(self._node.run, operation))
 
     def _start_task(self, operation: OpGen[None]) -> None:
         task = asyncio.create_task(self._node.arun(operation))
@@ -267,7 +255,11 @@ class RecoveryAgent:
     # -- the thread
 
     def start(self) -> None:
-        """Start the agent's thread, or wake it if it is already running."""
+        """
+        Start the agent's thread, or wake it if it is already running.
+
+        A process that runs a cluster member always calls this, so that some process always sweeps.
+        """
         with self._lock:
             if self._thread is None and not self._is_closed:
                 self._thread = DaemonThread(self._poll_until_closed, name="coordlib-transactions")
@@ -281,25 +273,30 @@ class RecoveryAgent:
             self._is_closed = True
             thread, self._thread = self._thread, None
         self._wake.put(None)
-        for pool in (self._helpers, self._recovery_pool, self._loop_waiters):
+        for pool in (self._job_pool, self._finishing_pool, self._loop_waiting_pool):
             pool.close(max(0, deadline_ms - self.clock()) / 1000)
         if thread is not None:
             join(thread, max(0, deadline_ms - self.clock()) / 1000)
-        if self._finished.pending and self.clock() < deadline_ms:
+        if self._forget_queue.branches and self.clock() < deadline_ms:
             try:
-                run(self._finished.send_gen(deadline_ms))
+                run(self._forget_queue.send_gen(deadline_ms))
             except CoordError as error:
                 log.info("%s", error, extra={"event": "transaction.agent"})
 
     def _poll_until_closed(self) -> None:
         while not self._is_closed:
-            self._flush()
+            self._flush_forget_queue()
             if self.service_branches is not None:
                 self._start_due_inquiries(self.service_branches)
             self._start_due_searches()
             self._start_sweep_if_due()
             with suppress(queue.Empty):
                 self._wake.get(timeout=POLL_SECONDS)
+
+    # -- inquiries, about the work that this process does in the transactions of other applications
+    #
+    # An *inquiry* asks the log for the outcome of prepared work, and rolls back unprepared work that has timed out or
+    # lost its caller.
 
     def _start_due_inquiries(self, branches: ServiceBranches) -> None:
         """Start the inquiries that are due, and a check whether the callers of unprepared work are still alive."""
@@ -311,24 +308,12 @@ class RecoveryAgent:
             self._is_checking_callers = True
             self.call_later(partial(self._check_callers, branches, sessions))
 
-    def _start_due_searches(self) -> None:
-        for resource in list(self.resources.values()):
-            search = self._search_state(resource)
-            if search.due_ms <= self.clock():
-                search.due_ms = FOREVER_MS  # until this search has ended
-                self.call_later(partial(self._search_and_reschedule, resource))
-
-    def _start_sweep_if_due(self) -> None:
-        if self._sweep_due_ms <= self.clock():
-            self._sweep_due_ms = FOREVER_MS  # until this sweep has ended
-            self.call_later(self._sweep_and_reschedule)
-
     def _inquire_later(self, branches: ServiceBranches, branch: ServiceBranch) -> None:
         """Run the inquiry about `branch` in the background, on its own thread if it may wait for an event loop."""
         inquiry = branches.inquire_gen(branch)
         if branch.on_outcome or needs_event_loop(branch.participants):
             with suppress(RuntimeError):  # no thread can be started
-                self._loop_waiters.submit(partial(self._node.run, inquiry))
+                self._loop_waiting_pool.submit(partial(self._node.run, inquiry))
                 return
         self.run_later(inquiry)
 
@@ -339,14 +324,12 @@ class RecoveryAgent:
         finally:
             self._is_checking_callers = False
 
-    def _search_and_reschedule(self, resource: Recoverable) -> None:
-        is_settled = False
-        try:
-            if self._node.is_launched():  # see `_sweep_and_reschedule`
-                is_settled = self.search(resource)
-        finally:
-            interval_ms = SEARCH_EVERY_MS if is_settled else SEARCH_AGAIN_MS
-            self._search_state(resource).due_ms = self.clock() + interval_ms
+    # -- sweeps of the cluster's log
+
+    def _start_sweep_if_due(self) -> None:
+        if self._sweep_due_ms <= self.clock():
+            self._sweep_due_ms = FOREVER_MS  # until this sweep has ended
+            self.call_later(self._sweep_and_reschedule)
 
     def _sweep_and_reschedule(self) -> None:
         try:
@@ -358,20 +341,38 @@ class RecoveryAgent:
         finally:
             self._sweep_due_ms = self.clock() + SEARCH_EVERY_MS
 
-    # -- searches and sweeps
-
     def sweep(self) -> None:
         """
-        Clean up the records of transaction branches that have finished but are still listed as pending.
+        Forget the branches that the log still lists as pending, although they have finished or their process has died.
 
         Only branches that were already pending during the previous sweep are checked.
         """
         sweep = sweep_gen(dict(self.resources), self.process_name, self._pending_at_last_sweep, self)
         self._pending_at_last_sweep = self._node.run(sweep)
 
+    # -- searches of the resources
+
+    def _start_due_searches(self) -> None:
+        for resource in list(self.resources.values()):
+            search = self._search_state(resource)
+            if search.due_ms <= self.clock():
+                search.due_ms = FOREVER_MS  # until this search has ended
+                self.call_later(partial(self._search_and_reschedule, resource))
+
+    def _search_and_reschedule(self, resource: Recoverable) -> None:
+        is_settled = False
+        try:
+            if self._node.is_launched():  # see `_sweep_and_reschedule`
+                is_settled = self.search(resource)
+        finally:
+            interval_ms = SEARCH_EVERY_MS if is_settled else SEARCH_AGAIN_MS
+            self._search_state(resource).due_ms = self.clock() + interval_ms
+
     def search(self, resource: Recoverable, stalled: Mapping[bytes, int] = {}) -> bool:
         """
-        Finish the prepared branches in one resource. Return True if the search succeeds and none remains in doubt.
+        List the prepared branches in one resource, and finish those whose outcome is known. The others are *in doubt*.
+
+        Return True if the search succeeds and none remains in doubt.
 
         Args:
             stalled: The deadlines, by gtid, of transactions whose event loop is blocked. A search normally skips the
@@ -391,22 +392,21 @@ class RecoveryAgent:
                 is_journal_failure = isinstance(resource, JournalResource) and isinstance(error, StorageFailed)
                 if isinstance(error, ClusterClosed | ForkedError | FatalError) and not is_journal_failure:
                     raise
-                _log_search(resource, search, str(error) or type(error).__name__)
+                search.note_failure(error)
                 return False
-            _log_search(resource, search, error="")
+            search.note_success()
             if in_doubt:
                 self._node.run(self.gtids.ensure_time_gen())  # `stats` needs the cluster's time to report their age
-            _log_in_doubt(resource, search.in_doubt, in_doubt)
-            search.in_doubt = in_doubt
+            search.note_in_doubt(in_doubt)
             return not in_doubt
 
     def last_search(self, name: str) -> tuple[str, list[InDoubt]]:
         """Return the error of the latest search of a resource, or "", and the branches that were last left in doubt."""
-        search = self._searches.get(name, SearchState())
+        search = self._searches.get(name, SearchState(name))
         return search.error, search.in_doubt
 
     def _search_state(self, resource: Recoverable) -> SearchState:
-        return self._searches.setdefault(resource.name, SearchState())
+        return self._searches.setdefault(resource.name, SearchState(resource.name))
 
 
 def _log_failure(error: BaseException) -> None:

@@ -26,6 +26,8 @@ __all__ = ["aenlist", "enlist"]
 
 def enlist(scope: Scope, resource: Resource[Any] | Branch[Any], using: object) -> object:
     """Add `resource` to the transaction, and return its connection or session. This implements `Transaction.enlist`."""
+    # In a process that has joined another application's transaction, a failure to enlist also prevents the commit,
+    # because the caller might never see the exception.
     with scope.refusing_if_callee():
         if not isinstance(resource, Resource):
             return scope.node.run(_adopt_gen(scope, resource, using))
@@ -66,7 +68,7 @@ def _adopt_gen(scope: Scope, branch: object, using: object) -> OpGen[Branch[Any]
 def _find_enlisted(scope: Scope, resource: Resource[Any], using: object) -> Branch[Any] | None:
     """Check `using`, and return the branch of `resource` if it is already enlisted."""
     ensure_running(scope.node)  # the cluster object may have been closed during the block
-    if using is None:
+    if using is None:  # which is what Django has in place of a connection that is not open
         raise UsageError(
             "`using` is None: give an open connection, or leave it out. For Django's ORM, register "
             "coordlib.databases.Django instead"

@@ -132,8 +132,8 @@ class ExportedCall:
             work.calls.note_answered(self._callee, work.participants)
         if not isinstance(error, Exception) or isinstance(error, CoordError):
             return  # success, an interrupt and coordlib's own errors need no explanation
-        if self._is_late:
-            raise self._timed_out() from error
+        if self._is_past_deadline:
+            raise self._abort_for_timeout() from error
         if is_unanswered:
             # The commit will fail for lack of a vote. Record the cause, so that it is reported even if the application
             # catches `error`. The error's message is left out, because it may contain the URL's query string.
@@ -170,8 +170,9 @@ class ExportedCall:
         if callee.vote is not None:
             raise UsageError("this call has its vote already: export the transaction once for each request")
 
-        # Without a usable vote, the callee may have committed on its own. That is reported before any other problem,
-        # because an ordinary abort would tell the application that nothing has happened.
+        # UNSURE means that a vote is missing, here or further down the chain of calls, so some process may have ignored
+        # the header and committed on its own. That is reported before any other problem, because an ordinary abort
+        # would tell the application that nothing has happened.
         callee_vote = read_vote(self._scope.node, vote or "", self.header)
         if callee_vote is None:
             callee_vote = CalleeVote(Status.UNSURE, f"{callee.label} answered {description}")
@@ -184,20 +185,21 @@ class ExportedCall:
         work.calls.note_answered(callee, work.participants)
         result = callee.take(callee_vote)
 
-        # A timeout or a conflict is raised at once, whereas an ordinary "no" is left for the commit to raise.
+        # With NO, CONFLICT or LATE, the callee has rolled back. A timeout or a conflict is raised at once, whereas an
+        # ordinary "no" is left for the commit to raise.
         if callee_vote.status == Status.LATE:
-            raise self._timed_out(callee_vote.payload)
-        if self._is_late:
+            raise self._abort_for_timeout(callee_vote.payload)
+        if self._is_past_deadline:
             if callee_vote.status in (Status.NO, Status.CONFLICT):
-                raise self._timed_out(callee_vote.payload)
-            raise self._timed_out()
+                raise self._abort_for_timeout(callee_vote.payload)
+            raise self._abort_for_timeout()
         if isinstance(result.error, TransactionConflict):
             raise result.error
 
         # Keep the duration of the call and the reason for a "no", if any, for the message of a later abort.
         work.note_wait(self._description, self._scope.node.clock() - self._began_ms)
         work.note_veto(self.refusal)
-        if callee_vote.status == Status.READ_ONLY:
+        if callee_vote.status == Status.READ_ONLY:  # the callee wrote nothing, and takes no further part
             work.participants.remove(callee)
 
         # The vote names the databases that the callee has used, so only now can we tell whether two calls have shared
@@ -207,10 +209,10 @@ class ExportedCall:
             raise work.abort_later("doomed", why, self._scope.node.clock())
 
     @property
-    def _is_late(self) -> bool:
+    def _is_past_deadline(self) -> bool:
         return self._scope.node.clock() >= self._scope.work.expires_ms
 
-    def _timed_out(self, callee_reason: str = "") -> TransactionAborted:
+    def _abort_for_timeout(self, callee_reason: str = "") -> TransactionAborted:
         """Prevent the commit because this call has run out of time, and return the error to raise."""
         node = self._scope.node
         # The deadline in the header came from our estimate of the cluster's time, which may have been wrong.

@@ -38,7 +38,7 @@ class ForgetQueue:
     """
 
     def __init__(self, node: Node, count: Callable[[str], None]) -> None:
-        self.pending: list[tuple[bytes, bytes]] = []  # the gtid and bqual of each branch
+        self.branches: list[tuple[bytes, bytes]] = []  # the ids of each transaction (gtid) and its branch (bqual)
         self.is_sending = False
         self._node = node
         self._count = count  # increments the counter with the given name
@@ -48,13 +48,13 @@ class ForgetQueue:
     def add(self, branches: Sequence[tuple[bytes, bytes]]) -> bool:
         """Queue finished branches for removal. Return True if the caller should now call `flush`."""
         with self._lock:
-            self.pending += branches
-            return len(self.pending) >= FORGET_BATCH_MAX or self._node.clock() >= self._due_ms
+            self.branches += branches
+            return len(self.branches) >= FORGET_BATCH_MAX or self._node.clock() >= self._due_ms
 
     def flush(self) -> None:
         """Start sending the queued branches in the background."""
         with self._lock:
-            if self.is_sending or not self.pending:
+            if self.is_sending or not self.branches:
                 return
             self._due_ms = self._node.clock() + FORGET_EVERY_MS
             try:
@@ -70,14 +70,14 @@ class ForgetQueue:
         has_more = True
         while has_more:
             with self._lock:
-                batch = self.pending[:FORGET_BATCH_MAX]
-                del self.pending[:FORGET_BATCH_MAX]
+                batch = self.branches[:FORGET_BATCH_MAX]
+                del self.branches[:FORGET_BATCH_MAX]
             try:
                 if batch:
                     # `ALL_HIGHEST` sends the command to every shard.
                     yield Request(RequestKind.COMMAND, Transactions.forget.encode(batch), deadline_ms, to=ALL_HIGHEST)
                     self._count("log_entries_lazy")
-                has_more = len(self.pending) >= FORGET_BATCH_MAX
+                has_more = len(self.branches) >= FORGET_BATCH_MAX
             except CoordError:
                 has_more = False  # the session or the node has ended
         self.is_sending = False

@@ -11,20 +11,33 @@ event loop.
 
 from __future__ import annotations
 
+import inspect
 import logging
 from collections.abc import Coroutine
+from functools import partial
 from typing import Any, Final
 
+from coordlib.api.base import Node
+from coordlib.api.transactions.callee import ServiceCallee, log_late_call
+from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.lifecycle import Lifecycle
+from coordlib.api.transactions.service_errors import report_error
 from coordlib.api.transactions.signatures import Operation
+from coordlib.api.transactions.transaction import Transaction
+from coordlib.errors import UsageError
 from coordlib.operations.pool import WorkerPool
+from coordlib.operations.tasks import wait_in_loop
 from coordlib.txn.aborts import quote_error
-from coordlib.txn.journal import JournalResource
+from coordlib.txn.gtid import text_of
+from coordlib.txn.journal import JournalBranch, JournalResource
+from coordlib.txn.service_record import ServiceBranch
 
 __all__ = ["HostedService"]
 
 log = logging.getLogger("coordlib")
 
 THREADS: Final = 16
+"""The number of queued calls that one service runs at a time."""
 
 
 class HostedService:
@@ -32,6 +45,8 @@ class HostedService:
 
     def __init__(
         self,
+        node: Node,
+        coordinator: Coordinator,
         name: str,
         handler: Any,
         operations: dict[str, Operation],
@@ -39,6 +54,8 @@ class HostedService:
         *,
         is_async: bool,
     ) -> None:
+        self._node = node
+        self._coordinator = coordinator
         self.name = name
         self.handler = handler
         self.operations = operations
@@ -46,6 +63,77 @@ class HostedService:
         self.is_async = is_async
         self.pool = WorkerPool("coordlib-services", THREADS)
         self.is_registered = False  # whether `Host.add` has succeeded in announcing it to the cluster
+
+    def runs_in_loop(self, operation: str) -> bool:
+        method = self.operations.get(operation)
+        return method is not None and inspect.iscoroutinefunction(method.function)
+
+    def call_in_transaction(self, branch: ServiceBranch, operation: str, payload: bytes) -> bytes:
+        """Run an operation inside a transaction block that has joined the caller's transaction."""
+        runs_in_loop = self.runs_in_loop(operation)
+        open_callee = partial(ServiceCallee, self._node, branch, is_async=self.is_async, runs_in_loop=runs_in_loop)
+        transaction = Transaction(Lifecycle(open_callee))
+        if self.resource is not None and not branch.participants:
+            # On the transaction's first call, add the journal, so that the commit calls the handler's `prepare`.
+            bqual = branch.name_branch(self.resource.tag)
+            branch.enlist(JournalBranch(self.resource, branch.gtid, bqual, branch.deadline_ms, transaction))
+        with transaction:
+            result = self.call(operation, payload, branch)
+        if self._node.clock() >= branch.expires_ms:
+            log_late_call(branch, f"{self.name}.{operation}", self._node.clock())
+        return result
+
+    def call(self, operation: str, payload: bytes, branch: ServiceBranch | None = None) -> bytes:
+        """
+        Run an operation, and return its encoded result. `branch` is the transaction that it runs in, if any.
+
+        Log the traceback of an unexpected exception, because the caller will not receive it.
+        """
+        try:
+            return self._call_method(operation, payload)
+        except Exception as error:
+            if branch is not None:
+                self._coordinator.explain_timeout(branch, error)
+            self._log_exception(operation, error, branch)
+            raise
+
+    def _log_exception(self, operation: str, error: Exception, branch: ServiceBranch | None) -> None:
+        """Log an operation's exception, with a traceback unless it is declared, or is a conflict before the timeout."""
+        message = f"{self.name}.{operation} raised {type(error).__name__}"
+        extra = {"event": "service.raised"}
+        if branch is not None:
+            extra["gtid"] = text_of(branch.gtid)
+            message += f" in transaction {extra['gtid']}"
+            if branch.fault is not None:
+                message += f": {branch.fault.for_log}"
+        method = self.operations.get(operation)
+        # A report only lists class names for an exception that the operation has declared.
+        is_declared = method is not None and report_error(error, method.declared_errors).class_names
+        has_timed_out = branch is not None and branch.has_timed_out
+        if is_declared or (self._coordinator.is_conflict(error) and not has_timed_out):
+            log.info("%s", message, extra=extra)
+        else:
+            log.warning("%s", message, exc_info=error, extra=extra)
+
+    def _call_method(self, operation: str, payload: bytes) -> bytes:
+        """Decode the arguments, call the handler's method, and return its encoded result."""
+        method = self.operations.get(operation)
+        if method is None:
+            known = ", ".join(map(repr, sorted(self.operations))) or "none"
+            raise UsageError(f"service {self.name!r} has no operation {operation!r}; it has {known}")
+        function = method.function
+        args, kwargs = method.decode_arguments(payload)
+        try:
+            if inspect.iscoroutinefunction(function):
+                # The task inherits this thread's context, which includes the transaction.
+                result = wait_in_loop(_contain_exit(function(*args, **kwargs)), self._node.loop)
+            else:
+                result = function(*args, **kwargs)
+        except Exception:
+            raise
+        except BaseException as error:
+            raise _exit_error(error) from error  # sys.exit() must not stop a shared worker thread
+        return method.encode_result(result)
 
 
 async def _contain_exit(operation: Coroutine[Any, Any, Any]) -> Any:

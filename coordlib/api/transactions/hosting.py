@@ -17,7 +17,6 @@ which ask that branch to prepare, and then to commit or abort.
 
 from __future__ import annotations
 
-import inspect
 import logging
 import os
 import sys
@@ -29,13 +28,10 @@ from typing import Any, Final, cast
 
 from coordlib.api.activities import Activities, Activity, ActivityKind
 from coordlib.api.base import Node, ask_gen
-from coordlib.api.transactions.callee import ServiceCallee, log_late_call
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.handler_methods import operations_of
-from coordlib.api.transactions.hosted_service import HostedService, _contain_exit, _exit_error
-from coordlib.api.transactions.lifecycle import Lifecycle
+from coordlib.api.transactions.hosted_service import HostedService
 from coordlib.api.transactions.service_errors import report_error
-from coordlib.api.transactions.transaction import Transaction
 from coordlib.errors import (
     ConfigError,
     CoordError,
@@ -51,11 +47,10 @@ from coordlib.node.actions import InboundCall
 from coordlib.node.network.call_client import WAIT_PERCENT
 from coordlib.operations.pool import WorkerPool
 from coordlib.operations.request import Do, OpGen, Pause, SessionState, SessionView
-from coordlib.operations.tasks import wait_in_loop
 from coordlib.system import ownership, triggers
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.gtid import node_tag, text_of
-from coordlib.txn.journal import Handler, JournalBranch, JournalResource, MemoryJournal, SqliteJournal
+from coordlib.txn.journal import Handler, JournalResource, MemoryJournal, SqliteJournal
 from coordlib.txn.service import (
     ErrorReport,
     ServiceCall,
@@ -107,8 +102,8 @@ class Host:
             threading.RLock(),
             is_conflict=coordinator.is_conflict,
             report_error=self._report_error,
-            on_begin=self._begin_branch,
-            on_end=self._end_branch,
+            on_begin=self._begin_activity,
+            on_end=self._end_activity,
         )
         self._hosted: dict[str, HostedService] = {}
         self._bypass_pool = WorkerPool("coordlib-services", sys.maxsize)  # for messages that bypass the queue
@@ -123,6 +118,8 @@ class Host:
         self._agent.service_branches = self.service_branches
         self._driver.add_listener(self._session_changed)
         self._driver.set_call_handler(self._dispatch)
+
+    # -- registering services
 
     def add(self, name: str, handler: Any, directory: str | None, *, is_async: bool) -> None:
         """
@@ -156,12 +153,14 @@ class Host:
     def _load_service(self, name: str, handler: Any, directory: str | None, is_async: bool) -> HostedService:
         operations = operations_of(name, handler, is_async=is_async)
         if not hasattr(handler, "prepare"):
-            return HostedService(name, handler, operations, resource=None, is_async=is_async)
+            return HostedService(
+                self._node, self._coordinator, name, handler, operations, resource=None, is_async=is_async
+            )
         if self._journal is None:
             self._journal = _open_journal(directory)
         resource = JournalResource(name, self._journal, cast(Handler, handler))
         resource.start()
-        return HostedService(name, handler, operations, resource, is_async=is_async)
+        return HostedService(self._node, self._coordinator, name, handler, operations, resource, is_async=is_async)
 
     def _register_gen(self, name: str) -> OpGen[None]:
         body = Services.register.encode(name, self._process_name)
@@ -189,7 +188,7 @@ class Host:
             for name in list(self._hosted):
                 self._agent.run_later(self._register_again_gen(name, view.session_id))
 
-    # -- answering messages
+    # -- answering messages: `_dispatch` chooses a thread, on which `_serve` answers with the result of `_execute`
 
     def _dispatch(self, inbound: InboundCall) -> None:
         """Pass an incoming message to a worker thread. This runs in the node thread, so it must not block."""
@@ -199,9 +198,11 @@ class Host:
             self._driver.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
             return
         hosted = self._hosted.get(call.service)
+        # The caller marks the calls that can be queued with `may_wait`. Messages of a transaction that has already done
+        # work somewhere bypass the queue, because it may hold a row for which all the service's threads are waiting.
         pool = hosted.pool if hosted is not None and call.may_wait else self._bypass_pool
         if call.verb == Verb.CALL and self._backlog() >= CALLS_MAX:
-            self._refuse(inbound, f"the host of the service already has {CALLS_MAX} unanswered calls")
+            self._answer_overloaded(inbound, f"the host of the service already has {CALLS_MAX} unanswered calls")
             return
         name = f"a call to {call.service}.{call.operation}" if call.operation else f"transaction {text_of(call.gtid)}"
         activity = Activity(self._activities, ActivityKind.HANDLER, name, inbound.deadline_ms, call.gtid)
@@ -215,7 +216,7 @@ class Host:
             pool.submit(partial(self._serve, inbound, call, activity))
         except RuntimeError:
             activity.end()
-            self._refuse(inbound, "this process cannot start a thread for its services")
+            self._answer_overloaded(inbound, "this process cannot start a thread for its services")
 
     def _is_new_work(self, inbound: InboundCall, call: ServiceCall) -> bool:
         """Return True for a call from another process, unless it continues a transaction that is in progress here."""
@@ -228,7 +229,7 @@ class Host:
     def _pools(self) -> list[WorkerPool]:
         return [self._bypass_pool, *(hosted.pool for hosted in list(self._hosted.values()))]
 
-    def _refuse(self, inbound: InboundCall, reason: str) -> None:
+    def _answer_overloaded(self, inbound: InboundCall, reason: str) -> None:
         error = Overloaded(f"{reason}; back off and retry")
         self._driver.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
 
@@ -240,35 +241,36 @@ class Host:
             if call.may_wait and 100 * waited_ms > WAIT_PERCENT * inbound.budget_ms:
                 # The call has spent most of its timeout (`budget_ms`) in the queue. If such calls were run, then under
                 # lasting overload every call would start just before its deadline, and none would finish in time.
-                self._refuse(inbound, "the call has waited too long for a thread of the service")
+                self._answer_overloaded(inbound, "the call has waited too long for a thread of the service")
                 return
             activity.enter()
-            if self._runs_in_loop(call.service, call.operation):
+            hosted = self._hosted.get(call.service)
+            if hosted is not None and hosted.runs_in_loop(call.operation):
                 activity.loop = self._node.loop
             with like_a_request():  # lets frameworks such as Django manage their connections as they do for a view
-                body = self._answer(inbound, call)
+                body = self._execute(inbound, call)
         except CoordError as error:
             # The error is about our own cluster object. It is not sent, because the caller would take an error such as
             # ClusterClosed to be about its own. UNKNOWN tells the caller that the call may or may not have run.
             log.warning("a call could not be answered: %s", error, extra={"event": "service.answer"})
-            self._reply(inbound, CallStatus.UNKNOWN, b"")
+            self._send_answer(inbound, CallStatus.UNKNOWN, b"")
         except BaseException:
             # The caller needs an answer even after sys.exit() in a handler's prepare().
             log.exception("a call could not be answered", extra={"event": "service.bug"})
-            self._reply(inbound, CallStatus.UNKNOWN, b"")
+            self._send_answer(inbound, CallStatus.UNKNOWN, b"")
         else:
-            self._reply(inbound, CallStatus.OK, body)
+            self._send_answer(inbound, CallStatus.OK, body)
         finally:
             activity.end()
 
-    def _reply(self, inbound: InboundCall, status: int, body: bytes) -> None:
+    def _send_answer(self, inbound: InboundCall, status: int, body: bytes) -> None:
         try:
             self._driver.answer(inbound, status, body)
         except CoordError as error:
             log.warning("an answer could not be sent: %s", error, extra={"event": "service.answer"})
             self._driver.answer(inbound, CallStatus.UNKNOWN, b"")
 
-    def _answer(self, inbound: InboundCall, call: ServiceCall) -> bytes:
+    def _execute(self, inbound: InboundCall, call: ServiceCall) -> bytes:
         """Carry out a call or a step of the commit protocol, and return the encoded reply."""
         remaining_ms = inbound.deadline_ms - self._node.clock()
         if remaining_ms <= 0:
@@ -280,13 +282,13 @@ class Host:
         if hosted is None or call.gtid:  # an HTTP request's outcome, or a service's message within a transaction
             session = self._driver.view.session_id
             handling = self.service_branches.handle_gen(
-                call, remaining_ms, self._joined_call_step, inbound.caller, session
+                call, remaining_ms, self._call_in_transaction_step, inbound.caller, session
             )
             answer: ServiceReply = self._node.run(handling)
             return answer.encode()
         # This is a plain call, outside any transaction.
         try:
-            result = self._call_and_log(hosted, call.operation, call.payload)
+            result = hosted.call(call.operation, call.payload)
         except Exception as error:
             return self._report_error(call, error).as_reply().encode()
         return ServiceReply(Status.RETURNED, result).encode()
@@ -297,99 +299,18 @@ class Host:
         declared_errors = {} if operation is None else operation.declared_errors
         return report_error(error, declared_errors)
 
-    # -- calling the handlers' methods
-
-    def _runs_in_loop(self, service: str, operation: str) -> bool:
-        hosted = self._hosted.get(service)
-        if hosted is None:
-            return False
-        method = hosted.operations.get(operation)
-        return method is not None and inspect.iscoroutinefunction(method.function)
-
-    def _joined_call_step(self, branch: ServiceBranch, operation: str, payload: bytes) -> Do:
+    def _call_in_transaction_step(self, branch: ServiceBranch, operation: str, payload: bytes) -> Do:
         """Return the step with which `ServiceBranches` runs an operation as part of `branch`."""
-        return Do(lambda: self._call_in_transaction(branch, operation, payload))
-
-    def _call_in_transaction(self, branch: ServiceBranch, operation: str, payload: bytes) -> bytes:
-        """Run an operation inside a transaction block that has joined the caller's transaction."""
-        hosted = self._hosted[branch.service]
-        runs_in_loop = self._runs_in_loop(branch.service, operation)
-        open_callee = partial(ServiceCallee, self._node, branch, is_async=hosted.is_async, runs_in_loop=runs_in_loop)
-        transaction = Transaction(Lifecycle(open_callee))
-        if hosted.resource is not None and not branch.participants:
-            # On the transaction's first call, add the journal, so that the commit calls the handler's `prepare`.
-            bqual = branch.name_branch(hosted.resource.tag)
-            branch.enlist(JournalBranch(hosted.resource, branch.gtid, bqual, branch.deadline_ms, transaction))
-        with transaction:
-            result = self._call_and_log(hosted, operation, payload, branch)
-        if self._node.clock() >= branch.expires_ms:
-            log_late_call(branch, f"{hosted.name}.{operation}", self._node.clock())
-        return result
-
-    def _call_and_log(
-        self, hosted: HostedService, operation: str, payload: bytes, branch: ServiceBranch | None = None
-    ) -> bytes:
-        """
-        Run a method of a hosted service.
-
-        Log the traceback of an unexpected exception, because the caller will not receive it.
-        """
-        try:
-            return self._call_method(hosted, operation, payload)
-        except Exception as error:
-            if branch is not None:
-                self._coordinator.explain_timeout(branch, error)
-            self._log_exception(hosted, operation, error, branch)
-            raise
-
-    def _log_exception(
-        self, hosted: HostedService, operation: str, error: Exception, branch: ServiceBranch | None
-    ) -> None:
-        """Log an operation's exception, with a traceback unless it is declared, or is a conflict before the timeout."""
-        message = f"{hosted.name}.{operation} raised {type(error).__name__}"
-        extra = {"event": "service.raised"}
-        if branch is not None:
-            extra["gtid"] = text_of(branch.gtid)
-            message += f" in transaction {extra['gtid']}"
-            if branch.fault is not None:
-                message += f": {branch.fault.for_log}"
-        method = hosted.operations.get(operation)
-        # A report only lists class names for an exception that the operation has declared.
-        is_declared = method is not None and report_error(error, method.declared_errors).class_names
-        has_timed_out = branch is not None and branch.has_timed_out
-        if is_declared or (self._coordinator.is_conflict(error) and not has_timed_out):
-            log.info("%s", message, extra=extra)
-        else:
-            log.warning("%s", message, exc_info=error, extra=extra)
-
-    def _call_method(self, hosted: HostedService, operation: str, payload: bytes) -> bytes:
-        """Decode the arguments, call the handler's method, and return its encoded result."""
-        method = hosted.operations.get(operation)
-        if method is None:
-            known = ", ".join(map(repr, sorted(hosted.operations))) or "none"
-            raise UsageError(f"service {hosted.name!r} has no operation {operation!r}; it has {known}")
-        function = method.function
-        args, kwargs = method.decode_arguments(payload)
-        try:
-            if inspect.iscoroutinefunction(function):
-                # The task inherits this thread's context, which includes the transaction.
-                result = wait_in_loop(_contain_exit(function(*args, **kwargs)), self._node.loop)
-            else:
-                result = function(*args, **kwargs)
-        except Exception:
-            raise
-        except BaseException as error:
-            raise _exit_error(error) from error  # sys.exit() must not stop a shared worker thread
-        return method.encode_result(result)
+        return Do(lambda: self._hosted[branch.service].call_in_transaction(branch, operation, payload))
 
     # -- closing; each branch is recorded as an `Activity`, so that `Cluster.close` waits for it
 
-    def _begin_branch(self, branch: ServiceBranch) -> None:
+    def _begin_activity(self, branch: ServiceBranch) -> None:
         activity = _BranchActivity(self._activities, branch)
         self._branch_activities[branch.key] = activity
         self._activities.add(activity)
 
-    def _end_branch(self, branch: ServiceBranch) -> None:
+    def _end_activity(self, branch: ServiceBranch) -> None:
         if (activity := self._branch_activities.pop(branch.key, None)) is not None:
             activity.end()
 

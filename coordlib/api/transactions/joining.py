@@ -64,38 +64,43 @@ VOTE_BYTES_MIN: Final = 512  # enough to vote no and say why
 REASON_BYTES_MAX: Final = 1000  # for the text in which a negative vote says why
 
 
-def join_gen(kind: type[C], node: Node, text: str, name: str, refusal: str = "", path: str = "") -> OpGen[C]:
+# -- accepting or rejecting a request
+
+
+def join_gen(
+    transaction_class: type[C], node: Node, sealed_header: str, name: str, refusal: str = "", path: str = ""
+) -> OpGen[C]:
     """
-    Verify the transaction header in `text`, and return an object for joining the transaction that it names.
+    Verify a transaction header, and return an object for joining the transaction that it names.
 
     This implements `Cluster.join_transaction`. If `refusal` is given, vote no for that reason instead of joining.
     The `path` of an HTTP request only appears in the log.
     """
-    attempt = _JoinAttempt(node, text, name)
+    attempt = _JoinAttempt(node, sealed_header, name)
     result = yield from attempt.accept_gen(f"{name} {path}".rstrip(), refusal)
     if isinstance(result, _Rejection):
         raise attempt.error_for(result)
-    return kind(result)
+    return transaction_class(result)
 
 
 class _Rejection(NamedTuple):
     """Why a callee cannot join a transaction."""
 
     status: int  # the `Status` of its vote
-    reason: str  # for `TransactionAborted.reason`
-    why: str
+    reason: str  # the short code for `TransactionAborted.reason`
+    message: str
 
 
 class _JoinAttempt:
     """The steps from the arrival of a transaction header until its request is accepted or rejected."""
 
-    def __init__(self, node: Node, text: str, name: str) -> None:
-        """Decode the header in `text`. Raise `AuthenticationError` unless it was sealed for the request `name`."""
+    def __init__(self, node: Node, sealed_header: str, name: str) -> None:
+        """Decode the header. Raise `AuthenticationError` unless it was sealed for the request `name`."""
         self._node = node
-        self._text = text
+        self._sealed_header = sealed_header
         self._keys = node.component(SealingKeys).all
         self._coordinator = node.component(Coordinator)
-        self._header = Header(*unseal(self._keys, Header, text, name))
+        self._header = Header(*unseal(self._keys, Header, sealed_header, name))
         self._arrived_ms = node.clock()
 
     def accept_gen(self, label: str, refusal: str) -> OpGen[_AcceptedRequest | _Rejection]:
@@ -106,7 +111,7 @@ class _JoinAttempt:
         try:
             install_patches()
             session = yield from gtids.session_gen()
-            left_ms = yield from gtids.time_until_gen(session, header.deadline_ms, header.remaining_ms)
+            until_deadline_ms = yield from gtids.time_until_gen(session, header.deadline_ms, header.remaining_ms)
             is_our_cluster = header.cluster_tag == cluster_tag(node.cluster_uuid)
         except ConfigError as error:
             return _Rejection(Status.NO, error.code, f"ConfigError: {error}")
@@ -114,17 +119,17 @@ class _JoinAttempt:
             return _Rejection(Status.NO, error.code, f"the callee cannot reach the cluster: {error}")
         if not is_our_cluster:
             why = "the transaction belongs to another cluster with the same name and secret"
-            raise AuthenticationError(why, vote=seal(self._keys, CalleeVote(Status.NO, why), self._text))
+            raise AuthenticationError(why, vote=seal(self._keys, CalleeVote(Status.NO, why), self._sealed_header))
 
         # The header gives the deadline in two ways, and each can overstate the time that is left. `remaining_ms` omits
-        # the time in transit, and `left_ms` depends on our estimate of the cluster's time. So take the earlier one.
-        expires_ms = min(self._arrived_ms + header.remaining_ms, node.clock() + left_ms)
+        # the time in transit, and `until_deadline_ms` depends on our estimate of the cluster's time. Take the earlier.
+        expires_ms = min(self._arrived_ms + header.remaining_ms, node.clock() + until_deadline_ms)
         if refusal:
             warn_of_refusal(header.gtid, refusal)
             return _Rejection(Status.NO, "refused", refusal)
         # A cluster object that is closing still serves the transactions that it already takes part in.
-        is_welcome = node.activities.accepts(ActivityKind.JOINED) or self._coordinator.agent.is_live(header.gtid)
-        if not is_welcome:
+        may_join = node.activities.accepts(ActivityKind.JOINED) or self._coordinator.agent.is_live(header.gtid)
+        if not may_join:
             return _Rejection(Status.NO, ClusterClosed.code, "the callee's cluster object is closing")
         if node.clock() >= expires_ms:
             return _Rejection(Status.LATE, "deadline", "its header has expired")
@@ -134,7 +139,7 @@ class _JoinAttempt:
             yield from self._coordinator.admission.wait_gen(branch)
         except TransactionAborted:
             return _Rejection(Status.LATE, "deadline", NO_SLOT)
-        return _AcceptedRequest(node, branch, label, self._text, session)
+        return _AcceptedRequest(node, branch, label, self._sealed_header, session)
 
     def _new_branch(self, expires_ms: int) -> ServiceBranch:
         """Return the record of this request's work, which takes the form of a call to a service without a name."""
@@ -149,10 +154,15 @@ class _JoinAttempt:
     def error_for(self, rejection: _Rejection) -> TransactionAborted:
         """Return the error for a rejected request, which carries the vote to send back to the caller."""
         gtid = self._header.gtid
-        vote = CalleeVote(rejection.status, _truncate(rejection.why, REASON_BYTES_MAX))
-        sealed_vote = seal(self._keys, vote, self._text)
+        vote = CalleeVote(rejection.status, _truncate(rejection.message, REASON_BYTES_MAX))
+        sealed_vote = seal(self._keys, vote, self._sealed_header)
         ending = describe_abort(gtid, cast(AbortReason, rejection.reason))
-        return TransactionAborted(f"{rejection.why}. {ending}", reason=rejection.reason, gtid=gtid, vote=sealed_vote)
+        return TransactionAborted(
+            f"{rejection.message}. {ending}", reason=rejection.reason, gtid=gtid, vote=sealed_vote
+        )
+
+
+# -- the transaction that the application sees
 
 
 class _CalleeBase(_TransactionBase):
@@ -204,11 +214,11 @@ class _CalleeBase(_TransactionBase):
         If it were simply replaced, its branches would be rolled back even though the caller commits.
         """
         request = self._request
-        if read_vote(request.node, vote, request.header) is None:
+        if read_vote(request.node, vote, request.sealed_header) is None:
             return
         try:
             # Treat the other vote as the answer to a call of our own, which makes its branches part of our vote.
-            call = ExportedCall(self._scope, "the forwarded request", request.header)
+            call = ExportedCall(self._scope, "the forwarded request", request.sealed_header)
             call.receive(vote)
         except CoordError as error:
             self.fail(error)
@@ -256,6 +266,9 @@ def set_abort_advice(transaction: _CalleeBase, advice: str) -> None:
     transaction._request.abort_advice = advice
 
 
+# -- casting the vote
+
+
 class _AcceptedRequest:
     """
     An incoming request that has been accepted.
@@ -265,18 +278,17 @@ class _AcceptedRequest:
 
     Attributes:
         branch: The record of this request's work in the transaction.
-        header: The sealed header that came with the request.
         vote: The sealed vote, or "" until it has been cast.
     """
 
-    def __init__(self, node: Node, branch: ServiceBranch, name: str, header: str, session: int) -> None:
+    def __init__(self, node: Node, branch: ServiceBranch, label: str, sealed_header: str, session: int) -> None:
         self.node = node
         self.branch = branch
-        self.header = header
+        self.sealed_header = sealed_header
         self.vote = ""
         self.vote_bytes_max = VOTE_BYTES_MAX
         self.abort_advice = ""  # see `set_abort_advice`
-        self._description = f"the handler of {name.partition('?')[0]}"
+        self._description = f"the handler of {label.partition('?')[0]}"
         self._session = session  # this process's session, to which the caller will send the outcome
         # The latest argument and result of `_seal`, because `explain_oversize` and `cast` usually seal the same vote.
         self._last_sealed: tuple[ServiceReply, str] | None = None
@@ -305,7 +317,7 @@ class _AcceptedRequest:
         """Seal the vote for the response. `failure` is the reason why the request failed, or "" if it succeeded."""
         if vote.status == Status.READ_ONLY and failure and self._is_failure_a_server_error:
             vote = ServiceReply(Status.NO, failure)
-        self._log_refusal(vote)
+        self._log_negative_vote(vote)
         if isinstance(vote.payload, str):  # a negative vote, whose reason may have to be shortened to fit
             # `branch.veto` is a refusal by coordlib or by a further callee, whose text already says what to do.
             advice = self.abort_advice if vote.status == Status.NO and not self.branch.veto else ""
@@ -314,7 +326,7 @@ class _AcceptedRequest:
             vote = vote._replace(payload=_truncate(vote.payload, room_bytes) + advice)
         self.vote = self._seal(vote)
 
-    def _log_refusal(self, vote: ServiceReply) -> None:
+    def _log_negative_vote(self, vote: ServiceReply) -> None:
         """Log a negative vote, unless its cause is already logged. Only a timeout or a server error gets a warning."""
         if vote.status == Status.LATE or self.branch.has_timed_out:
             log_late_call(self.branch, self._description, self.node.clock())
@@ -331,7 +343,7 @@ class _AcceptedRequest:
             if last_reply is reply:
                 return sealed
         vote = CalleeVote(reply.status, reply.payload, self._session, self.branch.execution, reply.databases_read)
-        sealed = seal(self.node.component(SealingKeys).all, vote, self.header)
+        sealed = seal(self.node.component(SealingKeys).all, vote, self.sealed_header)
         self._last_sealed = reply, sealed
         return sealed
 

@@ -26,6 +26,7 @@ __all__ = ["aopen_branch", "branch_of", "open_branch"]
 
 
 def branch_of(scope: Scope, resource: Recoverable | Branch[Any]) -> Branch[Any] | None:
+    """Return the transaction's branch in `resource`, if any. Given a branch, return it if it is enlisted."""
     for participant in scope.work.participants:
         if isinstance(participant, LocalParticipant):
             branch = participant.branch
@@ -35,7 +36,11 @@ def branch_of(scope: Scope, resource: Recoverable | Branch[Any]) -> Branch[Any] 
 
 
 def open_branch(scope: Scope, resource: Resource[Any], using: object) -> Branch[Any]:
-    """Begin a branch in `resource` and add it to the transaction. Return it, or the one that another thread added."""
+    """
+    Begin a branch in `resource` and add it to the transaction. Return it, or the one that another thread added.
+
+    `using` is the application's own connection, or `...` if the resource should provide one.
+    """
     coordinator = scope.node.component(Coordinator)
     if not scope.work.gtid:
         scope.node.run(coordinator.ensure_gtid_gen(scope))
@@ -49,10 +54,10 @@ def open_branch(scope: Scope, resource: Resource[Any], using: object) -> Branch[
     _check_is_branch(resource, branch)
     added = None
     try:
-        added = _add(scope, branch)
+        added = _add_unless_enlisted(scope, branch)
         return added
     finally:
-        if added is not branch:  # `_add` has raised, or another thread has enlisted the resource first
+        if added is not branch:  # it could not be added, or another thread has enlisted the resource first
             branch.rollback()
 
 
@@ -77,10 +82,10 @@ async def aopen_branch(scope: Scope, resource: Resource[Any], using: object) -> 
     _check_is_branch(resource, branch)
     added = None
     try:
-        added = _add(scope, branch)
+        added = _add_unless_enlisted(scope, branch)
         return added
     finally:
-        if added is not branch:  # `_add` has raised, or another task has enlisted the resource first
+        if added is not branch:  # it could not be added, or another task has enlisted the resource first
             if isinstance(branch, AsyncBranch):
                 await branch.arollback()
             else:
@@ -114,7 +119,7 @@ def _check_is_branch(resource: Resource[Any], branch: object) -> None:
         raise UsageError(f"{resource!r} began a {type(branch).__name__}: derive it from coordlib.databases.Branch")
 
 
-def _add(scope: Scope, branch: Branch[Any]) -> Branch[Any]:
+def _add_unless_enlisted(scope: Scope, branch: Branch[Any]) -> Branch[Any]:
     """
     Add `branch` to the transaction and return it.
 

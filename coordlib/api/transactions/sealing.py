@@ -22,7 +22,7 @@ __all__ = ["SealingKeys", "read_vote"]
 
 class SealingKeys:
     """
-    The keys for signing headers and votes. `node.component(SealingKeys)` creates one such object for each cluster object.
+    The keys for signing headers and votes. `node.component(SealingKeys)` creates one for each cluster object.
 
     Attributes:
         all: One key for each configured secret. There are several while the secret is being rotated.
@@ -41,9 +41,9 @@ class SealingKeys:
         """Do nothing. The cluster object calls this method on each of its components."""
 
 
-def read_vote(node: Node, text: str, header: str) -> CalleeVote | None:
-    """Decode the vote in `text`. Return None if it is not authentic or does not belong to `header`."""
+def read_vote(node: Node, sealed_vote: str, sealed_header: str) -> CalleeVote | None:
+    """Decode a vote. Return None if it is not authentic or does not answer `sealed_header`."""
     try:
-        return CalleeVote(*unseal(node.component(SealingKeys).all, CalleeVote, text, header))
+        return CalleeVote(*unseal(node.component(SealingKeys).all, CalleeVote, sealed_vote, sealed_header))
     except AuthenticationError:
         return None

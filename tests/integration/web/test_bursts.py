@@ -382,7 +382,7 @@ async def test_hooks_that_wait_for_a_blocked_loop_do_not_delay_other_branches() 
             (await tx.enlist(store)).append("row")
             tx.on_abort(hooks.release)
 
-    hooks, count = asyncio.Semaphore(0), agent.HELPERS + 1
+    hooks, count = asyncio.Semaphore(0), agent.JOB_THREADS + 1
     async with coordlib.AsyncCluster.local() as cluster:
         store = cluster.resource(Store("stock"))
         with pytest.raises(TransactionAborted):

@@ -149,7 +149,7 @@ def test_a_duplicate_execution_is_rolled_back_even_after_the_transaction_has_fin
     with shop.transaction() as tx:
         shop.client(Network(shop, "unacknowledged", "acknowledged")).post("/nothing/200")
     agent = shop.cluster._node.component(Coordinator).agent
-    shop.cluster._node.run(agent._finished.send_gen(agent.clock() + 60_000))
+    shop.cluster._node.run(agent._forget_queue.send_gen(agent.clock() + 60_000))
     if is_killed:
         shop.forget_prepared_branches()
         shop.recover()
@@ -218,8 +218,8 @@ def test_a_callee_that_was_not_told_learns_that_another_process_has_committed_it
     for branch in shop.database.prepared():
         shop.database.finish(branch, True)
     agent = shop.cluster._node.component(Coordinator).agent
-    agent._finished.pending += [(tx.gtid, bqual) for _, _, bqual in callee.prepared]
-    shop.cluster._node.run(agent._finished.send_gen(agent.clock() + 60_000))
+    agent._forget_queue.branches += [(tx.gtid, bqual) for _, _, bqual in callee.prepared]
+    shop.cluster._node.run(agent._forget_queue.send_gen(agent.clock() + 60_000))
     shop.finish_prepared_branches()
     shop.cluster.close()  # waits for the hooks
     assert (shop.names(), hook_calls) == (["stock"], ["commit"])

@@ -272,7 +272,7 @@ class Run:
                 self.read(stream._reading(0, is_backward, None, []))
         for queues in (self.queues, _AggregatesBase(self.node, Queue)):
             try:
-                queue = self.run(queues._load_gen(name[-1], "only to be read"))
+                queue = self.run(queues._load_gen(name[-1], is_read_only=True))
             except RevisionCompacted:
                 assert not is_whole
                 assert all(value for position, _, value in rows if position > model.dropped)

@@ -14,7 +14,7 @@ import pytest
 import coordlib
 from coordlib import cbor
 from coordlib.api.base import Node, ask_gen
-from coordlib.api.transactions.agent import HELPERS, RECOVERY_THREADS, RecoveryAgent
+from coordlib.api.transactions.agent import FINISHING_THREADS, JOB_THREADS, RecoveryAgent
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.forgetting import FORGET_BATCH_MAX
 from coordlib.errors import NoQuorum, SessionExpired, StorageFailed
@@ -32,7 +32,7 @@ from coordlib.wire.messages import RequestKind
 from tests.support.clusters import SECRET
 from tests.support.programs import until
 
-AGENT_THREADS = HELPERS + RECOVERY_THREADS
+AGENT_THREADS = JOB_THREADS + FINISHING_THREADS
 DEAD_SESSION = 1 << 40  # no session has this number
 
 
@@ -92,8 +92,8 @@ class DecisionLog:
     def flush(self) -> None:
         """Wait until the agent has reported all finished branches to the cluster."""
         agent = self.cluster._node.component(Coordinator).agent
-        while agent._finished.pending or agent._finished.is_sending:
-            agent._flush()
+        while agent._forget_queue.branches or agent._forget_queue.is_sending:
+            agent._flush_forget_queue()
             self.cluster.map("m").put("k", 1)
 
 
@@ -184,7 +184,7 @@ def test_closing_sends_the_last_batch(log: DecisionLog) -> None:
     decided = [log.commit(("orders", bqual("orders", 1))) for _ in range(3)]
     agent = log.cluster._node.component(Coordinator).agent
     agent._thread = threading.current_thread()
-    agent._finished._due_ms = FOREVER_MS
+    agent._forget_queue._due_ms = FOREVER_MS
     for gtid in decided:
         agent.forget([(gtid, bqual("orders", 1))])
     agent.close(log.cluster._node.run, 5)
@@ -275,7 +275,7 @@ class OfflineNode:
         return True
 
     def forget(self, count: int) -> None:
-        self.agent._finished._due_ms = FOREVER_MS
+        self.agent._forget_queue._due_ms = FOREVER_MS
         for number in range(count):
             self.agent.forget([(number.to_bytes(16), b"x")])
 
@@ -299,7 +299,7 @@ def test_a_batch_of_finished_branches_is_sent_when_it_is_full(offline: OfflineNo
         operation.send(None)
     sent = [cbor.decode(request.body)[1] for request in requests if isinstance(request, Request)]
     assert [len(branches) for branches in sent] == [FORGET_BATCH_MAX, FORGET_BATCH_MAX]
-    assert len(offline.agent._finished.pending) == 1
+    assert len(offline.agent._forget_queue.branches) == 1
 
 
 def test_a_refused_batch_does_not_block_the_next(offline: OfflineNode) -> None:
@@ -325,7 +325,7 @@ def test_background_work_is_limited(offline: OfflineNode, monkeypatch: pytest.Mo
     gtids = [join_gtid(number, 1, 0) for number in range(4)]
     for gtid in gtids:
         offline.agent.finish_later(Unfinished(gtid, True, ()))
-    assert offline.agent._unfinished == set(gtids[:3])
+    assert offline.agent._finishing == set(gtids[:3])
 
 
 def test_searches_do_not_skip_a_transaction_that_waits_for_a_dead_participant(log: DecisionLog) -> None:
