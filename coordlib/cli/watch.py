@@ -21,7 +21,8 @@ from coordlib.api.consumers.progress import read_groups
 from coordlib.config.model import ClientSettings
 from coordlib.monitoring.health import format_rate
 from coordlib.monitoring.observer import MonitoringClient
-from coordlib.monitoring.overview import MemberOverview, Overview, OverviewTable, take_overview
+from coordlib.monitoring.overview import MemberOverview, Overview, take_overview
+from coordlib.monitoring.overview_table import OverviewTable
 
 __all__ = ["draw", "watch"]
 

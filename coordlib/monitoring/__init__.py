@@ -9,7 +9,7 @@ Most of it is based on the *status*, which is the dict in which a member describ
     comparison  compares the members' states, for `coordlib doctor --state`
     base        what monitoring needs from a cluster object
     consumers   the lag and the parked events of consumers
-    overview    the content of the status page and of `coordlib status --watch`
+    overview    the content of the status page and of `coordlib status --watch`; the overview_* modules build its tables
     web         the ASGI application: probes, metrics, and the files in page/
     metrics     Prometheus
     tracing     OpenTelemetry

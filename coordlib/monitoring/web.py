@@ -41,7 +41,8 @@ from coordlib.monitoring.consumers import ReadGroups
 from coordlib.monitoring.health import Status
 from coordlib.monitoring.observer import MonitoringClient
 from coordlib.monitoring.overview import take_overview
-from coordlib.node.loop import log, monotonic_ms
+from coordlib.node.log_thread import log
+from coordlib.node.loop import monotonic_ms
 from coordlib.operations import request as operations
 from coordlib.wire.messages import RequestKind
 

@@ -29,25 +29,23 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 from coordlib.config.model import ClientSettings, MemberSettings
 from coordlib.errors import ClusterClosed, CoordError, FatalError, InvariantViolation, StartError
-from coordlib.escaping import escape_record
 from coordlib.eventual.clock import HybridClock
 from coordlib.eventual.replica import Replica
 from coordlib.node.actions import Actions, LogEvent
+from coordlib.node.flag import SIGNAL_LATENCY_SECONDS, Flag
+from coordlib.node.log_thread import NodeThread, log
 from coordlib.node.network.connection import PeerListener
 from coordlib.node.network.links import Links
 from coordlib.node.timers import NEVER, Timer
-from coordlib.operations.pool import WorkerPool
 from coordlib.sharding import place_of
 from coordlib.system import fork, monotonic_ms
-from coordlib.system.threads import CriticalThread, check_may_wait
+from coordlib.system.threads import check_may_wait
 from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.keys import ClusterKeys
 from coordlib.wire.primitives import load_cryptography
 from coordlib.wire.transport import FrameTransport, TransportEvent, TransportKeys, TransportSettings, find_transport
 
-__all__ = ["BaseDriver", "Flag", "Kernel", "monotonic_ms", "wall_ms"]
-
-log = logging.getLogger("coordlib")
+__all__ = ["BaseDriver", "Kernel", "monotonic_ms", "wall_ms"]
 
 POLLED_MAX: Final = 500
 """The number of events in one poll at which timers are postponed, because more input is probably waiting."""
@@ -61,108 +59,12 @@ DRAIN_MS_MAX: Final = 20  # how long to wait for delayed messages after a stall
 WARN_EVERY_MS: Final = 60_000  # the minimum interval between two warnings of the same kind
 NO_QUORUM_MS: Final = 3000  # Log why there is no leader after this time, which is longer than an election.
 STOP_GRACE_SECONDS: Final = 5.0  # Added to the stop timeout, for closing files and sockets.
-SIGNAL_LATENCY_SECONDS: Final = 0.25  # the longest single wait, so that a pending signal is handled soon
-
-# How long the node thread waits for the log handlers to take a record, unless they are still busy with earlier ones.
-LOG_WAIT_SECONDS: Final = 0.1
-LOG_IDLE_SECONDS: Final = 1.0  # the logging thread exits after being idle for this long
-LOG_BACKLOG_MAX: Final = 1000  # records waiting for slow handlers; older ones are dropped
 RECENT_LOG_MAX: Final = 20  # the number of log lines included in the status
-
-
-def _handle(record: logging.LogRecord) -> None:
-    """
-    Pass a log record to the application's handlers, protecting coordlib's threads from slow or failing handlers.
-
-    This function replaces `Logger.handle` on the "coordlib" logger.
-    """
-    thread = threading.current_thread()
-    if isinstance(thread, _NodeThread):
-        thread.log(record)
-        return
-    try:
-        logging.Logger.handle(log, record)
-    except BaseException:
-        # The application's own threads get the handler's error as usual, but it must not kill one of coordlib's.
-        if not thread.name.startswith("coordlib-"):
-            raise
-        logging.Handler().handleError(record)  # prints to standard error
-
-
-log.handle = _handle  # type: ignore[method-assign]
-log.addFilter(escape_record)
-
-
-class _NodeThread(CriticalThread):
-    """A thread whose log records are handled on another one, so that a hanging log file cannot delay session timers."""
-
-    def __init__(self, target: Callable[[], None], name: str) -> None:
-        super().__init__(target, name=name)
-        self._records: deque[logging.LogRecord] = deque(maxlen=LOG_BACKLOG_MAX)
-        self._writer = WorkerPool("coordlib-log", 1, idle_seconds=LOG_IDLE_SECONDS)
-        self._written = Flag()  # set when the latest call of `_write` finishes
-        self._written.set()
-
-    def close_log(self) -> None:
-        """Shut down the logging thread after the last record, without waiting for a handler that hangs."""
-        self._writer.close(LOG_WAIT_SECONDS, drain=True)
-
-    def log(self, record: logging.LogRecord) -> None:
-        """Queue a record for the logging thread. If that thread was idle, wait briefly for the record to be written."""
-        self._records.append(record)
-        if self._writer.backlog > 1:
-            return  # besides the running call of `_write`, another is already queued, and will find this record
-        was_idle = self._written.is_set()
-        written = Flag()
-        try:
-            self._writer.submit(partial(self._write, written))
-        except RuntimeError:  # no thread is available, or the interpreter is shutting down
-            logging.Logger.handle(log, self._records.pop())
-            return
-        self._written = written
-        if was_idle:
-            written.wait(LOG_WAIT_SECONDS)  # Normally, the record is written before the node's next action.
-
-    def _write(self, written: Flag) -> None:
-        while self._records:
-            _handle(self._records.popleft())
-        written.set()
 
 
 def wall_ms() -> int:
     """Return the wall-clock time in milliseconds since 1970. Use it for dates, never for deadlines."""
     return time.time_ns() // 1_000_000
-
-
-class Flag:
-    """
-    A one-shot equivalent of `threading.Event` that is safe to use from a signal handler.
-
-    An `Event` contains a lock. If a signal handler interrupts the thread that holds that lock, any other thread that
-    calls `set` blocks until the handler returns, which is a deadlock if the handler is waiting for that thread.
-    """
-
-    def __init__(self) -> None:
-        self._is_set = False
-        self._waiting = threading.Lock()  # held until the flag is set, so that waiters can block on it
-        self._waiting.acquire()
-
-    def is_set(self) -> bool:
-        return self._is_set
-
-    def set(self) -> None:
-        self._is_set = True
-        with contextlib.suppress(RuntimeError):  # the flag was already set
-            self._waiting.release()
-
-    def wait(self, timeout_seconds: float) -> bool:
-        """Wait up to `timeout_seconds` for the flag to be set, and return True if it is."""
-        deadline = time.monotonic() + timeout_seconds
-        while not self._is_set and (left_seconds := deadline - time.monotonic()) > 0:
-            # Use short waits, because Python handles a signal that arrives just before a wait only after that wait.
-            if self._waiting.acquire(timeout=min(left_seconds, SIGNAL_LATENCY_SECONDS)):
-                self.set()  # the flag is set; release the lock again, so that the next waiting thread wakes up too
-        return self._is_set
 
 
 class Kernel(PeerListener, Protocol):
@@ -263,7 +165,7 @@ class BaseDriver(Generic[K]):
         self._links: Links | None = None
         self._kernel: K | None = None
 
-    # -- life ----------------------------------------------------------------------------------------------
+    # -- starting and stopping, for other threads ------------------------------------------------------------
 
     def begin(self) -> None:
         """
@@ -271,7 +173,7 @@ class BaseDriver(Generic[K]):
 
         The node keeps trying to reach the cluster until it is stopped.
         """
-        thread = self._thread = _NodeThread(self._main, f"coordlib-{self.name}")
+        thread = self._thread = NodeThread(self._main, f"coordlib-{self.name}")
         fork.register(self)
         # Use the local variable, because a signal handler may have replaced `self._thread` (see `_wake_or_begin`).
         thread.start()
@@ -327,7 +229,7 @@ class BaseDriver(Generic[K]):
             self._links.wipe()
         self._keys.wipe()
 
-    # -- questions -----------------------------------------------------------------------------------------
+    # -- running a function in the node thread ---------------------------------------------------------------
 
     def ask(self, question: Callable[[], Any], timeout_seconds: float) -> Any:
         """Run a short function in the node thread, where it can safely access the kernel, and return its result."""
@@ -363,30 +265,6 @@ class BaseDriver(Generic[K]):
         self._questions.append(run)
         self._wake()
 
-    def stats(self, timeout_seconds: float = 5.0) -> dict[str, Any]:
-        """Return the kernel's status together with the transport's counters."""
-
-        def question() -> dict[str, Any]:
-            assert self._kernel is not None
-            return {**self._kernel.status(monotonic_ms()), **self._wire_status()}
-
-        answer: dict[str, Any] = self.ask(question, timeout_seconds)
-        return answer
-
-    def _wire_status(self) -> dict[str, Any]:
-        """Return the driver's part of the status. Each item of "recent_log" is a line's age in ms and its text."""
-        links = self._links
-        transport = self._transport
-        assert links is not None and transport is not None
-        return {
-            "wire": {**links.counters, **transport.counters()},
-            "wire_problems": dict(links.problems),
-            "late_ms_max": self.late_ms_max,
-            "keys": links.keys_status(),
-            "wall_ms": self.wall_clock(),
-            "recent_log": [[self.clock() - time_ms, text] for time_ms, text in self._recent_log.copy()],
-        }
-
     def _wake(self) -> None:
         if self._transport is not None:
             self._transport.wake()
@@ -401,7 +279,7 @@ class BaseDriver(Generic[K]):
             # `_right_to_run` lets only one of the two threads continue.
             self.begin()
 
-    # -- the node thread -----------------------------------------------------------------------------------
+    # -- the node thread, from start to finish ---------------------------------------------------------------
 
     def _main(self) -> None:
         """Run the node from start to finish. This is the body of the node thread."""
@@ -418,74 +296,6 @@ class BaseDriver(Generic[K]):
             self._failed(InvariantViolation(f"a bug in coordlib stopped this node: {error!r}"))
         finally:
             self._end()
-
-    def _end(self) -> None:
-        """Close everything, and wake the threads that are waiting for the node to start or stop."""
-        try:
-            self._close()
-        except Exception:
-            # Continue, because otherwise callers would wait for this node for ever.
-            log.exception("coordlib: the node could not close cleanly", extra={"event": "node.bug"})
-        if not self._started.is_set() and self.start_error is None:
-            self.start_error = ClusterClosed("closed while starting")
-        if isinstance(self._thread, _NodeThread):
-            self._thread.close_log()
-        self._stopped.set()
-        self._started.set()  # after `_stopped`, so that a thread that waits for the start finds the node stopped
-        self._questions.clear()
-
-    def _failed(self, error: CoordError) -> None:
-        if self._started.is_set():
-            self.fatal = error if isinstance(error, FatalError) else FatalError(str(error))
-        else:
-            self.start_error = error
-
-    def _open(self) -> None:
-        """Open the transport and everything else that the node needs."""
-        raise NotImplementedError
-
-    def _open_transport(self) -> FrameTransport:
-        keys = self._keys.curve if self._needs_keys else ()
-        settings = TransportSettings(
-            keys=tuple(TransportKeys(*pair) for pair in keys),
-            heartbeat_interval_ms=self._ping_ms,
-            reconnect_interval_ms_max=self._reconnect_ms_max,
-        )
-        self._transport = transport = self._make_transport(settings)
-        return transport
-
-    def _make_links(self, kernel: K, cluster: str, disk_id: bytes = b"") -> Links:
-        """Create the `Links` object that manages this node's connections. Clients leave `disk_id` empty."""
-        assert self._transport is not None
-        incarnation = _random_id()  # lets other nodes tell this run of the node from an earlier one with the same name
-        is_member = bool(disk_id)
-        identity = ChannelIdentity(cluster, self.name, incarnation, is_member, disk_id)
-        return Links(self._transport, self._keys, identity, kernel, random_bytes=os.urandom, wall_clock=self.wall_clock)
-
-    def _close(self) -> None:
-        """Close all resources, even if closing one of them raises an error."""
-        with contextlib.ExitStack() as stack:  # the callbacks run in reverse order, so the keys are erased last
-            stack.callback(self._keys.wipe)
-            for resource in self._resources():
-                if resource is not None:
-                    stack.callback(resource.close)
-            stack.callback(fork.unregister, self)
-
-    def _resources(self) -> list[Any]:
-        """Return the resources to close when the node stops. They are closed in reverse order."""
-        return [self._transport]
-
-    def _carry_out(self, kernel: K, now: int) -> None:
-        """Perform the I/O that the kernel has requested, until it requests no more."""
-        raise NotImplementedError
-
-    def _take_input(self, kernel: K, now: int) -> None:
-        """Pass the kernel any input that does not come from the transport."""
-        raise NotImplementedError
-
-    def _why_no_quorum(self) -> list[str]:
-        """Return human-readable lines that explain why this node has no contact with a leader."""
-        raise NotImplementedError
 
     def _loop(self) -> None:
         """Run turns until the node is asked to stop, and then until the kernel has finished closing."""
@@ -562,6 +372,109 @@ class BaseDriver(Generic[K]):
             links.faults.events.clear()
         return now
 
+    def _failed(self, error: CoordError) -> None:
+        if self._started.is_set():
+            self.fatal = error if isinstance(error, FatalError) else FatalError(str(error))
+        else:
+            self.start_error = error
+
+    def _end(self) -> None:
+        """Close everything, and wake the threads that are waiting for the node to start or stop."""
+        try:
+            self._close()
+        except Exception:
+            # Continue, because otherwise callers would wait for this node for ever.
+            log.exception("coordlib: the node could not close cleanly", extra={"event": "node.bug"})
+        if not self._started.is_set() and self.start_error is None:
+            self.start_error = ClusterClosed("closed while starting")
+        if isinstance(self._thread, NodeThread):
+            self._thread.close_log()
+        self._stopped.set()
+        self._started.set()  # after `_stopped`, so that a thread that waits for the start finds the node stopped
+        self._questions.clear()
+
+    def _close(self) -> None:
+        """Close all resources, even if closing one of them raises an error."""
+        with contextlib.ExitStack() as stack:  # the callbacks run in reverse order, so the keys are erased last
+            stack.callback(self._keys.wipe)
+            for resource in self._resources():
+                if resource is not None:
+                    stack.callback(resource.close)
+            stack.callback(fork.unregister, self)
+
+    # -- what a subclass implements --------------------------------------------------------------------------
+
+    def _open(self) -> None:
+        """Open the transport and everything else that the node needs."""
+        raise NotImplementedError
+
+    def _take_input(self, kernel: K, now: int) -> None:
+        """Pass the kernel any input that does not come from the transport."""
+        raise NotImplementedError
+
+    def _carry_out(self, kernel: K, now: int) -> None:
+        """Perform the I/O that the kernel has requested, until it requests no more."""
+        raise NotImplementedError
+
+    def _why_no_quorum(self) -> list[str]:
+        """Return human-readable lines that explain why this node has no contact with a leader."""
+        raise NotImplementedError
+
+    def _resources(self) -> list[Any]:
+        """Return the resources to close when the node stops. They are closed in reverse order."""
+        return [self._transport]
+
+    # -- helpers for subclasses ------------------------------------------------------------------------------
+
+    def _open_transport(self) -> FrameTransport:
+        keys = self._keys.curve if self._needs_keys else ()
+        settings = TransportSettings(
+            keys=tuple(TransportKeys(*pair) for pair in keys),
+            heartbeat_interval_ms=self._ping_ms,
+            reconnect_interval_ms_max=self._reconnect_ms_max,
+        )
+        self._transport = transport = self._make_transport(settings)
+        return transport
+
+    def _make_links(self, kernel: K, cluster: str, disk_id: bytes = b"") -> Links:
+        """Create the `Links` object that manages this node's connections. Clients leave `disk_id` empty."""
+        assert self._transport is not None
+        incarnation = _random_id()  # lets other nodes tell this run of the node from an earlier one with the same name
+        is_member = bool(disk_id)
+        identity = ChannelIdentity(cluster, self.name, incarnation, is_member, disk_id)
+        return Links(self._transport, self._keys, identity, kernel, random_bytes=os.urandom, wall_clock=self.wall_clock)
+
+    def _send(self, out: Actions, links: Links) -> None:
+        sends, out.sends = out.sends, {}
+        for name, messages in sends.items():
+            links.send(name, messages)
+
+    # -- status, warnings and logging ------------------------------------------------------------------------
+
+    def stats(self, timeout_seconds: float = 5.0) -> dict[str, Any]:
+        """Return the kernel's status together with the transport's counters."""
+
+        def question() -> dict[str, Any]:
+            assert self._kernel is not None
+            return {**self._kernel.status(monotonic_ms()), **self._wire_status()}
+
+        answer: dict[str, Any] = self.ask(question, timeout_seconds)
+        return answer
+
+    def _wire_status(self) -> dict[str, Any]:
+        """Return the driver's part of the status. Each item of "recent_log" is a line's age in ms and its text."""
+        links = self._links
+        transport = self._transport
+        assert links is not None and transport is not None
+        return {
+            "wire": {**links.counters, **transport.counters()},
+            "wire_problems": dict(links.problems),
+            "late_ms_max": self.late_ms_max,
+            "keys": links.keys_status(),
+            "wall_ms": self.wall_clock(),
+            "recent_log": [[self.clock() - time_ms, text] for time_ms, text in self._recent_log.copy()],
+        }
+
     def _check_quorum(self, kernel: K, now: int) -> None:
         """Log a warning if no leader has been available for a few seconds, and repeat it every minute."""
         self._quorum_timer.set(now + NO_QUORUM_MS // 3)  # check often enough that the warning is not much delayed
@@ -586,11 +499,6 @@ class BaseDriver(Generic[K]):
                 self._busy,
                 extra={"event": "node.late", "late_ms": late_ms},
             )
-
-    def _send(self, out: Actions, links: Links) -> None:
-        sends, out.sends = out.sends, {}
-        for name, messages in sends.items():
-            links.send(name, messages)
 
     @property
     def label(self) -> str:

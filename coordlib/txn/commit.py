@@ -66,7 +66,8 @@ from coordlib.errors import (
     invariant,
 )
 from coordlib.machine import commands
-from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxDecision, TxStatus
+from coordlib.machine.transaction_replies import TxDecision, TxStatus
+from coordlib.machine.transactions import NO_DEADLINE, Transactions
 from coordlib.operations.instruments import SUCCESS, Instruments, OperationName, Result, ignore_result
 from coordlib.operations.request import Decision, Do, OpGen, Pause, Request, Together
 from coordlib.txn.aborts import TransactionFault, text_of_error

@@ -20,7 +20,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Any, Final
 
-from coordlib.machine.transactions import TxClock, TxPage, TxReport, TxRow, TxStatus, TxVerdict
+from coordlib.machine.transaction_replies import TxClock, TxPage, TxReport, TxRow, TxStatus, TxVerdict
 from coordlib.operations.request import AllShards
 
 __all__ = ["ALL_CLOCKS", "ALL_HIGHEST", "ALL_JOINED", "ALL_LISTED", "ALL_OUTCOMES", "is_presumed_abort"]

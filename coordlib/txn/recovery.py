@@ -43,7 +43,8 @@ from coordlib.errors import FatalError, UsageError
 from coordlib.machine import commands
 from coordlib.machine.lock_replies import PinningBranch
 from coordlib.machine.locks import Locks
-from coordlib.machine.transactions import Transactions, TxClock, TxPage, TxReport, TxStatus, TxVerdict
+from coordlib.machine.transaction_replies import TxClock, TxPage, TxReport, TxStatus, TxVerdict
+from coordlib.machine.transactions import Transactions
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import AllShards, Do, OpGen, Pause, Request
 from coordlib.txn.branches import Finish, PreparedBranch, Recoverable

@@ -26,7 +26,8 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib.errors import CoordError, invariant
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transaction_replies import TxStatus
+from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import Do, OpGen, Request, Together
 from coordlib.txn.aborts import quote_error, text_of_error
 from coordlib.txn.advisory import HELD_OUTSIDE

@@ -7,7 +7,8 @@ from typing import Any
 import coordlib
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.machine.transactions import Transactions
-from coordlib.node.loop import Flag, monotonic_ms
+from coordlib.node.flag import Flag
+from coordlib.node.loop import monotonic_ms
 from coordlib.operations.request import Destination, OpGen, Request
 from coordlib.txn.branches import Branch, Finish, PreparedBranch, Resource, Vote
 from coordlib.txn.outcomes import ALL_OUTCOMES

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-import coordlib.node.loop  # noqa: F401  # installs the filter
+import coordlib.node.log_thread  # noqa: F401  # installs the filter
 from coordlib.escaping import escape_record, printable
 
 HOSTILE = "a\x1b[2J\x9b\u2028\r\nforged"

@@ -38,7 +38,8 @@ from coordlib.api.routing import root_of, together
 from coordlib.errors import QuotaExceeded, StaleGrant, UsageError, invariant
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
-from coordlib.machine.transactions import Transactions, TxDecision, TxStatus
+from coordlib.machine.transaction_replies import TxDecision, TxStatus
+from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind
 

@@ -34,7 +34,8 @@ from coordlib.machine.commands import Guard, Part
 from coordlib.machine.locks import Locks
 from coordlib.machine.map_replies import ChangeRow, ScanPage
 from coordlib.machine.maps import VALUE_AT, Maps
-from coordlib.machine.transactions import Transactions, TxDecision, TxStatus
+from coordlib.machine.transaction_replies import TxDecision, TxStatus
+from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request, Withdrawal
 from coordlib.wire.messages import RequestKind
 

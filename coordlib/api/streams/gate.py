@@ -31,7 +31,8 @@ from coordlib.api.streams.packing import TRANSACTION
 from coordlib.errors import Overloaded
 from coordlib.machine.stream_events import EventFields, StoredEvent
 from coordlib.machine.streams import Streams
-from coordlib.machine.transactions import GTID_BYTES, Transactions, TxPage
+from coordlib.machine.transaction_replies import TxPage
+from coordlib.machine.transactions import GTID_BYTES, Transactions
 from coordlib.operations.request import OpGen, Pause
 from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import text_of

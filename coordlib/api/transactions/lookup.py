@@ -7,7 +7,8 @@ from typing import Final, Literal
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.routing import count_gen
 from coordlib.errors import UsageError
-from coordlib.machine.transactions import Transactions, TxStatus, TxVerdict
+from coordlib.machine.transaction_replies import TxStatus, TxVerdict
+from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import OpGen
 from coordlib.txn.outcomes import ALL_OUTCOMES, is_presumed_abort
 from coordlib.wire.messages import RequestKind

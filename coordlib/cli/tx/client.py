@@ -12,7 +12,8 @@ from typing import Any, Final, NamedTuple
 from coordlib import system
 from coordlib.cli.client import PAGE, Client
 from coordlib.errors import KeyMissing, UsageError
-from coordlib.machine.transactions import HeuristicRow, Transactions, TxClock, TxReport, TxRow, TxStatus
+from coordlib.machine.transaction_replies import HeuristicRow, TxClock, TxReport, TxRow, TxStatus
+from coordlib.machine.transactions import Transactions
 from coordlib.node.loop import wall_ms
 from coordlib.system import fork
 from coordlib.txn.branches import Finish

@@ -17,7 +17,8 @@ from coordlib.cli.output import show
 from coordlib.cli.tx.client import TxBranch, TxClient, TxState, parse_bqual
 from coordlib.cli.tx.texts import describe_branch, describe_note, describe_outcome, format_time
 from coordlib.errors import ConditionFailed, KeyMissing, UsageError
-from coordlib.machine.transactions import Transactions, TxStatus, TxVerdict
+from coordlib.machine.transaction_replies import TxStatus, TxVerdict
+from coordlib.machine.transactions import Transactions
 from coordlib.node.loop import wall_ms
 from coordlib.txn.branches import Finish
 from coordlib.txn.gtid import BranchName, text_of

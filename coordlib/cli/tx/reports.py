@@ -14,7 +14,7 @@ from coordlib.cli.output import show
 from coordlib.cli.tx.client import TxBranch, TxClient, TxState
 from coordlib.cli.tx.texts import ABORT_REASONS, describe_branch, describe_note, describe_outcome, format_time, label_of
 from coordlib.errors import UsageError
-from coordlib.machine.transactions import HeuristicRow, TxRow, TxStatus
+from coordlib.machine.transaction_replies import HeuristicRow, TxRow, TxStatus
 from coordlib.monitoring.health import IN_DOUBT_MS_MAX, format_duration
 from coordlib.node.loop import wall_ms
 from coordlib.txn.gtid import join_gtid, mint_ms_of, postgresql_gid, text_of

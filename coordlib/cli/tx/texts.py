@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from coordlib.cli.tx.client import NO_RECORD, TxBranch, TxState
-from coordlib.machine.transactions import HeuristicRow, TxStatus
+from coordlib.machine.transaction_replies import HeuristicRow, TxStatus
 from coordlib.txn.branches import Finish
 from coordlib.txn.recovery import IN_DOUBT
 

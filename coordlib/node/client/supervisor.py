@@ -17,7 +17,9 @@ from typing import Final, Protocol
 
 from coordlib.config.model import MemberSettings
 from coordlib.errors import CoordError, InvariantViolation, StartError
-from coordlib.node.loop import Flag, log, monotonic_ms
+from coordlib.node.flag import Flag
+from coordlib.node.log_thread import log
+from coordlib.node.loop import monotonic_ms
 from coordlib.operations.pool import join
 from coordlib.operations.request import SessionView
 from coordlib.system.shutdown import QUIET_SECONDS

@@ -43,7 +43,7 @@ from coordlib.config.model import MemberSettings
 from coordlib.errors import CoordError, StartError, StorageFailed
 from coordlib.machine import commands
 from coordlib.node.client.supervisor import END_SECONDS, Supervisor
-from coordlib.node.loop import log
+from coordlib.node.log_thread import log
 from coordlib.node.process.directory import MemberDirectory, Run
 from coordlib.node.process.versions import MemberVersion, choose_version
 from coordlib.node.timers import NEVER

@@ -27,7 +27,8 @@ from typing import Any, Final
 from coordlib import cbor
 from coordlib.config.model import MemberSettings, Timing, Tuning
 from coordlib.errors import ConfigError, CoordError, FatalError, StartError, StorageFailed
-from coordlib.node.loop import log, monotonic_ms
+from coordlib.node.log_thread import log
+from coordlib.node.loop import monotonic_ms
 from coordlib.node.member.driver import STOP_SECONDS, MemberDriver, ServerDriver
 from coordlib.node.process.directory import MemberDirectory
 from coordlib.node.process.versions import MemberVersion, choose_version

@@ -277,6 +277,8 @@ def _is_launching(frame: FrameType) -> bool:
         "coordlib.api.cluster.shards",
         "coordlib.api.cluster.background",
         "coordlib.api.cluster.registrations",
+        "coordlib.node.flag",
+        "coordlib.node.log_thread",
         "coordlib.node.loop",
         "coordlib.node.client.driver",
     )

@@ -22,7 +22,7 @@ import coordlib
 from coordlib import ConfigError, Equals, Put, StartError, UsageError
 from coordlib.api.base import ask_gen
 from coordlib.machine.maps import Maps
-from coordlib.machine.transactions import TxPage, TxRow, TxStatus
+from coordlib.machine.transaction_replies import TxPage, TxRow, TxStatus
 from coordlib.operations.request import AllShards, Request, wake_all
 from coordlib.sharding import shard_of, tag_of
 from coordlib.storage.files import DirectoryLocked, PosixFileSystem

@@ -10,7 +10,7 @@ import coordlib
 from coordlib import ABSENT, Delete, Equals, Put, Unchanged
 from coordlib.cbor import encode
 from coordlib.errors import LockLost, QuotaExceeded, UsageError
-from coordlib.machine.transactions import TxStatus
+from coordlib.machine.transaction_replies import TxStatus
 from coordlib.types import BatchResult, Revision
 from tests.support.clusters import entries
 

@@ -25,7 +25,8 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine import commands
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transaction_replies import TxStatus
+from coordlib.machine.transactions import Transactions
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, PreparedBranch
 from coordlib.txn.gtid import BranchName, cluster_tag, join_gtid
 from coordlib.txn.outcomes import ALL_HIGHEST

@@ -14,7 +14,8 @@ from coordlib.api.base import ask_gen
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.cli.tx.client import TxClient
 from coordlib.cli.tx.reports import _newest_decisions
-from coordlib.machine.transactions import Transactions, TxRow, TxStatus
+from coordlib.machine.transaction_replies import TxRow, TxStatus
+from coordlib.machine.transactions import Transactions
 from coordlib.txn.gtid import (
     BranchName,
     bqual_text,

@@ -41,7 +41,7 @@ from coordlib.databases.django.internals import Connection
 from coordlib.databases.django.resource import Django
 from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.errors import ConfigError, TransactionAborted, UsageError
-from coordlib.machine.transactions import TxStatus
+from coordlib.machine.transaction_replies import TxStatus
 from coordlib.txn.branches import Finish
 from tests.support import services
 from tests.support.databases import Clock, retry_while_busy

@@ -67,7 +67,7 @@ def test_events_that_are_no_longer_kept_do_not_count_as_lag(cluster: coordlib.Cl
 def test_the_count_of_parked_events_stops_at_a_limit(
     cluster: coordlib.Cluster, site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in ("api.consumers.progress", "monitoring.overview"):
+    for module in ("api.consumers.progress", "monitoring.overview_consumers"):
         monkeypatch.setattr(f"coordlib.{module}.PARKED_COUNTED_MAX", 4)
     park(cluster, "b", 3)
     park(cluster, "a", 3)

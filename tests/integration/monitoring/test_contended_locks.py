@@ -8,7 +8,7 @@ import coordlib
 from coordlib.api.base import ask_gen
 from coordlib.machine import commands
 from coordlib.machine.locks import Locks
-from coordlib.monitoring.overview import ROWS_MAX
+from coordlib.monitoring.overview_table import ROWS_MAX
 from coordlib.sharding import shard_of
 from coordlib.wire.messages import RequestKind
 from tests.support.status_site import Site, site_of
@@ -53,7 +53,7 @@ def test_the_page_finds_a_contended_lock_beyond_the_pages_that_it_reads(
     cluster: coordlib.Cluster, site: Site, monkeypatch: pytest.MonkeyPatch, is_old_member: bool
 ) -> None:
     monkeypatch.setattr("coordlib.node.client.lock_listing.PAGE_LOCKS", 2)
-    monkeypatch.setattr("coordlib.monitoring.overview.LOCK_PAGES_MAX", 2)
+    monkeypatch.setattr("coordlib.monitoring.overview_state.LOCK_PAGES_MAX", 2)
     if is_old_member:
         monkeypatch.delitem(commands.QUERIES, Locks.contended.number)
     for name in "abcdef":

@@ -20,7 +20,7 @@ import coordlib
 from coordlib.api.base import ask_gen
 from coordlib.cli.http import CONNECTIONS_MAX, serving
 from coordlib.machine.transactions import NO_DEADLINE, Transactions
-from coordlib.monitoring.overview import ROWS_MAX
+from coordlib.monitoring.overview_table import ROWS_MAX
 from coordlib.txn.gtid import join_gtid
 from coordlib.wire.messages import RequestKind
 from tests.support.clusters import SECRET

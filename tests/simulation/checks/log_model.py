@@ -22,7 +22,8 @@ from coordlib.machine.machine import Machine
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transaction_replies import TxStatus
+from coordlib.machine.transactions import Transactions
 from coordlib.node.actions import LogEvent
 from coordlib.raft.messages import Entry
 from coordlib.testing.disk import SimulatedFileSystem

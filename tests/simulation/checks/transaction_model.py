@@ -16,7 +16,8 @@ from coordlib.machine.consequences import Applied, SessionEnded
 from coordlib.machine.limits import Limits
 from coordlib.machine.machine import Machine
 from coordlib.machine.maps import Maps
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transaction_replies import TxStatus
+from coordlib.machine.transactions import Transactions
 from coordlib.raft.messages import Entry
 from coordlib.testing.simulation.violation import Violation
 from coordlib.txn.gtid import mint_ms_of

@@ -16,7 +16,8 @@ from coordlib.machine import commands
 from coordlib.machine.limits import Limits
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transaction_replies import TxStatus
+from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import Do, Failure, OpGen, Pause, Request, Step, StepResult, Success, Together
 from coordlib.txn.branches import Branch, BranchFailed, Finish, PreparedBranch, Recoverable, Vote
 from coordlib.txn.commit import CommitContext, Unfinished

@@ -18,7 +18,8 @@ from coordlib.api.transactions.agent import FINISHING_THREADS, JOB_THREADS, Reco
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.forgetting import FORGET_BATCH_MAX
 from coordlib.errors import NoQuorum, SessionExpired, StorageFailed
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transaction_replies import TxStatus
+from coordlib.machine.transactions import Transactions
 from coordlib.node.loop import monotonic_ms
 from coordlib.operations.instruments import Instruments
 from coordlib.operations.request import FOREVER_MS, Do, OpGen, Request

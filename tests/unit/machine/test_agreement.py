@@ -34,7 +34,8 @@ from coordlib.machine.machine import KINDS, Machine
 from coordlib.machine.maps import Maps
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.sessions import Sessions
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transaction_replies import TxStatus
+from coordlib.machine.transactions import Transactions
 from tests.support.harnesses.machine import MachineDriver, restore, snapshot
 from tests.support.harnesses.random_requests import ARGUMENTS, RandomRequests
 

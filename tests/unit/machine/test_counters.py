@@ -6,7 +6,8 @@ import pytest
 
 from coordlib.errors import QuotaExceeded, RemoteProtocolError
 from coordlib.machine.counters import Counters
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transaction_replies import TxStatus
+from coordlib.machine.transactions import Transactions
 from tests.support.harnesses.machine import MachineDriver, ready, restore, snapshot
 
 HITS = b"hits"

@@ -38,7 +38,8 @@ from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.stream_events import StoredEvent
 from coordlib.machine.streams import ANY, Streams
-from coordlib.machine.transactions import LEAD_MS_MAX, Transactions, TxStatus
+from coordlib.machine.transaction_replies import TxStatus
+from coordlib.machine.transactions import LEAD_MS_MAX, Transactions
 from coordlib.node.process.restore import skip_ahead
 from coordlib.txn.gtid import BranchName, GtidMinter, join_gtid
 from tests.support.harnesses.machine import MachineDriver, restore, snapshot

@@ -12,7 +12,8 @@ from coordlib.machine.limits import Limits
 from coordlib.machine.stream_events import StoredEvent
 from coordlib.machine.stream_trails import STRIDE
 from coordlib.machine.streams import ANY, APPEND_IDS_MAX, EXISTS, NO_STREAM, PAGE_EVENTS_MAX, Streams
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transaction_replies import TxStatus
+from coordlib.machine.transactions import Transactions
 from tests.support.harnesses.machine import restore, snapshot
 from tests.support.harnesses.streams import ORDER, StreamDriver
 

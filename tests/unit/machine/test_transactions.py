@@ -18,7 +18,8 @@ from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.streams import Streams
-from coordlib.machine.transactions import HEURISTICS_MAX, Transactions, TxStatus
+from coordlib.machine.transaction_replies import TxStatus
+from coordlib.machine.transactions import HEURISTICS_MAX, Transactions
 from tests.support.harnesses.machine import MachineDriver, restore, snapshot
 
 NONE, COMMITTED, ABORTED, UNKNOWN = TxStatus

@@ -18,7 +18,7 @@ from coordlib.errors import ClusterClosed, FatalError, StartError, StorageFailed
 from coordlib.machine.maps import Maps
 from coordlib.node.actions import Actions
 from coordlib.node.client.kernel import ClientKernel
-from coordlib.node.loop import Flag
+from coordlib.node.flag import Flag
 from coordlib.node.timers import Timer
 from coordlib.operations.request import Request
 from coordlib.raft.messages import HardState

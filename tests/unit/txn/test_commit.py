@@ -14,7 +14,8 @@ from coordlib.errors import (
     TransactionOutcomeUnknown,
     UsageError,
 )
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transaction_replies import TxStatus
+from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import Pause, Step
 from coordlib.txn.branches import BranchHeuristic, Finish
 from coordlib.txn.commit import commit_gen

@@ -8,7 +8,8 @@ import pytest
 
 from coordlib.errors import UsageError
 from coordlib.machine.limits import Limits
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transaction_replies import TxStatus
+from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import Success
 from coordlib.txn.branches import BranchHeuristic, Finish, PreparedBranch
 from coordlib.txn.commit import Unfinished, commit_gen

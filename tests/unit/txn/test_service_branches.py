@@ -18,7 +18,8 @@ from coordlib.errors import (
     TransactionOutcomeUnknown,
     UsageError,
 )
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transaction_replies import TxStatus
+from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import Do, Failure, OpGen, Request, Step, Success
 from coordlib.txn.branches import Finish
 from coordlib.txn.commit import commit_gen

@@ -26,7 +26,8 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.services import Services
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transaction_replies import TxStatus
+from coordlib.machine.transactions import Transactions
 from coordlib.node.actions import InboundCall
 from coordlib.operations.request import Do, OpGen, Pause, Request, Together
 from coordlib.testing.simulation.choices import RandomStream
