@@ -12,7 +12,7 @@ size     field
 16 B     gtid
 6 B      log index of the command that decided
 13 bits  1 + index of the condition that failed, or 0 if none did
-3 bits   kind of outcome, which `transactions` defines
+3 bits   code for the outcome, which `transactions` defines
 =======  ==========================================================
 
 A *condition* is one of the checks that a transaction asked for at its commit, such as "this key is unchanged".
@@ -44,13 +44,13 @@ _RECORD = struct.Struct(">16sQ")  # the gtid, and a word that holds the other th
 _REVISION_SHIFT = 16
 _FAILED_SHIFT = 3
 _FAILED_MASK = (1 << 13) - 1
-_KIND_MASK = (1 << 3) - 1
+_CODE_MASK = (1 << 3) - 1
 
 
 class Line(NamedTuple):
     """One line of the ledger: a decoded record, without its gtid."""
 
-    kind: int  # 0 to 7; `transactions` defines the meanings
+    code: int  # 0 to 7; `transactions` defines the meanings
     revision: int  # the log index of the command that decided
     failed: int  # the index of the condition that failed, or -1 if none did
 
@@ -80,14 +80,14 @@ class Ledger:
         if block[offset : offset + _GTID_BYTES] != gtid:
             return None
         _, word = _RECORD.unpack_from(block, offset)
-        kind = word & _KIND_MASK
+        code = word & _CODE_MASK
         revision = word >> _REVISION_SHIFT
         failed = ((word >> _FAILED_SHIFT) & _FAILED_MASK) - 1
-        return Line(kind, revision, failed)
+        return Line(code, revision, failed)
 
     def insert(self, gtid: bytes, line: Line) -> None:
         """Record the outcome of a transaction that is not yet in the ledger."""
-        word = (line.revision << _REVISION_SHIFT) | ((line.failed + 1) << _FAILED_SHIFT) | line.kind
+        word = (line.revision << _REVISION_SHIFT) | ((line.failed + 1) << _FAILED_SHIFT) | line.code
         record = _RECORD.pack(gtid, word)
         self._count += 1
         number = max(0, bisect_right(self._firsts, gtid) - 1)  # a gtid that precedes all others goes into block 0

@@ -6,37 +6,15 @@ it depends on still holds, and aborts it otherwise. A process that needs to know
 initiator has died, sends `resolve`, which aborts the transaction if it is still undecided. The first of these commands
 sets the outcome permanently, and any later one receives that outcome.
 
-Terms:
+A transaction is identified by its *gtid*. Its work in one database or service (a *participant*) is a *branch*, which is
+named by a *bqual*, XA's "branch qualifier". A commit lists the branches that have prepared, and each of them is
+*pending* until `forget` reports that it has carried out the decision.
 
-- A *gtid* is the 16-byte id of a transaction. It consists of the *mint time* in ms (6 bytes), the initiator's session
-  (8) and a counter (2). The mint time is the initiator's estimate of transaction time when it created the gtid, so
-  gtids sort by age.
-- *Transaction time* is the cluster's elapsed time, which ignores wall clocks, plus an offset that only grows. Raising
-  the offset lets a shard catch up with the other shards, and lets a restored cluster overtake its original.
-- A *branch* is a transaction's work in one *participant*, a database or service. It is named by a *bqual* (XA's
-  "branch qualifier"), which is also what an argument called `branch` holds. A commit lists the branches that have
-  prepared, and each of them is *pending* until `forget` reports that it has carried out the decision.
-- A branch has a *heuristic* outcome if it did not simply follow the decision, for example because an operator rolled it
-  back. The record of such an outcome is a *note*.
-- A *guard* is the name of a lock and a fencing token. It holds if a current holder of that lock has the token. To *pin*
-  the lock is to keep it from passing to a new holder until the transaction's branches have finished.
-- *Conditions* and *writes* are a transaction's checks of and changes to other replicated state, such as maps. Each
-  `Kind` of state declares its own, and this module only calls them by their numbers.
-
-Commits with pending branches are kept in a table. All other outcomes are packed into two *ledgers*, which are compact
-lists in gtid order (see `outcome_ledger`). Storage is bounded, so the oldest records are dropped, and the outcome of a
-gtid without a record follows from its mint time. The first of these rules that applies is used:
-
-1. If it was minted before the *horizon*, the outcome is unknown. Dropping a commit moves the horizon past its mint
-   time, so that the missing record is never mistaken for an abort.
-2. If it was minted more than `tx_lifetime_ms` ago, it has aborted, because nothing commits after its lifetime.
-3. If it was minted before the *close time*, it has aborted. Dropping an abort within its lifetime moves the close time
-   past its mint time, so that a late `decide` cannot commit it.
-4. Otherwise it is undecided.
+Storage is bounded, so old records are dropped. `_outcome_of` has the rules for a gtid without a record.
 
 Invariants:
 
-- A gtid never both commits and aborts. Transaction time, the horizon and the close time never go backwards.
+- A gtid never both commits and aborts.
 - The record of a committed transaction is never dropped until every participant has carried out the decision.
 """
 
@@ -85,6 +63,12 @@ from coordlib.machine.transaction_replies import (
 __all__ = ["GTID_BYTES", "HEURISTICS_MAX", "LEAD_MS_MAX", "NO_DEADLINE", "Transactions"]
 
 GTID_BYTES = 16
+"""
+The size of a gtid, which consists of its *mint time* in ms (6 bytes), the initiator's session (8) and a counter (2).
+
+The mint time is the initiator's estimate of `Transactions.now_ms` when it created the gtid, so gtids sort by age.
+"""
+
 NO_DEADLINE = UINT_MAX
 """The deadline of a transaction that is limited only by the maximum lifetime, or of a batch without a gtid."""
 
@@ -94,6 +78,7 @@ HEURISTICS_MAX = 1000
 LEAD_MS_MAX = 100 * 366 * 24 * 60 * 60 * 1000
 """How far `catch_up` can move transaction time ahead of the date, so that gtids and deadlines fit in 48 bits."""
 
+_NONE_FAILED = -1  # in place of the index of a failed condition, if there is none
 _DROPPED_MAX = 8  # the most records that one command drops from each ledger; a decision adds only one
 _ROWS_MAX = 1000  # per page of a listing
 _RECORD_BYTES = 32  # an upper bound on the size of an outcome's record, excluding participants
@@ -111,7 +96,7 @@ class _Outcome(NamedTuple):
     reason: str
     revision: int
     alternative: int = 0
-    failed_condition: int = -1
+    failed_condition: int = _NONE_FAILED
     # The fields of each `PendingBranch`, as plain sequences. Converting them to that class would slow down each commit.
     pending: Sequence[Sequence[Any]] = ()
 
@@ -131,11 +116,14 @@ class _StoredNote(NamedTuple):
     log_index: int  # of the command that recorded it, which shows which note is the oldest
 
 
-# A ledger has no room for text, so its record, a `Line`, holds a small number in `Line.kind` (unrelated to `Kind`). For
-# an abort, the number is the index of the reason in this tuple. For a commit, it is `TxDecision.alternative`, which is
-# why indexes 0 and 1 have no reason. The numbers are stored in snapshots, so they must not change.
+# A ledger has no room for text, so it stores a small number, `Line.code`. For an abort, that is the index of the reason
+# in this tuple. For a commit, it is `TxDecision.alternative`, which is why indexes 0 and 1 have no reason. The codes
+# are stored in snapshots, so they must not change.
 _REASONS = ("", "", "deadline", "lock-lost", "conflict", "quota", "resolved")
-_KINDS = {reason: kind for kind, reason in enumerate(_REASONS) if reason}
+_REASON_CODES = {reason: code for code, reason in enumerate(_REASONS) if reason}
+
+
+# --- the commands' arguments --------------------------------------------------------------------------------
 
 
 def _check_gtid(value: Any, _limits: Limits) -> None:
@@ -148,21 +136,23 @@ def _check_branch(value: Any, _limits: Limits) -> None:
         raise malformed("a branch's name must be 1 to 64 bytes")
 
 
-# The types of the commands' arguments, which the state machine validates before it calls a command. A function in
-# `Annotated` checks the value, and a string names the field of `Limits` that bounds the number of items.
-Branch: TypeAlias = Annotated[bytes, _check_branch]  # a bqual
+# The state machine validates the arguments before it calls a command. A function in `Annotated` checks the value, and a
+# string names the field of `Limits` that bounds the number of items.
+Branch: TypeAlias = Annotated[bytes, _check_branch]  # a bqual, which is what every argument called `branch` holds
 Participants: TypeAlias = Annotated[Sequence[tuple[Text, Text, Branch]], "tx_participants_max"]
+# A *guard* is the name of a lock and a fencing token. It holds if a current holder of that lock has the token.
 Guards: TypeAlias = Annotated[Sequence[tuple[Name, Uint]], "tx_conditions_max"]
+# Checks of and changes to other state, such as maps. Each `Kind` declares its own, which are called here by number.
 Conditions: TypeAlias = Annotated[Sequence[ConditionPart], "tx_conditions_max"]
 Writes: TypeAlias = Annotated[Sequence[WritePart], "tx_writes_max"]
 
 
 class Transactions(Kind):
     """
-    The replicated record of transaction outcomes, including the heuristic outcomes of individual branches.
+    The replicated record of transaction outcomes.
 
     A commit uses `decide`, then `forget`, and in some cases `pin` before both. Recovery adds `resolve` and `heuristic`.
-    `skip` and `catch_up` adjust the horizon and transaction time, and decide no particular transaction.
+    `skip` and `catch_up` adjust the times that this class keeps, and decide no particular transaction.
     """
 
     # The attributes that are saved in snapshots.
@@ -171,25 +161,33 @@ class Transactions(Kind):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
+        # Each recorded outcome is in exactly one of these three. A `Ledger` is a compact list in gtid order.
         self.outcomes = BytesTable(context)  # gtid -> _Outcome, for commits with pending branches
         self.finished = Ledger()  # commits without pending branches
         self.aborted = Ledger()
-        self.heuristics = BytesTable(context)  # gtid + bqual -> _StoredNote
-        self.offset_ms = 0  # transaction time minus elapsed time
-        self.horizon_ms = 0  # records of commits that were minted before it may have been dropped
-        self.close_ms = 0  # the close time: an unrecorded gtid that was minted before it can no longer commit
+        self.heuristics = BytesTable(context)  # gtid + bqual -> _StoredNote; see `heuristic`
+
+        # None of these times ever goes backwards.
+        self.offset_ms = 0  # see `now_ms`
+        self.horizon_ms = 0  # the *horizon*: the records of commits that were minted before it may have been dropped
+        self.close_ms = 0  # the *close time*: an unrecorded gtid that was minted before it can no longer commit
+
         # These indexes are derived from the tables.
-        self._noted: dict[bytes, int] = {}  # the log index of each note, by its key in `heuristics`
-        self._pending: dict[bytes, None] = {}  # the gtids in `outcomes`, as an ordered set
+        self._note_indexes: dict[bytes, int] = {}  # the log index of each note, by its key in `heuristics`
+        self._pending_gtids: dict[bytes, None] = {}  # the gtids in `outcomes`, as an ordered set
 
     @property
     def now_ms(self) -> int:
-        """The transaction time of the last command."""
+        """
+        The *transaction time* of the last command: the cluster's elapsed time, ignoring wall clocks, plus an offset.
+
+        Raising the offset lets a shard catch up with the other shards, and a restored cluster overtake its original.
+        """
         return self.context.now_ms + self.offset_ms
 
     def is_pending(self, gtid: bytes, branch: bytes) -> bool:
         """Return True if a decision has committed this branch, and it has not been reported as finished."""
-        outcome = self._recorded(gtid) if gtid in self._pending else None
+        outcome = self._recorded_outcome(gtid) if gtid in self._pending_gtids else None
         return outcome is not None and any(bqual == branch for _resource, _node, bqual in outcome.pending)
 
     # --- commands -----------------------------------------------------------------------------------------
@@ -231,9 +229,10 @@ class Transactions(Kind):
             ConditionFailed: The gtid was minted too far ahead of transaction time. Nothing was decided.
         """
         if gtid:
-            known = self._checked_outcome_of(gtid)
+            known = self._outcome_of(gtid)
             if known is not None:
                 return known.decision()
+            self._check_mint_time(gtid)
         _check_participants(gtid, participants)
         if self.now_ms > deadline_ms:
             return self._abort(gtid, "deadline").decision()
@@ -242,25 +241,25 @@ class Transactions(Kind):
                 self.context.check_guard(lock, token)
         except LockLost:
             return self._abort(gtid, "lock-lost").decision()
-        failed = self._failed_condition(conditions)
+        failed_index = self._first_failed_condition(conditions)
         alternative = 0
-        if failed >= 0:  # the index of a condition that does not hold
+        if failed_index != _NONE_FAILED:
             if otherwise is None:
-                return self._abort(gtid, "conflict", failed).decision()
+                return self._abort(gtid, "conflict", failed_index).decision()
             alternative = 1
             writes = otherwise
         try:
-            changes = self._changes(writes, participants)
+            changes = self._plan_changes(writes, participants)
         except QuotaExceeded:
-            return self._abort(gtid, "quota", failed).decision()
+            return self._abort(gtid, "quota", failed_index).decision()
         # Nothing has been changed above this line, and nothing below it can fail.
         if guards and participants:
             self.context.pin(guards, gtid, participants)
         for kind, changes_of_kind in changes.items():
             kind.change(changes_of_kind)
-        outcome = _Outcome(TxStatus.COMMITTED.value, "", self.context.index, alternative, failed, participants)
+        outcome = _Outcome(TxStatus.COMMITTED.value, "", self.context.index, alternative, failed_index, participants)
         if gtid:
-            self._record(gtid, outcome)
+            self._record_decision(gtid, outcome)
         return outcome.decision()
 
     @decide.before_append
@@ -276,13 +275,13 @@ class Transactions(Kind):
     ) -> None:
         """Reject a decision before it is logged if its participants are invalid or its writes would exceed a limit."""
         _check_participants(gtid, participants)
-        if gtid and self._recorded(gtid) is not None:
+        if gtid and self._recorded_outcome(gtid) is not None:
             return  # this is a repeat, which writes nothing and must receive the recorded outcome
-        # `_changes` applies nothing. It is called on the writes that `decide` would choose, only so that it can raise.
-        if self._failed_condition(conditions) < 0:
-            self._changes(writes, participants)
+        # Plan the writes that `decide` would choose, only to see whether that raises.
+        if self._first_failed_condition(conditions) == _NONE_FAILED:
+            self._plan_changes(writes, participants)
         elif otherwise is not None:
-            self._changes(otherwise, participants)
+            self._plan_changes(otherwise, participants)
 
     @command(65, KeyRole.CLIENT)
     def resolve(self, gtid: Identity) -> TxVerdict:
@@ -294,8 +293,9 @@ class Transactions(Kind):
         Raises:
             ConditionFailed: The gtid was minted too far ahead of transaction time.
         """
-        outcome = self._checked_outcome_of(gtid)
+        outcome = self._outcome_of(gtid)
         if outcome is None:
+            self._check_mint_time(gtid)
             outcome = self._abort(gtid, "resolved")
         return TxVerdict(outcome.status, outcome.reason, outcome.revision)
 
@@ -327,29 +327,29 @@ class Transactions(Kind):
         for gtid, branch in branches:
             if self._finish_branch(gtid, branch):
                 count += 1
-        self._tidy()
+        self._drop_old_records()
         return (count,)
 
     @command(67, KeyRole.CLIENT)
     def heuristic(self, gtid: Identity, branch: Branch, outcome: Text, person: Text) -> tuple[bool]:
         """
-        Record that a branch was completed independently of the decision, and reply with whether it was pending.
+        Record a *heuristic* outcome: a branch did not simply follow the decision, as when an operator rolled it back.
 
-        The branch stops being pending, and the record is kept for operators to inspect. An empty `outcome` removes the
-        record once the problem has been dealt with.
+        The branch stops being pending, and the reply says whether it was. The record, a *note*, is kept for operators
+        to inspect. An empty `outcome` removes the note once the problem has been dealt with.
         """
         key = gtid + branch
         if not outcome:
             self.heuristics.delete(key)
-            self._noted.pop(key, None)
+            self._note_indexes.pop(key, None)
             return (False,)
         note = _StoredNote(outcome, person, self.context.date_ms, self.context.index)
         self.heuristics.put(key, encode(tuple(note)))
-        self._noted[key] = self.context.index
-        if len(self._noted) > HEURISTICS_MAX:
-            oldest = min(self._noted, key=lambda noted: (self._noted[noted], noted))
+        self._note_indexes[key] = self.context.index
+        if len(self._note_indexes) > HEURISTICS_MAX:
+            oldest = min(self._note_indexes, key=lambda noted: (self._note_indexes[noted], noted))
             self.heuristics.delete(oldest)
-            del self._noted[oldest]
+            del self._note_indexes[oldest]
         return (self._finish_branch(gtid, branch),)
 
     @command(68, KeyRole.MEMBER)
@@ -409,7 +409,7 @@ class Transactions(Kind):
 
         Reply with the index of the first failed condition (or -1), the current log index, and then the query's results.
         """
-        return self._failed_condition(conditions), self.context.index, *self._answer(question)
+        return self._first_failed_condition(conditions), self.context.index, *self._answer(question)
 
     @query(71, KeyRole.READ_ONLY)
     def changes(self, since: Uint, limit: Uint, question: QueryPart | None = None) -> Reply:
@@ -450,7 +450,7 @@ class Transactions(Kind):
         outcome = self._outcome_of(gtid)
         if outcome is None:
             outcome = _Outcome(TxStatus.NONE.value, reason="", revision=0)
-        note_keys = sorted([key for key in self._noted if key[:GTID_BYTES] == gtid])
+        note_keys = sorted([key for key in self._note_indexes if key[:GTID_BYTES] == gtid])
         return TxReport(
             status=outcome.status,
             reason=outcome.reason,
@@ -471,14 +471,14 @@ class Transactions(Kind):
         """List recorded transactions in gtid order. A page may contain fewer than `limit` rows."""
         limit = max(1, min(limit, _ROWS_MAX))
         # One more than the limit is collected, to find out whether more follow.
-        gtids = nsmallest(limit + 1, [gtid for gtid in self._pending if after is None or gtid > after])
+        gtids = nsmallest(limit + 1, [gtid for gtid in self._pending_gtids if after is None or gtid > after])
         if not is_only_pending:
             gtids += self.finished.after(after, limit + 1) + self.aborted.after(after, limit + 1)
             gtids = sorted(gtids)[: limit + 1]
         rows: list[TxRow] = []
         size = 0
         for gtid in gtids[:limit]:
-            outcome = self._recorded(gtid)
+            outcome = self._recorded_outcome(gtid)
             assert outcome is not None
             pending = outcome.pending_branches()
             size += _RECORD_BYTES + sum([len(branch.resource) + len(branch.node) for branch in pending])
@@ -498,7 +498,7 @@ class Transactions(Kind):
             after: The gtid and the bqual in the last row of the previous page.
         """
         limit = max(1, min(limit, _ROWS_MAX))
-        keys = sorted(self._noted)
+        keys = sorted(self._note_indexes)
         if after is not None:
             last_gtid, last_bqual = after
             keys = [key for key in keys if key > last_gtid + last_bqual]
@@ -509,58 +509,18 @@ class Transactions(Kind):
         stored = _StoredNote(*decode(self.heuristics.get(key) or b""))
         return HeuristicNote(key[GTID_BYTES:], stored.outcome, stored.person, stored.date_ms)
 
-    # --- the methods of `Kind`: loading a snapshot, statistics and checks ---------------------------------
-
-    def load(self, table: str, key: bytes, record: bytes) -> None:
-        if table == "outcomes":
-            self._store(key, _Outcome(*decode(record)))
-        else:  # "heuristics"
-            super().load(table, key, record)
-            self._noted[key] = _StoredNote(*decode(record)).log_index
-
-    def usage(self) -> dict[str, int]:
-        return {"tx_outcomes_max": len(self._pending)}
-
-    def counters(self) -> dict[str, int]:
-        return {
-            "tx_committed": len(self.finished) + len(self._pending),
-            "tx_pending": len(self._pending),
-            # The mint time of the oldest commit with pending branches, or 0 if there is none.
-            "tx_pending_since_ms": min(map(_mint_ms, self._pending), default=0),
-            "tx_aborted": len(self.aborted),
-            "tx_heuristics": len(self.heuristics),
-            "tx_horizon_ms": self.horizon_ms,
-        }
-
-    def check_invariants(self) -> None:
-        pending: list[bytes] = []
-        for gtid, record in self.outcomes.items():
-            outcome = _Outcome(*decode(record))
-            invariant(outcome.status == TxStatus.COMMITTED, "%r is pending and not committed", gtid)
-            invariant(bool(outcome.pending), "%r has nothing pending and is not in the ledger", gtid)
-            pending.append(gtid)
-        gtids = pending + self.finished.check_invariants() + self.aborted.check_invariants()
-        invariant(len(set(gtids)) == len(gtids), "a transaction is recorded twice")
-        for gtid in gtids:
-            recorded = self._recorded(gtid)
-            invariant(recorded is not None and recorded.revision > 0, "%r was decided by no command", gtid)
-        invariant(sorted(pending) == sorted(self._pending), "index of the pending differs from the table")
-        noted = {key: _StoredNote(*decode(record)).log_index for key, record in self.heuristics.items()}
-        invariant(noted == self._noted, "index of the heuristics differs from the table")
-        invariant(len(noted) <= HEURISTICS_MAX, "too many heuristics: %d", len(noted))
-
     # --- what a decision depends on -----------------------------------------------------------------------
 
-    def _failed_condition(self, conditions: Conditions) -> int:
-        """Return the index of the first condition that does not hold, or -1 if they all hold."""
+    def _first_failed_condition(self, conditions: Conditions) -> int:
+        """Return the index of the first condition that does not hold, or `_NONE_FAILED` if they all hold."""
         kinds = self.context.kinds
-        for place, (number, *args) in enumerate(conditions):
+        for index, (number, *args) in enumerate(conditions):
             condition = CONDITIONS[number]
             if not condition.function(kinds[condition.kind], *args):
-                return place
-        return -1
+                return index
+        return _NONE_FAILED
 
-    def _changes(self, writes: Writes, participants: Participants) -> dict[Kind, Any]:
+    def _plan_changes(self, writes: Writes, participants: Participants) -> dict[Kind, Any]:
         """
         Collect the changes that `writes` would make to each kind of state, without applying them.
 
@@ -578,31 +538,41 @@ class Transactions(Kind):
         growth = sum([kind.growth(changes_of_kind) for kind, changes_of_kind in changes.items()])
         if participants:  # the outcome will need a record in `outcomes`
             maximum = context.limits.tx_outcomes_max
-            if len(self._pending) >= maximum:
-                raise exceeded("tx_outcomes_max", maximum, len(self._pending) + 1)
+            if len(self._pending_gtids) >= maximum:
+                raise exceeded("tx_outcomes_max", maximum, len(self._pending_gtids) + 1)
             growth += GTID_BYTES + len(encode(participants)) + _RECORD_BYTES + ENTRY_OVERHEAD_BYTES
         context.check_room(growth)
         return changes
 
     # --- outcomes -----------------------------------------------------------------------------------------
 
-    def _recorded(self, gtid: bytes) -> _Outcome | None:
+    def _recorded_outcome(self, gtid: bytes) -> _Outcome | None:
         """Return the outcome that the table or one of the ledgers has for `gtid`, if any."""
-        if gtid in self._pending:
+        if gtid in self._pending_gtids:
             return _Outcome(*decode(self.outcomes.get(gtid) or b""))
         line = self.finished.get(gtid)
         if line is not None:
             return _Outcome(
-                TxStatus.COMMITTED.value, "", line.revision, alternative=line.kind, failed_condition=line.failed
+                TxStatus.COMMITTED.value, "", line.revision, alternative=line.code, failed_condition=line.failed
             )
         line = self.aborted.get(gtid)
         if line is not None:
-            return _Outcome(TxStatus.ABORTED.value, _REASONS[line.kind], line.revision, failed_condition=line.failed)
+            return _Outcome(TxStatus.ABORTED.value, _REASONS[line.code], line.revision, failed_condition=line.failed)
         return None
 
     def _outcome_of(self, gtid: bytes) -> _Outcome | None:
-        """Return a transaction's outcome, whether recorded or implied by its age, or None if it is still undecided."""
-        outcome = self._recorded(gtid)
+        """
+        Return a transaction's outcome, or None if it is still undecided.
+
+        If there is no record, the first of these rules that applies to the gtid's mint time gives the outcome:
+
+        1. Before the horizon, it is unknown. Dropping a commit moves the horizon past its mint time, so that the
+           missing record is never mistaken for an abort.
+        2. Before the close time, it has aborted. Dropping an abort within its lifetime moves the close time past its
+           mint time, so that a late `decide` cannot commit it.
+        3. More than `tx_lifetime_ms` ago, it has aborted, because nothing commits after its lifetime.
+        """
+        outcome = self._recorded_outcome(gtid)
         if outcome is not None:
             return outcome
         mint_ms = _mint_ms(gtid)
@@ -612,15 +582,10 @@ class Transactions(Kind):
             return _Outcome(TxStatus.ABORTED.value, "deadline", revision=0)
         return None
 
-    def _checked_outcome_of(self, gtid: bytes) -> _Outcome | None:
-        """
-        Return a transaction's outcome, or None if it is undecided.
-
-        Unlike `_outcome_of`, this raises ConditionFailed if the timestamp in the gtid is too far in the future.
-        """
-        outcome = self._outcome_of(gtid)
+    def _check_mint_time(self, gtid: bytes) -> None:
+        """Raise ConditionFailed if the undecided `gtid` was minted too far in the future."""
         now_ms = self.now_ms
-        if outcome is None and _mint_ms(gtid) > now_ms + self.context.limits.tx_lifetime_ms:
+        if _mint_ms(gtid) > now_ms + self.context.limits.tx_lifetime_ms:
             # A record expires only after its mint time. With no limit on that time, it could be kept for ever.
             raise ConditionFailed(
                 f"transaction {gtid.hex()} was minted {_mint_ms(gtid) - now_ms} ms ahead of the cluster: nothing is "
@@ -628,28 +593,27 @@ class Transactions(Kind):
                 gtid=gtid,
                 now_ms=now_ms,
             )
-        return outcome
 
-    def _abort(self, gtid: bytes, reason: str, failed: int = -1) -> _Outcome:
-        """Abort a transaction or a batch. `failed` is the index of the failed condition, if any."""
-        outcome = _Outcome(TxStatus.ABORTED.value, reason, self.context.index, failed_condition=failed)
+    def _abort(self, gtid: bytes, reason: str, failed_index: int = _NONE_FAILED) -> _Outcome:
+        """Abort a transaction, or a batch, which has no gtid and so gets no record."""
+        outcome = _Outcome(TxStatus.ABORTED.value, reason, self.context.index, failed_condition=failed_index)
         if gtid:
-            self._record(gtid, outcome)
+            self._record_decision(gtid, outcome)
         return outcome
 
-    def _record(self, gtid: bytes, outcome: _Outcome) -> None:
+    def _record_decision(self, gtid: bytes, outcome: _Outcome) -> None:
         """Store the outcome of a transaction that has just been decided."""
-        invariant(self._recorded(gtid) is None, "transaction %r would be decided twice", gtid)
+        invariant(self._recorded_outcome(gtid) is None, "transaction %r would be decided twice", gtid)
         self._store(gtid, outcome)
-        self._tidy()
+        self._drop_old_records()
 
     def _store(self, gtid: bytes, outcome: _Outcome) -> None:
         """Put an outcome in the table if it has pending branches, and otherwise in the ledger for its status."""
         if outcome.pending:
             self.outcomes.put(gtid, encode(tuple(outcome)))
-            self._pending[gtid] = None
+            self._pending_gtids[gtid] = None
         elif outcome.status == TxStatus.ABORTED:
-            self.aborted.insert(gtid, Line(_KINDS[outcome.reason], outcome.revision, outcome.failed_condition))
+            self.aborted.insert(gtid, Line(_REASON_CODES[outcome.reason], outcome.revision, outcome.failed_condition))
         else:
             self.finished.insert(gtid, Line(outcome.alternative, outcome.revision, outcome.failed_condition))
 
@@ -657,7 +621,7 @@ class Transactions(Kind):
         """Record that a branch has finished committing or rolling back, and return True if it was still pending."""
         # This comes before the check, because the `pin` command also pins locks for branches that are not pending here.
         self.context.unpin(gtid, branch)
-        if gtid not in self._pending:
+        if gtid not in self._pending_gtids:
             return False
         outcome = _Outcome(*decode(self.outcomes.get(gtid) or b""))
         remaining = [(resource, node, bqual) for resource, node, bqual in outcome.pending if bqual != branch]
@@ -665,11 +629,11 @@ class Transactions(Kind):
             return False
         if not remaining:  # the outcome moves to a ledger
             self.outcomes.delete(gtid)
-            del self._pending[gtid]
+            del self._pending_gtids[gtid]
         self._store(gtid, outcome._replace(pending=remaining))
         return True
 
-    def _tidy(self) -> None:
+    def _drop_old_records(self) -> None:
         """Drop a few of the oldest outcome records, if they have expired or there are too many."""
         limits = self.context.limits
         now_ms = self.now_ms
@@ -701,6 +665,46 @@ class Transactions(Kind):
                 break
             self.horizon_ms = max(self.horizon_ms, mint_ms + 1)
             self.finished.remove_first()
+
+    # --- the methods of `Kind`: loading a snapshot, statistics and checks ---------------------------------
+
+    def load(self, table: str, key: bytes, record: bytes) -> None:
+        if table == "outcomes":
+            self._store(key, _Outcome(*decode(record)))
+        else:  # "heuristics"
+            super().load(table, key, record)
+            self._note_indexes[key] = _StoredNote(*decode(record)).log_index
+
+    def usage(self) -> dict[str, int]:
+        return {"tx_outcomes_max": len(self._pending_gtids)}
+
+    def counters(self) -> dict[str, int]:
+        return {
+            "tx_committed": len(self.finished) + len(self._pending_gtids),
+            "tx_pending": len(self._pending_gtids),
+            # The mint time of the oldest commit with pending branches, or 0 if there is none.
+            "tx_pending_since_ms": min(map(_mint_ms, self._pending_gtids), default=0),
+            "tx_aborted": len(self.aborted),
+            "tx_heuristics": len(self.heuristics),
+            "tx_horizon_ms": self.horizon_ms,
+        }
+
+    def check_invariants(self) -> None:
+        pending: list[bytes] = []
+        for gtid, record in self.outcomes.items():
+            outcome = _Outcome(*decode(record))
+            invariant(outcome.status == TxStatus.COMMITTED, "%r is pending and not committed", gtid)
+            invariant(bool(outcome.pending), "%r has nothing pending and is not in the ledger", gtid)
+            pending.append(gtid)
+        gtids = pending + self.finished.check_invariants() + self.aborted.check_invariants()
+        invariant(len(set(gtids)) == len(gtids), "a transaction is recorded twice")
+        for gtid in gtids:
+            recorded = self._recorded_outcome(gtid)
+            invariant(recorded is not None and recorded.revision > 0, "%r was decided by no command", gtid)
+        invariant(sorted(pending) == sorted(self._pending_gtids), "index of the pending differs from the table")
+        noted = {key: _StoredNote(*decode(record)).log_index for key, record in self.heuristics.items()}
+        invariant(noted == self._note_indexes, "index of the heuristics differs from the table")
+        invariant(len(noted) <= HEURISTICS_MAX, "too many heuristics: %d", len(noted))
 
 
 def _mint_ms(gtid: bytes) -> int:

@@ -82,7 +82,7 @@ def take_overview(observer: MonitoringClient, read_groups: ReadGroups, prefix: s
         commit_index=sum(survey.commit_index for survey in surveys),
         rates=surveys[0].rates,
         totals=_totals(surveys),
-        members=_members(surveys),
+        members=_member_overviews(surveys),
         tables=[_for_display(table) for table in tables if table.rows or table.empty],
     )
 
@@ -112,17 +112,17 @@ def _read_state(
         tables = [_shards_table(surveys), *merge_shard_tables(tables_by_shard)]
 
     # The consumer groups are shown only if every shard could be read, because a group's events may be on any of them.
-    if len(readers) == len(surveys):
-        try:
-            groups = sorted(read_groups([reader.ask for reader in readers]), key=urgency_order)
-        except CoordError as error:
-            problems.append(f"the consumer groups cannot be read now: {error.message}")
-        else:
-            matching = [group for group in groups if group.name.startswith(prefix)]
-            tables.insert(0, consumer_groups_table(matching))
-            for group in groups[:ROWS_MAX]:
-                problems += group_problems(group, len(surveys))
-    return tables, problems
+    if len(readers) < len(surveys):
+        return tables, problems
+    try:
+        groups = sorted(read_groups([reader.ask for reader in readers]), key=urgency_order)
+    except CoordError as error:
+        problems.append(f"the consumer groups cannot be read now: {error.message}")
+        return tables, problems
+    for group in groups[:ROWS_MAX]:
+        problems += group_problems(group, len(surveys))
+    matching = [group for group in groups if group.name.startswith(prefix)]
+    return [consumer_groups_table(matching), *tables], problems
 
 
 def _health(surveys: Sequence[Survey], problems: Sequence[str]) -> str:
@@ -152,15 +152,15 @@ def _totals(surveys: Sequence[Survey]) -> dict[str, str]:
     return totals
 
 
-def _members(surveys: Sequence[Survey]) -> list[MemberOverview]:
+def _member_overviews(surveys: Sequence[Survey]) -> list[MemberOverview]:
     endpoints: dict[str, str] = {}
     # A member has an endpoint in each shard. Going backwards lets the first shard's endpoint overwrite the others.
     for survey in reversed(surveys):
         endpoints.update(survey.endpoints)
-    return [_member(surveys, name, endpoint) for name, endpoint in sorted(endpoints.items())]
+    return [_member_overview(surveys, name, endpoint) for name, endpoint in sorted(endpoints.items())]
 
 
-def _member(surveys: Sequence[Survey], name: str, endpoint: str) -> MemberOverview:
+def _member_overview(surveys: Sequence[Survey], name: str, endpoint: str) -> MemberOverview:
     """Return the overview of the member `name`, with its figures summed over all shards."""
     statuses = [survey.statuses.get(name, {}) for survey in surveys]
     facts = dict.fromkeys(("Applied", "Lag", "Mean write", "Disk free"), "-")

@@ -40,7 +40,7 @@ __all__ = ["ShardReader"]
 
 _NamedRow = TypeVar("_NamedRow", MapRow, StreamRow)
 
-OWNERS_NAMED: Final = 3  # further holders or waiters of a lock are only counted
+NAMED_OWNERS_MAX: Final = 3  # further holders or waiters of a lock are only counted
 LOCK_PAGES_MAX: Final = 10  # pages of locks to read per shard; beyond them, only the most contended locks are found
 
 _RECIPE_LABELS: Final = {"group": "joined", "barrier": "waiting", "latch": "done"}
@@ -229,7 +229,7 @@ def _format_owners(names: list[str], count: int) -> str:
     """Describe `count` holders or waiters of a lock. `names` has the first ones, as far as they are known."""
     if not names:
         return str(count) if count else "-"
-    text = ", ".join(names[:OWNERS_NAMED])
-    if count > OWNERS_NAMED:
-        text += f" and {count - OWNERS_NAMED:,} more"
+    text = ", ".join(names[:NAMED_OWNERS_MAX])
+    if count > NAMED_OWNERS_MAX:
+        text += f" and {count - NAMED_OWNERS_MAX:,} more"
     return text

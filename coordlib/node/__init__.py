@@ -10,5 +10,5 @@ A *member* is one of the servers that replicate the cluster's state. A *client* 
 * `gossip`: the protocol that replicates eventually consistent maps, with a client side and a member side.
 
 In `client` and `member`, a *kernel* makes the decisions without doing any I/O. It describes the I/O that it needs as
-`actions`, which a *driver* carries out. Both drivers run the node thread's `loop`.
+`actions`, which a *driver* carries out. Both drivers run the node thread's `loop`, which logs through `log_thread`.
 """

@@ -60,7 +60,7 @@ class NodeThread(CriticalThread):
         super().__init__(target, name=name)
         self._records: deque[logging.LogRecord] = deque(maxlen=LOG_BACKLOG_MAX)
         self._writer = WorkerPool("coordlib-log", 1, idle_seconds=LOG_IDLE_SECONDS)
-        self._written = Flag()  # set when the latest call of `_write` finishes
+        self._written = Flag()  # set when the latest call of `_write_records` finishes
         self._written.set()
 
     def close_log(self) -> None:
@@ -71,11 +71,11 @@ class NodeThread(CriticalThread):
         """Queue a record for the logging thread. If that thread was idle, wait briefly for the record to be written."""
         self._records.append(record)
         if self._writer.backlog > 1:
-            return  # besides the running call of `_write`, another is already queued, and will find this record
+            return  # besides the running call of `_write_records`, another is queued, and will find this record
         was_idle = self._written.is_set()
         written = Flag()
         try:
-            self._writer.submit(partial(self._write, written))
+            self._writer.submit(partial(self._write_records, written))
         except RuntimeError:  # no thread is available, or the interpreter is shutting down
             logging.Logger.handle(log, self._records.pop())
             return
@@ -83,7 +83,7 @@ class NodeThread(CriticalThread):
         if was_idle:
             written.wait(LOG_WAIT_SECONDS)  # Normally, the record is written before the node's next action.
 
-    def _write(self, written: Flag) -> None:
+    def _write_records(self, written: Flag) -> None:
         while self._records:
             _handle(self._records.popleft())
         written.set()

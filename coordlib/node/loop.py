@@ -8,11 +8,7 @@ has `BaseDriver`, which `member.driver` and `client.driver` extend.
 
 The loop sleeps in a single poll until there is input or a timer is due. In each *turn* it passes all waiting input to
 the kernel, fires the timers, and carries out the actions. In the meantime, the next batch accumulates in the queues.
-Only the node thread may use the kernel. Other threads queue a *question*, a function that the next turn runs.
-
-A *stall* is a period in which the node thread should have run but did not, for example because the process was paused.
-A long stall can cost a member its leadership or a client its session. The application's log handlers may block, so the
-first part of this module moves their work from the node thread to a logging thread.
+Only the node thread may use the kernel. Other threads `ask` it to run a function, a *question*, in its next turn.
 """
 
 from __future__ import annotations
@@ -47,13 +43,19 @@ from coordlib.wire.transport import FrameTransport, TransportEvent, TransportKey
 
 __all__ = ["BaseDriver", "Kernel", "monotonic_ms", "wall_ms"]
 
-POLLED_MAX: Final = 500
-"""The number of events in one poll at which timers are postponed, because more input is probably waiting."""
+FLOOD_EVENTS_MIN: Final = 500
+"""A poll with this many events is a *flood*: more input is probably waiting, so the timers are postponed."""
 
 POSTPONED_MS_MAX: Final = 50
-"""How long timers may be postponed in this way, so that a flood of input cannot stop the heartbeats."""
+"""How long timers may be postponed, so that a flood cannot stop the heartbeats."""
 
-STALL_MS: Final = 100  # Waking up later than this counts as a stall (see `_wait_and_turn`).
+STALL_MS: Final = 100
+"""
+Waking up more than this late counts as a *stall*, which happens for example when the process is paused.
+
+A long stall can cost a member its leadership or a client its session.
+"""
+
 STALL_WARNING_MS: Final = 300  # The shortest election timeout, by default. Shorter stalls are harmless.
 DRAIN_MS_MAX: Final = 20  # how long to wait for delayed messages after a stall
 WARN_EVERY_MS: Final = 60_000  # the minimum interval between two warnings of the same kind
@@ -102,9 +104,8 @@ class BaseDriver(Generic[K]):
 
     The public methods may be called from any thread, and from a signal handler regardless of what it has interrupted.
 
-    `begin` starts the node thread, which runs `_main`: first `_open`, then `_loop`, and finally `_end`. The node counts
-    as *started* only once it has a leader. A subclass implements `_open`, `_take_input`, `_carry_out` and
-    `_why_no_quorum`, and extends `_resources` if it opens more than the transport.
+    `begin` starts the node thread, whose whole life is in `_main`. The node counts as *started* only once it has a
+    leader.
 
     Attributes:
         start_error: The error that stopped the node before it first had a leader.
@@ -118,7 +119,7 @@ class BaseDriver(Generic[K]):
     _reconnect_ms_max: int  # the longest pause between two attempts to connect; set by each subclass
     _ping_ms = 1000  # the interval at which the transport probes its connections
     _postponed_until_ms = NEVER  # while a flood of input postpones the timers, the time at which they must run anyway
-    _busy: str  # the likely cause of a stall, as a phrase for messages; set by each subclass
+    _stall_cause: str  # the likely cause, as a phrase for messages; set by each subclass
 
     def __init__(self, name: str, settings: MemberSettings | ClientSettings) -> None:
         self.start_error: CoordError | None = None
@@ -147,17 +148,17 @@ class BaseDriver(Generic[K]):
         # The node thread and its life cycle.
         self._questions: deque[Callable[[], None]] = deque()  # functions to run in the node thread; see `ask`
         self._thread: threading.Thread | None = None
-        # This lock is acquired once and never released. The thread that gets it is responsible for calling `_end`. That
-        # is the node thread, unless `stop` is called before the node thread begins to run.
+        # This lock is acquired once and never released. The thread that gets it must call `_finish_stopping`. That is
+        # the node thread, unless `stop` is called before the node thread begins to run.
         self._right_to_run = threading.Lock()
-        self._started = Flag()  # set when the node first has a leader, or has stopped
+        self._start_settled = Flag()  # set when the node first has a leader, or has stopped
         self._stop_deadline_ms: int | None = None  # set when the node is asked to stop
         self._stopped = Flag()
 
         # Logging and warnings.
         self._recent_log: deque[tuple[int, str]] = deque(maxlen=RECENT_LOG_MAX)  # (time in ms, text)
-        self._late_warned_ms = 0  # when the last warning about a stall was logged
-        self._quorum_warning_ms = 0  # when to warn if there is still no leader
+        self._stall_warned_ms = 0
+        self._quorum_warning_due_ms = 0  # when to warn if there is still no leader
         self._quorum_timer = Timer(0)  # runs `_check_quorum`, starting in the first turn
 
         # Opened by the node thread.
@@ -194,13 +195,13 @@ class BaseDriver(Generic[K]):
         self.begin_stop(timeout_seconds)
         if self._right_to_run.acquire(blocking=False):
             # The node thread has not run yet, and will now exit as soon as it starts, so clean up in its place.
-            self._end()
+            self._finish_stopping()
         elif self._thread is not threading.current_thread():  # the node thread cannot wait for itself
             self._stopped.wait(timeout_seconds + STOP_GRACE_SECONDS)
 
     def wait_for_start(self, timeout_seconds: float) -> bool:
         """Wait up to `timeout_seconds` for the node to find a leader or to stop. Return False on timeout."""
-        return self._started.wait(timeout_seconds)
+        return self._start_settled.wait(timeout_seconds)
 
     def wait_for_end(self, timeout_seconds: float) -> bool:
         """Wait up to `timeout_seconds` for the node to stop. Return False on timeout."""
@@ -215,7 +216,7 @@ class BaseDriver(Generic[K]):
         """The error that stopped the node, or None if it is still running or was asked to stop."""
         if self.fatal is not None:
             return self.fatal
-        # `_end` stores `ClusterClosed` if the node was asked to stop while it was starting, which is not a failure.
+        # `ClusterClosed` means that the node was asked to stop while it was starting, which is not a failure.
         return None if isinstance(self.start_error, ClusterClosed) else self.start_error
 
     @property
@@ -252,7 +253,7 @@ class BaseDriver(Generic[K]):
             if monotonic_ms() >= deadline:
                 break
         if not answer:
-            raise StartError(f"the node thread does not answer: {self._busy}")
+            raise StartError(f"the node thread does not answer: {self._stall_cause}")
         return answer[0]
 
     def _ask_later(self, question: Callable[[K, int], None]) -> None:
@@ -290,12 +291,12 @@ class BaseDriver(Generic[K]):
             self._open()
             self._loop()
         except CoordError as error:
-            self._failed(error)
+            self._record_failure(error)
         except BaseException as error:
             log.exception("coordlib: the node thread failed", extra={"event": "node.bug"})
-            self._failed(InvariantViolation(f"a bug in coordlib stopped this node: {error!r}"))
+            self._record_failure(InvariantViolation(f"a bug in coordlib stopped this node: {error!r}"))
         finally:
-            self._end()
+            self._finish_stopping()
 
     def _loop(self) -> None:
         """Run turns until the node is asked to stop, and then until the kernel has finished closing."""
@@ -305,13 +306,13 @@ class BaseDriver(Generic[K]):
         assert transport is not None and links is not None and kernel is not None
         transport.wake()  # other threads may have left input while there was no transport to wake
         now = monotonic_ms()
-        self._quorum_warning_ms = now + NO_QUORUM_MS
+        self._quorum_warning_due_ms = now + NO_QUORUM_MS
         kernel.timers.add({self._quorum_timer: partial(self._check_quorum, kernel)})
         # Starting: the node is looking for a leader.
-        while self._stop_deadline_ms is None and not self._started.is_set():
+        while self._stop_deadline_ms is None and not self._start_settled.is_set():
             now = self._wait_and_turn(transport, kernel, links, now)
             if kernel.has_usable_leader:
-                self._started.set()
+                self._start_settled.set()
         # Running.
         while self._stop_deadline_ms is None:
             now = self._wait_and_turn(transport, kernel, links, now)
@@ -324,36 +325,32 @@ class BaseDriver(Generic[K]):
             now = self._wait_and_turn(transport, kernel, links, now)
         self._carry_out(kernel, now)
 
-    def _wait_and_turn(self, transport: FrameTransport, kernel: K, links: Links, before: int) -> int:
-        """
-        Sleep until there is input or a timer is due, and then run one iteration of the node's event loop.
-
-        `before` is the time that the previous turn returned. Return this turn's time, for the next call.
-        """
-        timeout_ms = kernel.deadline - before
+    def _wait_and_turn(self, transport: FrameTransport, kernel: K, links: Links, last_turn_ms: int) -> int:
+        """Sleep until there is input or a timer is due, and then run one turn. Return the time of that turn."""
+        timeout_ms = kernel.deadline - last_turn_ms
         if timeout_ms < 0:
             timeout_ms = 0
         events = transport.poll(timeout_ms / 1000)
         now = monotonic_ms()
-        late_ms = now - before - timeout_ms  # negative if input arrived before the timeout
+        late_ms = now - last_turn_ms - timeout_ms  # negative if input arrived before the timeout
         if late_ms > STALL_MS:
             # This process was paused, including the threads that fill the queues. Receive the delayed messages before
             # any timer fires, or a leader whose heartbeats are still queued would appear to have failed.
             events += transport.poll(DRAIN_MS_MAX / 1000)
-            self._was_late(late_ms, now)
+            self._record_stall(late_ms, now)
         return self._turn(kernel, links, events, now, late_ms)
 
     def _turn(self, kernel: K, links: Links, events: Sequence[TransportEvent], now: int, late_ms: int) -> int:
         """
-        Run one iteration of the node's event loop: process input, fire timers, and perform the resulting I/O.
+        Run one turn: process input, fire timers, and perform the resulting I/O.
 
         Return the time at which the timers ran. The simulator also calls this method.
         """
         if events:
             links.receive(events, now)
         self._take_input(kernel, now)
-        if len(events) >= POLLED_MAX and now < self._postponed_until_ms:
-            # More input is probably waiting, so postpone the timers until it has been read.
+        if len(events) >= FLOOD_EVENTS_MIN and now < self._postponed_until_ms:
+            # Postpone the timers until the flood has been read. Its first turn sets the limit, and later ones keep it.
             self._postponed_until_ms = min(self._postponed_until_ms, now + POSTPONED_MS_MAX)
         else:
             self._postponed_until_ms = NEVER
@@ -372,25 +369,25 @@ class BaseDriver(Generic[K]):
             links.faults.events.clear()
         return now
 
-    def _failed(self, error: CoordError) -> None:
-        if self._started.is_set():
+    def _record_failure(self, error: CoordError) -> None:
+        if self._start_settled.is_set():
             self.fatal = error if isinstance(error, FatalError) else FatalError(str(error))
         else:
             self.start_error = error
 
-    def _end(self) -> None:
+    def _finish_stopping(self) -> None:
         """Close everything, and wake the threads that are waiting for the node to start or stop."""
         try:
             self._close()
         except Exception:
             # Continue, because otherwise callers would wait for this node for ever.
             log.exception("coordlib: the node could not close cleanly", extra={"event": "node.bug"})
-        if not self._started.is_set() and self.start_error is None:
+        if not self._start_settled.is_set() and self.start_error is None:
             self.start_error = ClusterClosed("closed while starting")
         if isinstance(self._thread, NodeThread):
             self._thread.close_log()
         self._stopped.set()
-        self._started.set()  # after `_stopped`, so that a thread that waits for the start finds the node stopped
+        self._start_settled.set()  # second, so that a thread that waits for the start finds the node stopped
         self._questions.clear()
 
     def _close(self) -> None:
@@ -479,24 +476,24 @@ class BaseDriver(Generic[K]):
         """Log a warning if no leader has been available for a few seconds, and repeat it every minute."""
         self._quorum_timer.set(now + NO_QUORUM_MS // 3)  # check often enough that the warning is not much delayed
         if kernel.has_usable_leader or self._stop_deadline_ms is not None:
-            self._quorum_warning_ms = now + NO_QUORUM_MS
-        elif now >= self._quorum_warning_ms:
-            self._quorum_warning_ms = now + WARN_EVERY_MS
+            self._quorum_warning_due_ms = now + NO_QUORUM_MS
+        elif now >= self._quorum_warning_due_ms:
+            self._quorum_warning_due_ms = now + WARN_EVERY_MS
             why = "; ".join(self._why_no_quorum())
             self._log([LogEvent(logging.WARNING, "node.no-quorum", f"calls wait or fail: {why}", {})])
 
-    def _was_late(self, late_ms: int, now: int) -> None:
-        """Record a stall of the node thread, and log a warning if it was long."""
+    def _record_stall(self, late_ms: int, now: int) -> None:
+        """Update the statistics, and log a warning if the stall was long."""
         self.late_ms_max = max(self.late_ms_max, late_ms)
-        self._quorum_warning_ms = now + NO_QUORUM_MS  # a stall does not count as time without a leader
-        is_warning_due = late_ms > STALL_WARNING_MS and now - self._late_warned_ms > WARN_EVERY_MS
-        if is_warning_due and self._started.is_set():
-            self._late_warned_ms = now
+        self._quorum_warning_due_ms = now + NO_QUORUM_MS  # a stall does not count as time without a leader
+        is_warning_due = late_ms > STALL_WARNING_MS and now - self._stall_warned_ms > WARN_EVERY_MS
+        if is_warning_due and self._start_settled.is_set():
+            self._stall_warned_ms = now
             log.warning(
                 "%s: the node thread did not run for %d ms: this process or its machine was paused, or %s",
                 self.label,
                 late_ms,
-                self._busy,
+                self._stall_cause,
                 extra={"event": "node.late", "late_ms": late_ms},
             )
 

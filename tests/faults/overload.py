@@ -24,7 +24,8 @@ from typing import Any, Final, NamedTuple, Self
 
 import coordlib
 from benchmarks.stage import CoordlibServers, Stage, peak_memory_mb
-from coordlib.node.client.kernel import STATUS_CALLS_MAX, ClientKernel
+from coordlib.node.client.kernel import ClientKernel
+from coordlib.node.client.status_queries import STATUS_QUERIES_MAX
 
 __all__ = ["main"]
 
@@ -85,7 +86,7 @@ class LoadGenerator:
             loop.call_soon_threadsafe(answered.set)
 
         def ask(kernel: ClientKernel, now: int) -> None:
-            kernel.ask_status(kernel.session.leader, on_status)
+            kernel.status_queries.ask_status(kernel.session.member, on_status)
 
         cluster._node.driver._ask_later(ask)
         await asyncio.wait_for(answered.wait(), 10)
@@ -157,7 +158,7 @@ def _run(kind: str, clients: int, seconds: float) -> list[str]:
         grant, term, pids = bystander.lock("held").acquire(), bystander.stats()["term"], servers.pids()
         trials = [generator.call(LoadGenerator.run, kind, seconds / 4, None, each) for each in PEAK_IN_FLIGHT]
         peak = max(trial.per_second for trial in trials)
-        in_flight = STATUS_CALLS_MAX if kind in ("status", "large_writes") else IN_FLIGHT_MAX
+        in_flight = STATUS_QUERIES_MAX if kind in ("status", "large_writes") else IN_FLIGHT_MAX
         generator.begin(LoadGenerator.run, kind, seconds, OVERLOAD_FACTOR * peak, in_flight)
         p99_ms = _run_bystander(bystander, seconds, violations)
         loaded = generator.answer()

@@ -41,7 +41,7 @@ def lose_session(cluster: coordlib.Cluster) -> None:
     driver: Any = node_of(cluster).driver
     session, member = driver._kernel.session, member_of(cluster)
     expire = Sessions.expire.encode([session.id])
-    driver.ask(lambda: session._lose(monotonic_ms()), 5)
+    driver.ask(lambda: session._lose_session(monotonic_ms()), 5)
     member.ask(lambda: member._kernel.group.service.propose_internal(expire, monotonic_ms()), 5)
 
 

@@ -247,7 +247,7 @@ def test_on_lost_is_called_when_the_session_ends(cluster: coordlib.Cluster) -> N
     driver = node_of(cluster).driver
     assert isinstance(driver, BaseDriver) and driver._kernel is not None
     kernel = driver._kernel
-    driver.ask(lambda: kernel.session._lose(0), 5)
+    driver.ask(lambda: kernel.session._lose_session(0), 5)
     assert is_notified.wait(10)
     assert notified[0] is grant
     assert notified[1] is not threading.current_thread()

@@ -197,7 +197,7 @@ def test_the_overview_names_the_host_of_a_client(tmp_path: Path, monkeypatch: py
 
 def test_a_member_that_is_behind_is_not_ready(cluster: coordlib.Cluster, site: Site) -> None:
     driver: Any = cluster._node.driver
-    driver.ask(lambda: driver._kernel.session.leader_indexes.extend([1000, 1000]), 5)
+    driver.ask(lambda: driver._kernel.session.freshness.leader_indexes.extend([1000, 1000]), 5)
     assert site.ask("readyz") == (503, "the member is catching up\n")
 
 

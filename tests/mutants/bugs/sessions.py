@@ -49,8 +49,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.node.client.session:SessionClient._drain_queue",
-                "                if request.sequence == 0:\n",
-                "                if request.sequence == 0 or (request.attempts and _mutant_hit()):\n",
+                "                if is_new:\n",
+                "                if is_new or (request.attempts and _mutant_hit()):\n",
             )
         ],
     ),
@@ -72,7 +72,7 @@ MUTANTS = (
         unit_test("node/client/test_session.py", "test_session_expiry_is_definite_only_for_the_first_attempt"),
         [
             Edit(
-                "coordlib.node.client.session:SessionClient._refused",
+                "coordlib.node.client.session:SessionClient._take_error",
                 "if request.kind == RequestKind.COMMAND and request.attempts > 1:",
                 "if request.kind == RequestKind.COMMAND and request.attempts > 1 and not _mutant_hit():",
             )
@@ -154,9 +154,9 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.node.client.kernel:ClientKernel.collect",
-                "self.out.send(session.leader, Requests(",
-                "self.out.send(_mutant_hit(self.nearest) if self.nearest in self._connected else session.leader, "
-                "Requests(",
+                "self.out.send(session.member, Requests(",
+                "self.out.send(_mutant_hit(self.host_member) if self.host_member in self._connected "
+                "else session.member, Requests(",
             )
         ],
     ),

@@ -161,7 +161,7 @@ MUTANTS = (
         ),
         [
             Edit(
-                "coordlib.machine.transactions:Transactions._tidy",
+                "coordlib.machine.transactions:Transactions._drop_old_records",
                 "            if now_ms <= mint_ms + limits.tx_lifetime_ms:\n",
                 "            if now_ms <= mint_ms + _mutant_hit(10):\n",
             )
@@ -186,8 +186,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.machine.transactions:Transactions.decide",
-                "        failed = self._failed_condition(conditions)\n",
-                "        failed = _mutant_hit(-1)\n",
+                "        failed_index = self._first_failed_condition(conditions)\n",
+                "        failed_index = _mutant_hit(-1)\n",
             )
         ],
     ),
@@ -221,7 +221,7 @@ MUTANTS = (
         unit_test("machine/test_transactions.py", "test_the_horizon_stays_when_an_early_commit_finishes_late"),
         [
             Edit(
-                "coordlib.machine.transactions:Transactions._tidy",
+                "coordlib.machine.transactions:Transactions._drop_old_records",
                 "self.horizon_ms = max(self.horizon_ms, mint_ms + 1)",
                 "self.horizon_ms = _mutant_hit(mint_ms + 1)",
             )

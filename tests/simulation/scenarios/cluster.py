@@ -264,9 +264,9 @@ class ScriptedClient(_ScriptedProcess, ClientProcess):
     def _has_work(self) -> bool:
         return super()._has_work or bool(self._submitted)
 
-    def _follow_members(self, kernel: ClientKernel, links: Links) -> None:
+    def _update_connections(self, kernel: ClientKernel, links: Links) -> None:
         if self.name not in self.cluster.members:
-            super()._follow_members(kernel, links)
+            super()._update_connections(kernel, links)
 
 
 ScriptedNode = ScriptedMember | ScriptedClient

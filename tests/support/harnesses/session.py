@@ -34,7 +34,7 @@ class Client:
 
     def lead(self, leader: str = "n1") -> list[WireRequest]:
         """Announce a new leader to the client, and return the requests that the client then sends."""
-        self.session.leader_changed(leader, self.now)
+        self.session.switch_member(leader, self.now)
         return self.session.flush(self.now)
 
     def answer(self, request: WireRequest, status: int = ReplyStatus.OK, body: bytes | None = None) -> None:

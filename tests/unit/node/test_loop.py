@@ -97,12 +97,12 @@ def test_a_read_that_is_confirmed_just_as_leadership_is_lost_is_redirected() -> 
 
 def test_a_pause_is_logged_as_a_pause_and_not_as_a_lost_leader(caplog: pytest.LogCaptureFixture) -> None:
     driver = bare_driver()
-    driver._started = Flag()
-    driver._started.set()
-    driver.late_ms_max = driver._quorum_warning_ms = 0
-    driver._late_warned_ms, driver._stop_deadline_ms = -1_000_000, None
-    driver._was_late(128, NOW)  # too short to cause an election
-    driver._was_late(8000, NOW)
+    driver._start_settled = Flag()
+    driver._start_settled.set()
+    driver.late_ms_max = driver._quorum_warning_due_ms = 0
+    driver._stall_warned_ms, driver._stop_deadline_ms = -1_000_000, None
+    driver._record_stall(128, NOW)  # too short to cause an election
+    driver._record_stall(8000, NOW)
     driver._quorum_timer = Timer()
     driver._check_quorum(Mock(has_usable_leader=False), NOW + 10)
     (record,) = caplog.records

@@ -96,7 +96,7 @@ def test_an_idle_client_leaves_a_member_that_is_cut_off_from_the_others() -> Non
 
         application = sim.start("c1", hold)
         sim.run(2)
-        lost = sim.world.up_clients[0].kernel.session.leader
+        lost = sim.world.up_clients[0].kernel.session.member
         assert lost in members.followers
         separate(sim.world, lost, *sim.world.members)
         sim.run_until(lambda: application.is_done, seconds=9)
@@ -180,8 +180,8 @@ def test_a_client_bypasses_an_unresponsive_leader_and_returns_to_it_later(world:
     run(client, _MapBase(client, "m")._put_gen("k", 1))
     assert world.now - began < 2 * RESEND_MS
     world.release_all(pairs)
-    assert not world.run(DETOUR_MS // 2, lambda: client.kernel.session.leader == leader.name)
-    assert world.run(DETOUR_MS, lambda: client.kernel.session.leader == leader.name)
+    assert not world.run(DETOUR_MS // 2, lambda: client.kernel.session.member == leader.name)
+    assert world.run(DETOUR_MS, lambda: client.kernel.session.member == leader.name)
 
 
 def test_the_leader_renews_a_session_whose_detour_is_even_slower(world: World) -> None:
@@ -192,12 +192,12 @@ def test_the_leader_renews_a_session_whose_detour_is_even_slower(world: World) -
     world.hold_all([("c1", leader.name)])
     run(client, _MapBase(client, "m")._put_gen("k", 1))
     world.release_all([("c1", leader.name)])
-    detour = session.leader
+    detour = session.member
     world.hold_all([("c1", detour)])
     world.run(100)  # delivers the replies that were on their way
     valid_until_ms = session.view.valid_until_ms
     assert world.run(DETOUR_MS // 2, lambda: session.view.valid_until_ms > valid_until_ms)
-    assert session.leader == detour != leader.name
+    assert session.member == detour != leader.name
 
 
 def test_a_leader_serves_the_watches_of_its_first_clients_only(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -217,7 +217,7 @@ def test_waiting_for_a_lock_does_not_make_the_leader_seem_unresponsive(world: Wo
     run(holder, acquire_gen(holder, "door", 5))
     waiter.start_operation(acquire_gen(waiter, "door", None))
     world.run(500)
-    assert not world.run(5 * RESEND_MS, lambda: waiter.kernel.session.leader != leader_of(world).name)
+    assert not world.run(5 * RESEND_MS, lambda: waiter.kernel.session.member != leader_of(world).name)
 
 
 def test_a_command_is_not_sent_while_no_member_knows_a_leader(world: World) -> None:

@@ -245,7 +245,7 @@ def test_closing_sends_a_close_command_only_if_there_is_a_session(client: Client
     assert request.body == Sessions.close.encode()
     client.answer(request, body=ok())
     assert call.reply is not None
-    client.session.closed()
+    client.session.mark_closed()
     assert client.session.view.state is SessionState.CLOSED
     assert Client().session.close(0, 0) is None
 
@@ -552,7 +552,7 @@ def test_replies_to_an_old_session_do_not_affect_the_new_one(client: Client, sta
 
 def test_no_keep_alive_is_sent_between_two_sessions(client: Client) -> None:
     """The keep-alive timer must be off while there is no session, or it would fire in a busy loop."""
-    client.session.leader_changed("", client.now)
+    client.session.switch_member("", client.now)
     client.tick(TIMING.keep_alive_ms)
     client.now += TIMING.session_ttl_ms
     client.session.tick(client.now)
@@ -585,7 +585,7 @@ def test_opening_a_session_is_retried_after_a_refusal(client: Client) -> None:
         assert isinstance(waiting.error, QuotaExceeded)
         (opening,) = client.tick(TIMING.keep_alive_ms)
     client.answer(opening, body=ok(78))
-    client.session.leader_changed("", client.now)
+    client.session.switch_member("", client.now)
     late = client.call(timeout_ms=10)
     client.tick(10)
     assert isinstance(late.error, NoQuorum)
@@ -630,7 +630,7 @@ def test_an_expiry_is_dropped_when_it_has_nothing_to_undo_or_its_session_closes(
     for hold_until in (lambda now: FOREVER_MS, lambda now: now + 1000):
         client.session.submit(Expiry(ask, lambda sequence: b"", hold_until), client.now)
     client.tick(20)
-    client.session._scan(client.now)
+    client.session._check_timeouts(client.now)
     assert len(client.session._expiries) == 1
     client.session.close(client.now, client.now + 100)
     assert not client.session._expiries

@@ -165,7 +165,7 @@ def test_a_client_does_not_mix_the_clusters_before_and_after_a_restore(world: Wo
     ):
         new.peer_up(name, 1, 0)
         new.peer_messages(name, [(0, info)], 0)
-    assert (new.connected, new.session.leader, new.cluster_uuid) == (["n1"], "n1", restored)
+    assert (new.connected, new.session.member, new.cluster_uuid) == (["n1"], "n1", restored)
 
 
 def test_a_restore_refuses_a_not_before_time_in_the_wrong_unit() -> None:

@@ -15,7 +15,7 @@ from coordlib.errors import NoQuorum, Overloaded
 from coordlib.machine.maps import Maps
 from coordlib.machine.streams import ANY, Streams
 from coordlib.node.client.session import BACK_OFF_MS, WINDOW_SIZE_BYTES
-from coordlib.node.loop import POLLED_MAX, POSTPONED_MS_MAX
+from coordlib.node.loop import FLOOD_EVENTS_MIN, POSTPONED_MS_MAX
 from coordlib.node.member.group import APPLY_MS_MAX
 from coordlib.node.network.scheduler import SLICE_MS, WAIT_MS_MAX, WorkKind, WorkScheduler
 from coordlib.operations.request import Request
@@ -210,7 +210,7 @@ def test_a_flood_of_frames_does_not_stop_the_timers() -> None:
     driver._questions = driver._log_lines = deque()
     for now in (0, 1, POSTPONED_MS_MAX):
         assert not kernel.tick.called
-        driver._turn(kernel, Mock(faults=Mock(events=[])), [None] * POLLED_MAX, now, 0)
+        driver._turn(kernel, Mock(faults=Mock(events=[])), [None] * FLOOD_EVENTS_MIN, now, 0)
     assert kernel.tick.called
 
 
@@ -248,7 +248,7 @@ def test_a_retried_command_is_not_sent_while_it_waits_for_the_window() -> None:
     retried = client.call()
     (first,) = client.flush()
     client.session.submit(Request(RequestKind.COMMAND, bytes(WINDOW_SIZE_BYTES)), client.now)
-    client.session.leader_changed(client.session.leader, client.now)  # queues a resend
+    client.session.switch_member(client.session.member, client.now)  # queues a resend
     client.refuse(first, Overloaded("too many stored replies", limit="replies_max"))
     assert [len(request.body) for request in client.tick(BACK_OFF_MS)] == [WINDOW_SIZE_BYTES]
     assert retried.error is None
