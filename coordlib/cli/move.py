@@ -6,8 +6,8 @@ member after another. Each run *closes* that member's directory, so that no memb
 quorum has done so, a member with the newest log among them copies its state to etcd. With `--from`, a single run closes
 the cluster in etcd, and copies its state into the directory of a new cluster's first member.
 
-This module only checks the arguments and reports the result. `StoredCluster`, which stands for the cluster's data in
-etcd, does the work. `values` holds the member's settings.
+This module only checks the arguments and reports the result. `move_in` and `move_out` in `node.process` do the work.
+`values` holds the member's settings.
 """
 
 from __future__ import annotations
@@ -35,9 +35,10 @@ from coordlib.node.loop import wall_ms
 from coordlib.node.process.restore import open_directory
 from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
+from coordlib.system import fork
 
 if TYPE_CHECKING:
-    from coordlib.node.process.move import StoredCluster
+    from coordlib.node.process.stored_cluster import StoredCluster
 
 __all__ = ["add_arguments", "run"]
 
@@ -62,7 +63,10 @@ def run(arguments: argparse.Namespace) -> int:
     check_owner(directory)
     with stored_cluster(arguments.to or arguments.source, values["cluster"], values.get("secret")) as stored:
         if arguments.source:
-            machine = stored.move_out(directory, values["node"], wall_ms(), not_before_ms)
+            with fork.importing_extra("etcd"):
+                from coordlib.node.process.move_out import move_out
+
+            machine = move_out(stored, directory, values["node"], wall_ms(), not_before_ms)
             show(f"moved into {directory}. No member starts with {stored.address} any more")
             print_next_steps(values, machine)
             return 0
@@ -83,6 +87,9 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _move_to_etcd(stored: StoredCluster, values: dict[str, Any], not_before_ms: int, timeout: float) -> list[str]:
     """Do this member's part of the move, and return the members at which the command still has to be run."""
+    with fork.importing_extra("etcd"):
+        from coordlib.node.process.move_in import move_in
+
     directory = values["data_dir"]
     if not os.path.exists(os.path.join(directory, IDENTITY_NAME)):
         raise UsageError(f"{directory} is not the directory of a member: correct data_dir")
@@ -92,6 +99,6 @@ def _move_to_etcd(stored: StoredCluster, values: dict[str, Any], not_before_ms: 
     with closing(open_directory(directory, cluster_name, values["node"])) as storage:
         member = Survivor(storage, values, shard=0, seconds=timeout)
         events = storage.events(0)  # the stream events of Raft group 0, the only group of a cluster without shards
-        return stored.move_in(
-            directory, member.disk, member.machine, events, events_limit(values), wall_ms(), not_before_ms
+        return move_in(
+            stored, directory, member.disk, member.machine, events, events_limit(values), wall_ms(), not_before_ms
         )

@@ -28,7 +28,7 @@ from coordlib.errors import UsageError
 from coordlib.node.loop import wall_ms
 from coordlib.node.process.restore import restore
 from coordlib.storage.backups import read_backup
-from coordlib.system import ownership
+from coordlib.system import fork, ownership
 
 __all__ = ["add_arguments", "run"]
 
@@ -56,7 +56,10 @@ def run(arguments: argparse.Namespace) -> int:
         )
     if values.get("log"):
         with stored_cluster(values["log"], values["cluster"], values.get("secret")) as stored:
-            stored.restore(pieces, events_limit(values), wall_ms(), not_before_ms)
+            with fork.importing_extra("etcd"):
+                from coordlib.node.process.move_in import restore_into_etcd
+
+            restore_into_etcd(stored, pieces, events_limit(values), wall_ms(), not_before_ms)
         show(f"restored {name} into {stored.address}. All locks are free. Start the applications")
         return 0
     check_owner(values["data_dir"])

@@ -22,7 +22,7 @@ from coordlib.errors import ConfigError, StartError
 from coordlib.system import fork
 
 if TYPE_CHECKING:
-    from coordlib.node.process.move import StoredCluster
+    from coordlib.node.process.stored_cluster import StoredCluster
 
 __all__ = ["START_SECONDS", "client_settings", "local_member_arguments", "member_arguments", "stored_cluster"]
 
@@ -84,7 +84,7 @@ def local_member_arguments(arguments: argparse.Namespace) -> dict[str, Any] | No
 def stored_cluster(url: str, cluster: str, secret: object) -> closing[StoredCluster]:
     """Return a context manager that gives access to the data of `cluster` in the etcd at `url`."""
     with fork.importing_extra("etcd"):
-        from coordlib.node.process.move import StoredCluster
+        from coordlib.node.process.stored_cluster import StoredCluster
 
     return closing(StoredCluster(url, cluster, secret))
 

@@ -8,6 +8,7 @@ its thread or by awaiting them.
 Start with `request`, which defines the steps and the blocking runner. `tasks` has the runner for asyncio. The other
 modules support them:
 
+* `special_requests` has the kinds of request that the node holds back, combines or uses to undo a command.
 * `parallel` runs several blocking steps concurrently, and `pool` provides the worker threads.
 * `backoff` computes the delays between retries.
 * `instruments` measures operations for metrics and traces.

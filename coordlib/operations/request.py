@@ -49,24 +49,16 @@ __all__ = [
     "FOREVER_MS",
     "GRACE_SECONDS",
     "AllShards",
-    "Decision",
     "Destination",
     "Do",
-    "EarlyCall",
-    "Expiry",
     "Failure",
     "GrantListener",
-    "GrantWait",
     "Interruption",
     "Join",
     "OpGen",
-    "OrderedQuery",
     "Pause",
-    "PiggybackedCommand",
-    "QueuedCall",
     "Request",
     "RequestDriver",
-    "ResumedCall",
     "SessionListener",
     "SessionState",
     "SessionView",
@@ -74,7 +66,6 @@ __all__ = [
     "StepResult",
     "Success",
     "Together",
-    "Withdrawal",
     "run",
     "start",
     "wake_all",
@@ -281,124 +272,6 @@ class Request:
                 "the node did not answer in time: the call may have been delivered", request_id=self.request_id
             )
         return NoQuorum("the node did not answer in time; nothing was changed")
-
-
-class Withdrawal(Request):
-    """
-    A background request that undoes a command, whether or not that command has been sent yet.
-
-    If the command has not been sent, it is simply dropped. Otherwise, `undo` is called with its sequence number to
-    build the command that reverses it.
-    """
-
-    __slots__ = ("command", "undo")
-
-    def __init__(self, command: Request, undo: Callable[[int], bytes]) -> None:
-        super().__init__(RequestKind.COMMAND, b"", is_detached=True)
-        self.command = command
-        self.undo = undo
-
-
-class Expiry(Withdrawal):
-    """
-    A request to undo a command at a later time. The node thread runs it, even if the caller no longer exists.
-
-    This enforces the `ttl` of a lock.
-
-    The node thread repeatedly calls `hold_until` with the current time to find out when the request is due. If the
-    result is not in the future, the command is undone. If the result is FOREVER_MS, the request is discarded.
-    """
-
-    __slots__ = ("hold_until",)
-
-    def __init__(self, command: Request, undo: Callable[[int], bytes], hold_until: Callable[[int], int]) -> None:
-        super().__init__(command, undo)
-        self.hold_until = hold_until
-
-
-class GrantWait(Request):
-    """
-    A request that waits for a lock to be granted.
-
-    The leader normally notifies the client of a grant without being asked, which completes this request. The request is
-    only sent to the leader if no notification arrives in time.
-    """
-
-    __slots__ = ()
-
-
-class OrderedQuery(Request):
-    """
-    A query whose result never reflects commands that this client submits after it.
-
-    Those commands are not sent until the query has completed.
-    """
-
-    __slots__ = ()
-
-
-class QueuedCall(Request):
-    """
-    A call that may wait in this process until earlier calls to the same service have been answered.
-
-    Waiting cannot cause a deadlock, because the caller's transaction holds nothing that those calls could need.
-    """
-
-    __slots__ = ("service",)
-
-    def __init__(self, body: bytes, deadline_ms: int, target: int, service: str) -> None:
-        super().__init__(RequestKind.CALL, body, deadline_ms, target=target)
-        self.service = service
-
-
-class EarlyCall(Request):
-    """
-    A call that travels with a `Decision`, so that the callee learns of a commit directly from the leader.
-
-    `gtid` is the transaction's id, and `bqual` identifies the callee's *branch*, which is its part of the transaction.
-    The leader delivers the call only if the decision commits that branch. The call may be lost even then, so it must be
-    followed by a `ResumedCall`. The callee may receive both.
-    """
-
-    __slots__ = ("bqual", "gtid")
-
-    def __init__(self, body: bytes, deadline_ms: int, target: int, gtid: bytes, bqual: bytes) -> None:
-        super().__init__(RequestKind.CALL, body, deadline_ms, target=target)
-        self.gtid = gtid
-        self.bqual = bqual
-
-
-class ResumedCall(Request):
-    """
-    The follow-up to an `EarlyCall`, which completes with the callee's answer to that call.
-
-    If no such answer can be expected, it is sent as an ordinary call with the same body instead.
-    """
-
-    __slots__ = ("early",)
-
-    def __init__(self, early: EarlyCall, deadline_ms: int) -> None:
-        super().__init__(RequestKind.CALL, early.body, deadline_ms, target=early.target)
-        self.early = early
-
-
-class Decision(Request):
-    """The command that decides a transaction, with the calls that the leader should pass on if it commits."""
-
-    __slots__ = ("early_calls",)
-
-    def __init__(self, body: bytes, deadline_ms: int, early_calls: Sequence[EarlyCall]) -> None:
-        super().__init__(RequestKind.COMMAND, body, deadline_ms)
-        self.early_calls = early_calls
-
-
-class PiggybackedCommand(Request):
-    """A background command that is sent along with this process's next request, or on its own after a millisecond."""
-
-    __slots__ = ()
-
-    def __init__(self, body: bytes, view: SessionView) -> None:
-        super().__init__(RequestKind.COMMAND, body, view=view, is_detached=True)
 
 
 class Interruption(Request):

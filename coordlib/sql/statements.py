@@ -23,21 +23,30 @@ judges whole statements, "expressions" finds function calls, and "settings" work
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from enum import Flag, auto
 from functools import lru_cache
-from itertools import count, pairwise, takewhile
+from itertools import pairwise, takewhile
 from typing import Any, Final, NamedTuple
 
-from coordlib.sql.lexer import Dialect, Lexer, is_name, join_names, text_of, unquote
-from coordlib.sql.vocabulary import KEYWORDS, MARIADB_FUNCTIONS, POSTGRESQL_FUNCTIONS
+from coordlib.sql.expressions import find_calls, selects_from_table, split_at_commas
+from coordlib.sql.lexer import Dialect, Lexer, text_of, unquote
+from coordlib.sql.settings import (
+    Assignment,
+    SetConfigCall,
+    read_set_config,
+    safe_assignment,
+    setting_name,
+    split_scope,
+    value_of,
+)
+from coordlib.sql.splitting import executed_part, may_lock_or_set_config, rest_of_statement, split_statements
+from coordlib.sql.vocabulary import MARIADB_FUNCTIONS, POSTGRESQL_FUNCTIONS, QUERY_STARTS, ROW_CHANGES
 
 __all__ = [
     "DRIVER_ACCESS",
     "OPAQUE",
     "PLAIN_READ",
-    "UNKNOWN_SETTING",
-    "Assignment",
     "Dialect",
     "Impact",
     "Statement",
@@ -78,17 +87,6 @@ class Impact(Flag):
     SETS = SETS_LOCAL | SETS_SESSION
 
 
-UNKNOWN_SETTING: Final = ""
-"""The name in an `Assignment` whose statement does not reveal the setting, or how long the change lasts."""
-
-
-class Assignment(NamedTuple):
-    """A change to a setting. A local change ends with the transaction, and any other lasts as long as the session."""
-
-    name: str
-    is_local: bool
-
-
 class Statement(NamedTuple):
     """
     The description of a statement or a script.
@@ -114,9 +112,7 @@ OPAQUE: Final = Statement(Impact.READS | Impact.MAY_WRITE)
 DRIVER_ACCESS: Final = Statement(Impact.READS | Impact.UNOBSERVED)
 """The description of whatever the application may do with the driver's own connection."""
 
-# The first tokens of queries, of statements that change rows, and of commands whose first word says what they do.
-_QUERIES: Final = frozenset({"select", "with", "values", "table", "("})
-_ROW_CHANGES: Final = frozenset({"insert", "update", "delete", "merge", "replace"})
+# The commands whose first word says what they do.
 _COMMANDS: Final = {
     **dict.fromkeys(("create", "alter", "drop", "truncate", "rename", "comment", "grant", "revoke"), Impact.WRITES),
     **dict.fromkeys(("notify", "refresh"), Impact.WRITES),
@@ -125,8 +121,6 @@ _COMMANDS: Final = {
     **dict.fromkeys(("show", "pragma", "describe", "desc", "explain", "attach", "detach"), Impact.NONE),
     "lock": Impact.LOCKS_TABLE,
 }
-# The first words of the statements that EXPLAIN can run, which mark the end of its options.
-_EXPLAINABLE: Final = _ROW_CHANGES | {"select", "with", "values", "create", "declare", "execute", "refresh"}
 # The tokens that can follow BEGIN or START TRANSACTION. With any other token, BEGIN may open a block of code.
 _TRANSACTION_MODES: Final = frozenset(
     {"work", "transaction", "deferred", "immediate", "exclusive", "isolation", "level", "serializable", "repeatable"}
@@ -156,21 +150,6 @@ _FUNCTIONS: Final = {
         "release_all_locks": Impact.RELEASES_ADVISORY,
     },
 }
-# A function is *notable* if it takes a lock, releases one or changes a setting. Each such function has one of these
-# fragments in its name, so a quick search for them can show that a text calls none.
-_NOTABLE_FRAGMENTS: Final = ("_advisory_", "get_lock", "release_lock", "release_all_locks", "set_config")
-# After these tokens, `name (...)` is not a call. It is a table or an alias with its columns, as in `INTO item (id)`,
-# or a type with its size, as in `AS varchar(10)`.
-_BEFORE_DEFINITION: Final = frozenset({"as", "::", "into", "insert", "ignore", "replace", "table", "ordinality"})
-# The settings behind the special forms of SET, such as SET TIME ZONE, by their first word.
-_SETTING_ALIASES: Final = {
-    "time": "timezone",
-    "authorization": "session_authorization",
-    "schema": "search_path",
-    "names": "client_encoding",
-    "xml": "xmloption",
-}
-_POSITIONAL_PLACEHOLDERS: Final = frozenset({"%s", "%b", "%t"})
 _BOOLEANS: Final = {"true": True, "t": True, "on": True, "false": False, "f": False, "off": False}
 
 
@@ -194,7 +173,7 @@ def describe(sql: object, dialect: Dialect, parameters: Any = None) -> Statement
 def releases_advisory_lock(sql: object, dialect: Dialect) -> bool:
     """Return True if `sql` releases an advisory lock. This is fast even for a text that is never repeated."""
     text = text_of(sql)
-    return _has_notable_fragment(text) and Impact.RELEASES_ADVISORY in describe(text, dialect).impact
+    return may_lock_or_set_config(text) and Impact.RELEASES_ADVISORY in describe(text, dialect).impact
 
 
 def may_use_tables(sql: str, dialect: Dialect) -> bool:
@@ -213,7 +192,7 @@ def read_savepoint(sql: str, dialect: Dialect) -> tuple[str, str] | None:
     verb = next(tokens, "")
     if verb not in ("savepoint", "release", "rollback"):
         return None
-    words = _rest_of_statement(tokens)
+    words = rest_of_statement(tokens)
     is_full_rollback = verb == "rollback" and "to" not in words
     if not words or is_full_rollback:
         return None
@@ -223,21 +202,10 @@ def read_savepoint(sql: str, dialect: Dialect) -> tuple[str, str] | None:
 # --- commands ---------------------------------------------------------------------------------------------
 
 
-class _SetConfig(NamedTuple):
-    """
-    The first and the third argument of a call of PostgreSQL's `set_config(name, value, is_local)`.
-
-    Each is a single token, such as a constant or a placeholder. Both are "" if either argument is more complex.
-    """
-
-    name: str
-    is_local: str
-
-
-def _scan(sql: str, dialect: Dialect) -> tuple[Statement, tuple[_SetConfig, ...]]:
+def _scan(sql: str, dialect: Dialect) -> tuple[Statement, tuple[SetConfigCall, ...]]:
     """Return the part of the description that does not depend on parameters, and the calls of `set_config`."""
     script = _Script(dialect)
-    for tokens in _split(sql, dialect):
+    for tokens in split_statements(sql, dialect):
         script.add(tokens)
     return script.statement, tuple(script.set_configs)
 
@@ -250,75 +218,6 @@ _scan_short: Final = lru_cache(maxsize=1024)(_scan)
 _scan_long: Final = lru_cache(maxsize=64)(_scan)
 
 
-def _has_notable_fragment(sql: str) -> bool:
-    lowered = sql.lower()
-    return any(fragment in lowered for fragment in _NOTABLE_FRAGMENTS)
-
-
-def _rest_of_statement(lexer: Lexer) -> list[str]:
-    return list(takewhile(lambda token: token != ";", lexer))
-
-
-def _split(sql: str, dialect: Dialect) -> Iterator[list[str]]:
-    """
-    Yield the tokens of each statement, without the parts that cannot matter, such as the rows of a bulk INSERT.
-
-    Positional placeholders are numbered, so that `%s` becomes `$1`, `$2` and so on.
-    """
-    lexer = Lexer(sql, dialect)
-    is_notable = _has_notable_fragment(sql)
-    numbers = count(1)
-    for first in lexer:
-        if first in _ROW_CHANGES and not is_notable:
-            # The first word already shows that the statement writes, and only a notable function could add to that.
-            lexer.skip_statement()
-            yield [first]
-        elif first != ";":
-            tokens = [first, *_rest_of_statement(lexer)]
-            if first == "create" and _has_open_body(tokens, dialect):
-                _skip_body(lexer)
-            yield [f"${next(numbers)}" if token in _POSITIONAL_PLACEHOLDERS else token for token in tokens]
-
-
-def _has_open_body(tokens: list[str], dialect: Dialect) -> bool:
-    """
-    Return True if `tokens`, a CREATE statement up to its first semicolon, stop inside a BEGIN ... END body.
-
-    The body of a routine or a trigger has statements of its own, so that semicolon does not end the CREATE statement.
-    """
-    if dialect is Dialect.POSTGRESQL:
-        head = tokens[:4]  # CREATE [OR REPLACE] FUNCTION
-        is_routine = "function" in head or "procedure" in head
-        is_body_empty = tokens[-2:] == ["atomic", "end"]
-        return is_routine and ("begin", "atomic") in pairwise(tokens) and not is_body_empty
-    if dialect is Dialect.OTHER:
-        head = tokens[:3]  # CREATE [TEMPORARY] TRIGGER
-        return "trigger" in head and "begin" in tokens
-    return False  # MariaDB's blocks can nest, so their statements are judged as if they ran
-
-
-def _skip_body(lexer: Lexer) -> None:
-    """Move past the END of a routine or a trigger. Its statements do not run when it is created."""
-    for first in lexer:
-        if first == "end":
-            return
-        if first != ";":
-            lexer.skip_statement()
-
-
-def _executed_part(tokens: list[str]) -> list[str]:
-    """Remove a prefix that runs the statement after it: EXPLAIN ANALYZE, or MariaDB's SET STATEMENT ... FOR."""
-    if tokens[:2] == ["set", "statement"] and "for" in tokens:
-        tokens = tokens[tokens.index("for") + 1 :]
-    if tokens[:1] in (["explain"], ["analyze"]):
-        prefix = [unquote(word) for word in takewhile(lambda token: token not in _EXPLAINABLE, tokens)]
-        # EXPLAIN runs the statement only with the option ANALYZE, and not if that is turned off: (ANALYZE false).
-        for option, value in pairwise([*prefix, ""]):
-            if option in ("analyze", "analyse") and value not in ("false", "off", "0"):
-                return tokens[len(prefix) :]
-    return tokens
-
-
 class _Script:
     """
     The combined description of a series of statements, which `add` receives one at a time.
@@ -327,7 +226,7 @@ class _Script:
     """
 
     def __init__(self, dialect: Dialect) -> None:
-        self.set_configs: list[_SetConfig] = []
+        self.set_configs: list[SetConfigCall] = []
         self._dialect = dialect
         self._impact = Impact.READS
         self._settings: list[Assignment] = []
@@ -347,26 +246,26 @@ class _Script:
         return statement
 
     def add(self, tokens: list[str]) -> None:
-        impact = self._read_command(_executed_part(tokens))
+        impact = self._read_command(executed_part(tokens))
         self._impact |= impact
-        if Impact.MAY_WRITE in impact and not _selects_from_table(tokens):
+        if Impact.MAY_WRITE in impact and not selects_from_table(tokens):
             self._has_bare_call = True
 
     def _read_command(self, tokens: list[str]) -> Impact:
         """Read one whole statement. One that is not recognised may write."""
         is_mariadb = self._dialect is Dialect.MARIADB
         match tokens:
-            case [first, *_] if first in _QUERIES or (first == "do" and is_mariadb):
+            case [first, *_] if first in QUERY_STARTS or (first == "do" and is_mariadb):
                 # MariaDB's DO evaluates expressions like a SELECT, whereas PostgreSQL's runs a block of code.
                 return self._read_query(tokens)
-            case [first, *_] if first in _ROW_CHANGES or (first == "create" and "table" in tokens[:4]):
+            case [first, *_] if first in ROW_CHANGES or (first == "create" and "table" in tokens[:4]):
                 # The statement certainly writes, so an unknown function adds nothing. Only advisory locks do.
                 advisory_locks = self._read_calls(tokens) & Impact.ANY_ADVISORY
                 return Impact.WRITES | advisory_locks
             case ["copy", "(", first, *_]:  # COPY (query) TO STDOUT
                 query = list(takewhile(lambda token: token != "stdout", tokens[1:]))
                 impact = self._read_query(query)
-                if first in _ROW_CHANGES:
+                if first in ROW_CHANGES:
                     impact |= Impact.WRITES
                 return impact
             case ["copy", *_]:
@@ -401,7 +300,7 @@ class _Script:
     def _read_set(self, tokens: list[str]) -> Impact:
         """Read what follows SET or RESET."""
         is_mariadb = self._dialect is Dialect.MARIADB
-        scope, words = _without_scope(tokens)
+        scope, words = split_scope(tokens)
         match words:
             case ["constraints", *_]:
                 return Impact.SETS_CONSTRAINTS
@@ -413,10 +312,10 @@ class _Script:
             case ["global" | "password" | "default", *_]:  # these change the server or an account, not the session
                 return Impact.MAY_WRITE
         # In MariaDB, one SET can have several assignments, and LOCAL means the same as SESSION.
-        assignments = _split_at_commas(tokens) if is_mariadb else [tokens]
+        assignments = split_at_commas(tokens) if is_mariadb else [tokens]
         is_local = scope == "local" and not is_mariadb
         for assignment in assignments:
-            self._settings.append(_assignment(_setting_name(assignment, self._dialect), is_local))
+            self._settings.append(safe_assignment(setting_name(assignment, self._dialect), is_local))
         return Impact.NONE
 
     def _read_query(self, tokens: list[str]) -> Impact:
@@ -430,7 +329,7 @@ class _Script:
             if before in (".", "as"):  # the word is the name of a column
                 continue
             if token == "into" and after.startswith("@"):  # MariaDB's SELECT ... INTO @variable
-                self._settings.append(_assignment(after, is_local=False))
+                self._settings.append(safe_assignment(after, is_local=False))
             elif token == "into":  # SELECT ... INTO table, or a nested INSERT
                 impact |= Impact.WRITES
             elif token in ("update", "share") and before in ("for", "key", "in"):  # as in FOR UPDATE or IN SHARE MODE
@@ -444,126 +343,14 @@ class _Script:
         impact = Impact.NONE
         if self._dialect is Dialect.OTHER:
             return impact
-        for name, arguments in _calls(tokens):
+        for name, arguments in find_calls(tokens):
             if self._dialect is Dialect.MARIADB:
                 name = name.lower()  # MariaDB ignores the case of a function's name, even if it is quoted
             elif name == "set_config":
-                self.set_configs.append(_read_set_config(arguments))
+                self.set_configs.append(read_set_config(arguments))
                 continue
             impact |= _FUNCTIONS[self._dialect].get(name, Impact.MAY_WRITE)
         return impact
-
-
-def _selects_from_table(tokens: list[str]) -> bool:
-    """Return True for a query with a FROM that is followed by a table, rather than by a function or a subquery."""
-    words = [*join_names(tokens), ""]
-    return tokens[0] in _QUERIES and any(
-        word == "from" and is_name(source) and after != "("
-        for word, source, after in zip(words, words[1:], words[2:], strict=False)
-    )
-
-
-# --- expressions ------------------------------------------------------------------------------------------
-
-
-def _calls(tokens: list[str]) -> Iterator[tuple[str, list[str]]]:
-    """
-    Yield the name of each function call and the tokens of its arguments, inner calls first.
-
-    Parentheses within the arguments are left empty. For example, `f(1, g(2))` yields `("g", ["2"])`, and then
-    `("f", ["1", ",", "g", "(", ")"])`.
-    """
-    words = ["", "", "", *join_names(tokens)]  # the padding gives every parenthesis three words before it
-    # For each open parenthesis: its position, whether it may begin a call, and the contents of the level around it.
-    enclosing: list[tuple[int, bool, list[str]]] = []
-    contents: list[str] = []  # the words so far inside the innermost open parenthesis
-    # The position just after the latest closing parenthesis. A name there is an alias and not a function, even if a
-    # parenthesis follows it, like `t` in `(SELECT 1) t (a)`.
-    alias_position = 0
-    for position, word in enumerate(words):
-        if word == "(":
-            earlier, before, name = words[position - 3 : position]
-            follows_alias = position - 1 == alias_position
-            is_call = not follows_alias and _is_function(earlier, before, name)
-            enclosing.append((position, is_call, contents))
-            contents = []
-        elif word == ")" and enclosing:
-            start, is_call, outer_contents = enclosing.pop()
-            name = words[start - 1]
-            if is_call and not _begins_common_table(words[position + 1 : position + 5]):
-                yield name.replace('"', "").removeprefix("pg_catalog."), contents
-            if name not in ("on", "operator"):  # an expression follows DISTINCT ON (...) and OPERATOR(...)
-                alias_position = position + 1
-            contents = outer_contents
-            contents += ("(", ")")
-        else:
-            contents.append(word)
-
-
-def _is_function(earlier: str, before: str, word: str) -> bool:
-    """Return True if `word` can be the name of a function in the sequence `earlier before word (`."""
-    if not is_name(word) or word in KEYWORDS or before in _BEFORE_DEFINITION:
-        return False
-    is_alias = earlier in ("from", "join") and is_name(before) and before not in KEYWORDS  # FROM item i (a, b)
-    return not is_alias
-
-
-def _begins_common_table(tokens: list[str]) -> bool:
-    """Return True if the four tokens after `name (...)` show that it is the head of `WITH name (...) AS (query)`."""
-    match tokens:
-        case ["as", "materialized", "(", _] | ["as", "not", "materialized", "("]:
-            return True
-        case ["as", "(", first, _]:  # unless a statement follows, this is a call with its columns: f(x) AS (a int)
-            return first in _QUERIES or first in _ROW_CHANGES
-    return False
-
-
-def _split_at_commas(tokens: list[str]) -> list[list[str]]:
-    """Split `tokens` at the commas that are outside any brackets."""
-    items: list[list[str]] = [[]]
-    depth = 0
-    for token in tokens:
-        if token in ("(", "["):
-            depth += 1
-        elif token in (")", "]"):
-            depth -= 1
-        if token == "," and depth == 0:
-            items.append([])
-        else:
-            items[-1].append(token)
-    return items
-
-
-# --- settings ---------------------------------------------------------------------------------------------
-
-
-def _without_scope(tokens: list[str]) -> tuple[str, list[str]]:
-    """Split what follows SET into "local", "session" or "", and the remaining words."""
-    words = [word.replace('"', "").lower() for word in join_names(tokens)]
-    scopes = list(takewhile(lambda word: word in ("local", "session"), words))
-    if not scopes:
-        return "", words
-    return scopes[0], words[len(scopes) :]
-
-
-def _setting_name(assignment: list[str], dialect: Dialect) -> str:
-    """Return the usual name of the setting in one assignment of a SET statement, or "" if there is none."""
-    _, words = _without_scope(assignment)
-    if not words:
-        return ""
-    name = words[0].removeprefix("@@")
-    if dialect is Dialect.MARIADB:
-        name = name.removeprefix("session.")
-    return _SETTING_ALIASES.get(name, name)
-
-
-def _assignment(name: str, is_local: bool | None) -> Assignment:
-    """Return an `Assignment`, which is to `UNKNOWN_SETTING` if `name` is empty or unusual, or `is_local` is None."""
-    # Callers put the name into SQL of their own, so a name that would need quoting must not reach them.
-    is_safe = name.isascii() and all(character.isalnum() or character in "_.@$" for character in name)
-    if name and is_safe and is_local is not None:
-        return Assignment(name, is_local)
-    return Assignment(UNKNOWN_SETTING, is_local=False)
 
 
 def _with_settings(statement: Statement, settings: list[Assignment]) -> Statement:
@@ -574,32 +361,11 @@ def _with_settings(statement: Statement, settings: list[Assignment]) -> Statemen
     return Statement(impact, (*statement.settings, *settings), statement.is_table_query)
 
 
-def _read_set_config(arguments: list[str]) -> _SetConfig:
-    match _split_at_commas(arguments):
-        # The first and the third argument are single tokens, each with or without a cast.
-        case [[name] | [name, "::", _], _, [is_local] | [is_local, "::", _]]:
-            return _SetConfig(name, is_local)
-    return _SetConfig("", "")
-
-
-def _with_set_configs(statement: Statement, calls: Sequence[_SetConfig], parameters: Any) -> Statement:
+def _with_set_configs(statement: Statement, calls: Sequence[SetConfigCall], parameters: Any) -> Statement:
     """Return `statement` with the settings that its calls of `set_config` change, given its parameters."""
     settings = []
     for call in calls:
-        name = _value_of(call.name, parameters)
-        is_local = _BOOLEANS.get(_value_of(call.is_local, parameters))
-        settings.append(_assignment(name, is_local))
+        name = value_of(call.name, parameters)
+        is_local = _BOOLEANS.get(value_of(call.is_local, parameters))
+        settings.append(safe_assignment(name, is_local))
     return _with_settings(statement, settings)
-
-
-def _value_of(token: str, parameters: Any) -> str:
-    """Return the value of a constant or a placeholder in lower case, or "" for anything else."""
-    if token.startswith("'") or token in ("true", "false"):
-        return unquote(token).lower()
-    if isinstance(parameters, Mapping) and token.startswith("%("):
-        key = token[2:-2]  # the token is %(key)s
-        return str(parameters.get(key, "")).lower()
-    if isinstance(parameters, Sequence) and token.startswith("$") and token[1:].isdecimal():
-        index = int(token[1:]) - 1
-        return str(parameters[index]).lower() if 0 <= index < len(parameters) else ""
-    return ""

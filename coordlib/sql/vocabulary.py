@@ -1,7 +1,7 @@
 """
-The words that can precede a parenthesis in a query that only reads.
+The words that begin a statement, and those that can precede a parenthesis in a query that only reads.
 
-`statements` uses these lists to tell whether `word(...)` in a query is harmless. It takes any other word for a stored
+`statements` uses the latter to tell whether `word(...)` in a query is harmless. It takes any other word for a stored
 function, which may write. If a harmless word is missing here, a query may be treated as a write and refused
 unnecessarily. That is the safer mistake, because a write that is taken for a read could be lost.
 """
@@ -10,12 +10,18 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["KEYWORDS", "MARIADB_FUNCTIONS", "POSTGRESQL_FUNCTIONS"]
+__all__ = ["KEYWORDS", "MARIADB_FUNCTIONS", "POSTGRESQL_FUNCTIONS", "QUERY_STARTS", "ROW_CHANGES"]
 
 
 def _words(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
+
+QUERY_STARTS: Final = frozenset({"select", "with", "values", "table", "("})
+"""The first tokens of queries."""
+
+ROW_CHANGES: Final = frozenset({"insert", "update", "delete", "merge", "replace"})
+"""The first tokens of the statements that change rows."""
 
 KEYWORDS: Final = _words("""
     against all and any array as bernoulli between binary both by case columns conflict cube distinct distinctrow div do

@@ -13,7 +13,7 @@ The remaining modules store what is not in the log:
 
 * `database.py` is a key-value store in an SQLite file. `eventual.py` keeps the eventually consistent maps in one, and
   `coordlib.txn.journal` keeps a service's prepared transactions in another.
-* `events.py` stores the events of streams.
+* `events.py` stores the events of streams, in the layout of `event_format.py`.
 * `backups.py` reads and writes backup files.
 * `shards.py` detects that the directory of a shard, which is one of the cluster's Raft groups, has been lost.
 

@@ -10,22 +10,6 @@ Every event is also in the Raft log until a snapshot covers it. Events are there
 is called before a snapshot is installed. After a crash, replaying the log produces the events that follow the snapshot
 again, at the same positions, and they overwrite whatever the crash left of them.
 
-A file is named `<group>-<start>.events`, and has this layout (offset, field, size in bytes)::
-
-    file     = header, index, events
-    header   = 0  magic          8   "coordevt"
-               8  version        4
-              12  group          4
-              16  disk id       16
-              32  first          8   position of the first event
-              40  slots          4   maximum number of events
-              44  checksum       4   crc32 of bytes 0..44
-    index    = 48 offsets        4 * (slots + 1)   event n of the file lies between offsets n and n + 1
-    event    = 0  checksum       4   crc32 of the payload, started with (header checksum + position) mod 2^32
-               4  payload
-
-Finding an event takes one read of the index and one of the event, so no index has to be kept in memory.
-
 There are two rare cases:
 
 * A member that has fallen far behind may receive a snapshot whose events begin after the end of its own. It then
@@ -43,14 +27,25 @@ import struct
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import NamedTuple, NoReturn
+from typing import NoReturn
 from zlib import crc32
 
 from coordlib.errors import StorageCorrupt
 from coordlib.storage.base import CORRUPT_REMEDY, FORMAT_VERSION, check_format
-from coordlib.storage.files import File, FileSystem
+from coordlib.storage.event_format import (
+    CHECKSUM,
+    DROPPED,
+    EVENTS,
+    HEADER,
+    INDEX_OFFSET,
+    MAGIC,
+    OFFSET,
+    OpenEventFile,
+    parse_events_name,
+)
+from coordlib.storage.files import FileSystem
 
-__all__ = ["EventFiles", "parse_events_name"]
+__all__ = ["EventFiles"]
 
 BUFFER_SIZE = 64 << 10
 """Buffered events are written out when they reach this size in bytes, or when a read is made."""
@@ -76,38 +71,7 @@ OPEN_FILES_MAX = 4  # the file that is being appended to may stay open in additi
 REMOVALS_MAX = 1
 """The maximum number of files that one call to `drop` removes. Removing 64 MiB takes several ms on ext4."""
 
-# The extensions of event files and of markers.
-EVENTS = "events"
-DROPPED = "dropped"
 _TEMPORARY = ".tmp"
-_MAGIC = b"coordevt"
-_HEADER = struct.Struct("<8sII16sQI")
-_CHECKSUM = struct.Struct("<I")
-_OFFSET = struct.Struct("<I")
-_INDEX_OFFSET = _HEADER.size + _CHECKSUM.size  # the offset at which a file's index begins
-
-
-def parse_events_name(name: str) -> tuple[int, int, str] | None:
-    """
-    Parse a file name into (group, position, EVENTS or DROPPED).
-
-    Return None if it is not the name of an event file.
-    """
-    stem, _, kind = name.partition(".")
-    # The stem is 8 hex digits for the group, a hyphen, and 16 for the position.
-    if len(stem) != 25 or stem[8] != "-" or kind not in (EVENTS, DROPPED):
-        return None
-    try:
-        return int(stem[:8], 16), int(stem[9:], 16), kind
-    except ValueError:
-        return None
-
-
-class _OpenFile(NamedTuple):
-    file: File
-    first: int  # the position of its first event
-    slots: int  # the maximum number of events in it
-    seed: int  # the starting value for the events' checksums
 
 
 class EventFiles:
@@ -149,11 +113,11 @@ class EventFiles:
         self._is_copy = is_copy
         # The files:
         self._file_starts: list[int] = []  # the start of each file, ascending
-        self._open_files: dict[int, _OpenFile] = {}  # by start, in the order in which they were opened
+        self._open_files: dict[int, OpenEventFile] = {}  # by start, in the order in which they were opened
         self._is_directory_synced = True
         # Appending:
         self.next = 1  # the position of the next event
-        self._last: _OpenFile | None = None  # the file being appended to; None to start a new one
+        self._last: OpenEventFile | None = None  # the file being appended to; None to start a new one
         self._end_offset = 0  # the end offset of the last file, including buffered events
         self._buffer: list[bytes] = []  # the checksums and events that have not been written yet
         self._offsets: list[int] = []  # the end offsets of the buffered events
@@ -235,7 +199,7 @@ class EventFiles:
                 errors.append(error)
         if self._file_starts[-1] not in self.damage:
             self._last = self._open(self._file_starts[-1])
-            (self._end_offset,) = self._read_offsets(self._last, next, count=1)
+            (self._end_offset,) = self._last.read_offsets(next, count=1)
         if errors:
             raise errors[0]
 
@@ -299,11 +263,11 @@ class EventFiles:
         steps = GROWTH_STEPS if self._is_copy else min(len(self._file_starts), GROWTH_STEPS)
         return self._file_size * steps // GROWTH_STEPS
 
-    def _fill(self, last: _OpenFile, events: Sequence[bytes]) -> None:
+    def _fill(self, last: OpenEventFile, events: Sequence[bytes]) -> None:
         """Add `events` to the write buffer, stopping early if the current file becomes full."""
         buffer = self._buffer
         offsets = self._offsets
-        pack = _CHECKSUM.pack
+        pack = CHECKSUM.pack
         end = self._end_offset
         seed = last.seed + self.next
         size_max = self._last_size_max
@@ -329,19 +293,19 @@ class EventFiles:
         except OSError as exc:
             self._on_error(exc)
 
-    def _start_file(self) -> _OpenFile:
+    def _start_file(self) -> OpenEventFile:
         """Sync the last file, and create a new one that starts at `self.next`."""
         self._sync_last()
         first = self.next
         slots = self._slots
-        header = _HEADER.pack(_MAGIC, FORMAT_VERSION, self._group, self._disk_id, first, slots)
+        header = HEADER.pack(MAGIC, FORMAT_VERSION, self._group, self._disk_id, first, slots)
         seed = crc32(header)
-        self._end_offset = _INDEX_OFFSET + _OFFSET.size * (slots + 1)  # the first event follows the index
+        self._end_offset = INDEX_OFFSET + OFFSET.size * (slots + 1)  # the first event follows the index
         file = self._fs.open(self._path(first), create=True)
         self._is_directory_synced = False
         self._file_starts.append(first)
-        file.pwrite(header + _CHECKSUM.pack(seed) + _OFFSET.pack(self._end_offset), 0)
-        return self._keep_open(_OpenFile(file, first, slots, seed))
+        file.pwrite(header + CHECKSUM.pack(seed) + OFFSET.pack(self._end_offset), 0)
+        return self._keep_open(OpenEventFile(file, first, slots, seed))
 
     def _flush(self) -> None:
         """Write the buffered events to the current file, followed by their offsets in its index."""
@@ -354,7 +318,7 @@ class EventFiles:
         # This is the index slot of the first buffered event. It already has the offset at which that event begins, so
         # the end offsets go into the slots after it.
         slot = self.next - len(offsets) - last.first
-        last.file.pwrite(struct.pack(f"<{len(offsets)}I", *offsets), _INDEX_OFFSET + _OFFSET.size * (slot + 1))
+        last.file.pwrite(struct.pack(f"<{len(offsets)}I", *offsets), INDEX_OFFSET + OFFSET.size * (slot + 1))
         self._unsynced_size += self._buffered_size
         # Start the writeback of each stretch of `WRITEBACK_SIZE` bytes that this write has completed.
         start = buffer_offset // WRITEBACK_SIZE * WRITEBACK_SIZE
@@ -502,7 +466,7 @@ class EventFiles:
             self._on_error(exc)
         try:
             opened = self._open(file_starts[following - 1])
-            offsets = self._read_offsets(opened, position, count + 1)
+            offsets = opened.read_offsets(position, count + 1)
             start_offset = offsets[0]
             # Read as many events as fit in `size_bytes_max`, but at least one.
             count = max(1, bisect_right(offsets, start_offset + size_bytes_max) - 1)
@@ -523,7 +487,7 @@ class EventFiles:
             end = end_in_file - start_offset
             event = data[begin + 4 : end]
             checksum = crc32(event, seed)
-            if data[begin : begin + 4] != _CHECKSUM.pack(checksum):
+            if data[begin : begin + 4] != CHECKSUM.pack(checksum):
                 error = self._damaged(position + len(events), "it fails its checksum")
                 if events:  # return the intact ones, and leave the error to the next read
                     break
@@ -532,14 +496,7 @@ class EventFiles:
             begin = end
         return events
 
-    def _read_offsets(self, opened: _OpenFile, position: int, count: int) -> tuple[int, ...]:
-        """Return the file offsets of `count` events starting at `position`, with 0 for any that the file lacks."""
-        slot = position - opened.first
-        size = _OFFSET.size * max(0, min(count, opened.slots + 1 - slot))
-        data = opened.file.pread(size, _INDEX_OFFSET + _OFFSET.size * slot)
-        return struct.unpack(f"<{count}I", data.ljust(_OFFSET.size * count, b"\0"))
-
-    def _open(self, file_start: int) -> _OpenFile:
+    def _open(self, file_start: int) -> OpenEventFile:
         """Return the file with the given start. If it is not open yet, open it and verify its header."""
         opened = self._open_files.get(file_start)
         if opened is not None:
@@ -547,21 +504,21 @@ class EventFiles:
         path = self._path(file_start)
         file = self._fs.open(path)
         try:
-            data = file.pread(_INDEX_OFFSET, 0)
-            header = data[: _HEADER.size]
-            checksum = data[_HEADER.size :]
-            if checksum != _CHECKSUM.pack(crc32(header)):
+            data = file.pread(INDEX_OFFSET, 0)
+            header = data[: HEADER.size]
+            checksum = data[HEADER.size :]
+            if checksum != CHECKSUM.pack(crc32(header)):
                 raise self._damaged(file_start, "the header of its file is wrong")
-            _magic, version, group, disk_id, stored_start, slots = _HEADER.unpack(header)
+            _magic, version, group, disk_id, stored_start, slots = HEADER.unpack(header)
             check_format(path, version)
             if (group, disk_id, stored_start) != (self._group, self._disk_id, file_start):
                 raise self._damaged(file_start, "its file is of another disk or was renamed")
         except BaseException:
             file.close()
             raise
-        return self._keep_open(_OpenFile(file, file_start, slots, crc32(header)))
+        return self._keep_open(OpenEventFile(file, file_start, slots, crc32(header)))
 
-    def _keep_open(self, opened: _OpenFile) -> _OpenFile:
+    def _keep_open(self, opened: OpenEventFile) -> OpenEventFile:
         """Add a file to the open ones. To make room, close the oldest, except the one that is being appended to."""
         # These are all but the newest `OPEN_FILES_MAX - 1`, which leaves room for the new one.
         oldest = list(self._open_files)[: -(OPEN_FILES_MAX - 1)]

@@ -69,7 +69,8 @@ from coordlib.machine import commands
 from coordlib.machine.transaction_replies import TxDecision, TxStatus
 from coordlib.machine.transactions import NO_DEADLINE, Transactions
 from coordlib.operations.instruments import SUCCESS, Instruments, OperationName, Result, ignore_result
-from coordlib.operations.request import Decision, Do, OpGen, Pause, Request, Together
+from coordlib.operations.request import Do, OpGen, Pause, Request, Together
+from coordlib.operations.special_requests import Decision
 from coordlib.txn.aborts import TransactionFault, text_of_error
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.calls import written_by

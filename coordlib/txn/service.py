@@ -45,7 +45,8 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import CBORError, decode_untrusted, encode
 from coordlib.errors import CallLost, CoordError, DefiniteError, RemoteProtocolError, TransactionAborted
-from coordlib.operations.request import Do, EarlyCall, Failure, QueuedCall, Request, ResumedCall, StepResult
+from coordlib.operations.request import Do, Failure, Request, StepResult
+from coordlib.operations.special_requests import EarlyCall, QueuedCall, ResumedCall
 from coordlib.txn.aborts import TransactionFault, abort_error, text_of_error
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import GTID_SIZE

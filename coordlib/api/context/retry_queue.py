@@ -28,7 +28,8 @@ from coordlib.machine import commands
 from coordlib.machine.commands import Part
 from coordlib.machine.lock_replies import ContenderRow
 from coordlib.machine.locks import Locks
-from coordlib.operations.request import GrantWait, OpGen, Request, Withdrawal
+from coordlib.operations.request import OpGen, Request
+from coordlib.operations.special_requests import GrantWait, Withdrawal
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["RetryTicket"]

@@ -47,7 +47,8 @@ from coordlib.machine.map_replies import ChangeRow
 from coordlib.machine.maps import VALUE_AT
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.aio import asyncio
-from coordlib.operations.request import FOREVER_MS, Do, OpGen, OrderedQuery, Pause
+from coordlib.operations.request import FOREVER_MS, Do, OpGen, Pause
+from coordlib.operations.special_requests import OrderedQuery
 from coordlib.system.threads import DaemonThread
 from coordlib.wire.messages import RequestKind
 

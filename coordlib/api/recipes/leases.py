@@ -37,7 +37,8 @@ from coordlib.machine import commands
 from coordlib.machine.maps import Maps
 from coordlib.operations.aio import running_loop
 from coordlib.operations.pool import clean_up
-from coordlib.operations.request import OpGen, Request, Withdrawal, start
+from coordlib.operations.request import OpGen, Request, start
+from coordlib.operations.special_requests import Withdrawal
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncLease", "Lease", "LeaseGrant"]

@@ -36,7 +36,8 @@ from coordlib.machine.map_replies import ChangeRow, ScanPage
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.transaction_replies import TxDecision, TxStatus
 from coordlib.machine.transactions import Transactions
-from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request, Withdrawal
+from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request
+from coordlib.operations.special_requests import Withdrawal
 from coordlib.wire.messages import RequestKind
 
 __all__ = [

@@ -34,7 +34,8 @@ from coordlib.machine.commands import decode_reply
 from coordlib.machine.stream_events import StoredEvent
 from coordlib.machine.stream_replies import EventSpan
 from coordlib.machine.streams import Streams
-from coordlib.operations.request import FOREVER_MS, AllShards, OpGen, OrderedQuery
+from coordlib.operations.request import FOREVER_MS, AllShards, OpGen
+from coordlib.operations.special_requests import OrderedQuery
 from coordlib.txn.gtid import text_of
 from coordlib.wire.messages import LONG_POLL_MS, RequestKind
 

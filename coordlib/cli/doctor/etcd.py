@@ -11,7 +11,7 @@ from coordlib.node.etcd_log.releases import release_warning
 from coordlib.node.etcd_log.requests import Compare, PutOp, Txn
 
 if TYPE_CHECKING:
-    from coordlib.node.process.move import StoredCluster
+    from coordlib.node.process.stored_cluster import StoredCluster
 
 
 def time_etcd_write(in_etcd: StoredCluster) -> float:

@@ -27,7 +27,8 @@ from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.sharing import UNFINISHED, Borrower, SharedConnection
 from coordlib.errors import UsageError
 from coordlib.patches.thread_pools import current_job
-from coordlib.sql.statements import DRIVER_ACCESS, UNKNOWN_SETTING, Dialect, Impact, Statement
+from coordlib.sql.settings import UNKNOWN_SETTING
+from coordlib.sql.statements import DRIVER_ACCESS, Dialect, Impact, Statement
 from coordlib.txn.aborts import quote_error
 from coordlib.txn.frameworks import CurrentTransaction
 from coordlib.txn.view_batches import running_batch

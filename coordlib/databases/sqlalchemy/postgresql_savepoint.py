@@ -24,7 +24,8 @@ from coordlib.databases.postgresql.connection import TransactionStatus
 from coordlib.databases.postgresql.protocol import PostgreSQLBase, PostgreSQLBranch
 from coordlib.databases.sqlalchemy.savepoints import ROLL_BACK_TO_SAVEPOINT, SET_SAVEPOINT
 from coordlib.errors import TransactionRefused, UsageError
-from coordlib.sql.statements import UNKNOWN_SETTING, Impact, Statement
+from coordlib.sql.settings import UNKNOWN_SETTING
+from coordlib.sql.statements import Impact, Statement
 
 __all__ = ["PostgreSQLSavepoint"]
 

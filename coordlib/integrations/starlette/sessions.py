@@ -33,7 +33,7 @@ from coordlib.databases.sqlalchemy.internals import connections_of
 from coordlib.databases.sqlalchemy.pool import checkout_of
 from coordlib.errors import UsageError
 from coordlib.patches import Function
-from coordlib.sql.statements import UNKNOWN_SETTING
+from coordlib.sql.settings import UNKNOWN_SETTING
 
 __all__ = ["RequestSession"]
 

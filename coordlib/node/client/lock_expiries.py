@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from coordlib.node.timers import NEVER
-from coordlib.operations.request import Expiry, Withdrawal
+from coordlib.operations.special_requests import Expiry, Withdrawal
 
 __all__ = ["LockExpiries"]
 

@@ -19,7 +19,8 @@ from coordlib.node.actions import Actions, InboundCall, Source
 from coordlib.node.network.calls import BUDGET_MS_MAX, NO_SESSION, CallNode, CallTracker
 from coordlib.node.network.window import Window
 from coordlib.node.timers import NEVER
-from coordlib.operations.request import EarlyCall, Interruption, QueuedCall, Request, ResumedCall
+from coordlib.operations.request import Interruption, Request
+from coordlib.operations.special_requests import EarlyCall, QueuedCall, ResumedCall
 from coordlib.quotas import too_large
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RoutedCall, RoutedReply, Serving
 

@@ -5,10 +5,11 @@ All cluster objects on a host share one member. Each of them has a *supervisor*,
 is not running.
 
 * `host_supervisor` is that supervisor. Start reading there.
+* `spawning` starts and watches a separate process for the member.
 * `server` runs the member, usually in a process of its own, and decides when it stops.
 * `directory` has the files through which the supervisors and the server coordinate. `versions` decides with which
   code and settings the member runs, and `owners` checks that its directory does not belong to another user.
 * `memory_supervisor` runs the in-memory member behind `local()`.
-* `restore` and `move` are offline tools. The first builds a data directory from a backup, and the second migrates a
-  stopped cluster to or from etcd.
+* `restore` builds a data directory from a backup. `move_in` and `move_out` migrate a stopped cluster to or from etcd,
+  which they access through `stored_cluster`. All of these are offline tools.
 """

@@ -28,29 +28,23 @@ another cluster.
 
 from __future__ import annotations
 
-import contextlib
-import json
 import os
-import re
-import subprocess
-import sys
 import time
 from collections.abc import Callable
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from coordlib.config.model import MemberSettings
 from coordlib.errors import CoordError, StartError, StorageFailed
-from coordlib.machine import commands
 from coordlib.node.client.supervisor import END_SECONDS, Supervisor
 from coordlib.node.log_thread import log
 from coordlib.node.process.directory import MemberDirectory, Run
+from coordlib.node.process.spawning import KILLED, SpawnedMember
 from coordlib.node.process.versions import MemberVersion, choose_version
 from coordlib.node.timers import NEVER
 from coordlib.operations.backoff import backoff
 from coordlib.storage.files import PosixLock
 from coordlib.storage.segments import directory_error
-from coordlib.system import fork
 
 if TYPE_CHECKING:
     from coordlib.node.process.server import Server
@@ -62,7 +56,6 @@ BACKOFF_MS_MAX: Final = 5000
 STABLE_MS: Final = 30_000
 """The backoff is reset once a member has been running for this length of time."""
 
-_KILLED: Final = "the member's process was killed, or has crashed"
 _EMPTIED: Final = (
     "{} has lost its data, and an automatic restart forms no new cluster. Stop the applications of this host. Then put "
     "the directory back, or run `coordlib members replace` or `coordlib restore`"
@@ -107,7 +100,7 @@ class HostSupervisor(Supervisor):
 
         # The member, if this supervisor has started it. At most one of the first two is set.
         self._server: Server | None = None  # a member running on a thread of this process
-        self._process: _Process | None = None  # a member running in a separate process
+        self._process: SpawnedMember | None = None  # a member running in a separate process
         self._error: CoordError | None = None  # the error that stopped it, until `_restart_if_stopped` handles that
 
         # Private substitutes for the shared `Run` record, which cannot be written on a failing disk, for example.
@@ -253,7 +246,7 @@ class HostSupervisor(Supervisor):
         run = replace(last)
         if run.is_running:
             run.is_running = False  # the lock was free, so the member has stopped without recording it
-            run.problem = _KILLED if error is None else str(error)
+            run.problem = KILLED if error is None else str(error)
         if self._is_emptied():
             run.problem = _EMPTIED.format(self._directory.path)
             run.is_final = True
@@ -295,7 +288,7 @@ class HostSupervisor(Supervisor):
         self._is_newcomer = False
         settings = replace(self._settings, is_restart=self.has_run)  # if true, it must not form a new cluster
         if self._make_server is None:
-            self._process = _Process(settings, self._version, lock)
+            self._process = SpawnedMember(settings, self._version, lock)
         else:
             self._server = self._make_server(settings, self._version, lock)
             self._server.driver.begin()
@@ -307,7 +300,7 @@ class HostSupervisor(Supervisor):
         failures = last.failures + 1 if is_failing else 0
         backoff_ms = backoff(failures, BACKOFF_MS_MIN, BACKOFF_MS_MAX)
         # Every kill is logged. Any other problem is logged only once, however long it persists.
-        reported = last.reported if is_failing and last.reported != _KILLED else ""
+        reported = last.reported if is_failing and last.reported != KILLED else ""
         return Run(self._version, is_running=True, reported=reported, next_ms=now + backoff_ms, failures=failures)
 
     def _reconnect_if_replaced(self) -> None:
@@ -423,112 +416,3 @@ class HostSupervisor(Supervisor):
             self._directory.remove_if_unused()
         finally:
             lock.release()
-
-
-class _Process:
-    """
-    A member process started by this supervisor, which is monitored through its stderr pipe. See `server.main`.
-
-    Attributes:
-        error: The reason why the process failed, set once it has exited.
-        is_recorded: True if the failure is recorded in the member's directory.
-    """
-
-    def __init__(self, settings: MemberSettings, version: MemberVersion, lock: PosixLock) -> None:
-        """Start the member process and transfer ownership of `lock` to it."""
-        self.error: CoordError | None = None
-        self.is_recorded = True
-        self._name = settings.node or settings.cluster
-        self._unread = b""  # the output after the last newline
-        given = {"settings": asdict(settings), "version": asdict(version), "lock": lock.fileno()}
-        # The title only labels the process in the output of `ps`.
-        title = f"member {settings.node or '(log in etcd)'} of cluster {settings.cluster} in {settings.directory}"
-        paths = [_FIRST_PATHS.get(path, resolved) for path, resolved in _resolved_paths().items()]
-        with fork.starting:
-            # -P and PYTHONPATH make it import exactly the same modules as the application.
-            process = subprocess.Popen(
-                [_interpreter(), "-P", "-m", "coordlib.node", title],
-                env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
-                stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.PIPE,
-                bufsize=0,
-                pass_fds=(lock.fileno(),),
-                start_new_session=True,  # isolate it from signals sent to the application's group
-            )
-            assert process.stdin is not None and process.stderr is not None
-            lock.hand_over()  # closes our descriptor without unlocking, so the new process alone holds the lock
-            with contextlib.suppress(BrokenPipeError), process.stdin:
-                process.stdin.write(json.dumps(given).encode() + b"\n")
-        process.wait()  # the process that we started forks and exits immediately; the member is its child
-        self._pipe = process.stderr
-        os.set_blocking(self._pipe.fileno(), False)
-
-    def has_ended(self) -> bool:
-        """Log any new output from the member process, and return True if the process has exited. Does not block."""
-        data = None
-        with contextlib.suppress(BlockingIOError):
-            while data := os.read(self._pipe.fileno(), 1 << 16):  # under gevent, the pipe's own `read` blocks
-                self._unread += data
-        *lines, self._unread = self._unread.split(b"\n")
-        for line in lines:
-            text = line.decode(errors="replace")
-            log.warning("%s: the member's process wrote: %s", self._name, text, extra={"event": "member.output"})
-        if data != b"":  # only the end of the pipe reads as b"", so the process is still running
-            return False
-        self.close()
-        # The last output of `server.main` is its outcome, as JSON without a newline. A killed process writes none.
-        try:
-            code, message, self.is_recorded = json.loads(self._unread)
-        except ValueError:
-            code = StartError.code
-            message = _KILLED
-        if code:  # rebuild the exception of the class that has this code
-            self.error = commands.error_reply(commands.encode_coded_error(code, message))
-        return True
-
-    def close(self) -> None:
-        self._pipe.close()
-
-
-def _resolved_paths() -> dict[str, str]:
-    """Return the real, absolute path of each entry of `sys.path`."""
-    resolved = {}
-    for path in sys.path:
-        with contextlib.suppress(OSError):  # a relative path whose working directory was removed
-            resolved[path] = os.path.realpath(path)
-    return resolved
-
-
-_FIRST_PATHS: Final = _resolved_paths()
-"""
-`sys.path` as resolved at import time.
-
-By the time a member starts, a deployment may have pointed a symbolic link at a different release. The member must still
-import the code that this process runs.
-"""
-
-
-def _interpreter() -> str:
-    """
-    Return the path of the Python interpreter.
-
-    `sys.executable` is not enough, because in a server that embeds Python it is the path of the server.
-
-    Raises:
-        StartError: No interpreter was found.
-    """
-    name = f"python{sys.version_info.major}.{sys.version_info.minor}"
-    candidates = (
-        sys.executable,
-        getattr(sys, "_base_executable", ""),
-        f"{sys.exec_prefix}/bin/{name}",
-        f"{sys.base_exec_prefix}/bin/{name}",
-    )
-    for path in candidates:
-        is_python = path and re.match("python|pypy", os.path.basename(path), re.IGNORECASE)
-        if is_python and os.access(path, os.X_OK):
-            return path
-    raise StartError(
-        f"no Python interpreter was found to run the member's process: install {name}, or give isolation='thread'"
-    )

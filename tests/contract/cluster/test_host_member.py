@@ -28,7 +28,7 @@ import psutil
 import pytest
 
 import coordlib
-from coordlib.node.process import host_supervisor
+from coordlib.node.process import spawning
 from coordlib.node.process.directory import MemberDirectory
 from coordlib.system import monotonic_ms
 from coordlib.testing.ports import free_endpoints, free_port
@@ -146,7 +146,7 @@ def test_a_killed_member_is_restarted_and_its_applications_keep_their_locks(
 ) -> None:
     if calls_fork_hooks:  # as gevent's `subprocess` does
         popen = partial(subprocess.Popen, preexec_fn=lambda: None)
-        monkeypatch.setattr(host_supervisor, "subprocess", SimpleNamespace(**{**vars(subprocess), "Popen": popen}))
+        monkeypatch.setattr(spawning, "subprocess", SimpleNamespace(**{**vars(subprocess), "Popen": popen}))
     with coordlib.Cluster.from_env(environment) as cluster, coordlib.Cluster.from_env(environment):
         pid = host_of(tmp_path / "d")
         with cluster.lock("a", timeout=5) as grant:
@@ -202,7 +202,7 @@ def test_a_fork_waits_until_the_members_process_is_started(
     def check() -> None:
         assert not is_starting.is_set()
 
-    monkeypatch.setattr(host_supervisor, "subprocess", SimpleNamespace(**{**vars(subprocess), "Popen": run}))
+    monkeypatch.setattr(spawning, "subprocess", SimpleNamespace(**{**vars(subprocess), "Popen": run}))
     cluster = coordlib.Cluster.from_env(environment)
     cluster.start(wait=False)
     assert is_starting.wait(10)
@@ -770,7 +770,7 @@ def test_the_member_is_run_by_python_even_if_sys_executable_is_another_program(m
     """Under uWSGI, `sys.executable` is the uwsgi binary, so it cannot be used to start the member's process."""
     for name in ("executable", "_base_executable"):
         monkeypatch.setattr(sys, name, shutil.which("true"))
-    assert subprocess.run([host_supervisor._interpreter(), "-c", "exit(7)"], check=False).returncode == 7
+    assert subprocess.run([spawning._interpreter(), "-c", "exit(7)"], check=False).returncode == 7
 
 
 def test_a_mismatched_cluster_name_node_name_or_secret_is_refused(

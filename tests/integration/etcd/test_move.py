@@ -16,7 +16,7 @@ from coordlib.cli import main
 from coordlib.node.etcd_log.client import EtcdClient
 from coordlib.node.etcd_log.layout import CLOSED, LEADER, record_key
 from coordlib.node.etcd_log.requests import DeleteOp, GetOp, PutOp, Txn
-from coordlib.node.process.move import StoredCluster
+from coordlib.node.process.stored_cluster import StoredCluster
 from tests.support.clusters import SECRET
 from tests.support.command_line import Members
 from tests.support.etcd import etcdctl, servers

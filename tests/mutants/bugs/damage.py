@@ -66,8 +66,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.storage.events:EventFiles.read",
-                "if data[begin : begin + 4] != _CHECKSUM.pack(checksum):",
-                "if data[begin : begin + 4] != _CHECKSUM.pack(checksum) and not _mutant_hit():",
+                "if data[begin : begin + 4] != CHECKSUM.pack(checksum):",
+                "if data[begin : begin + 4] != CHECKSUM.pack(checksum) and not _mutant_hit():",
             )
         ],
     ),

@@ -19,7 +19,8 @@ from coordlib.cbor import encode
 from coordlib.errors import CommitTimeout, ForkedError, LockLost, NoQuorum, SessionExpired
 from coordlib.machine.locks import Locks
 from coordlib.operations.instruments import Instruments
-from coordlib.operations.request import FOREVER_MS, Expiry, OpGen, Pause, Request, SessionState, SessionView
+from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request, SessionState, SessionView
+from coordlib.operations.special_requests import Expiry
 
 LEASE_MS = 10_000
 GRANTED, QUEUED, REFUSED = (True, 7, 0), (False, 0, 1), (False, 0, 0)

@@ -14,7 +14,7 @@ from random import Random
 import pytest
 
 from coordlib.errors import CoordError, StorageCorrupt, StorageFailed
-from coordlib.storage.events import parse_events_name
+from coordlib.storage.event_format import parse_events_name
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
 from tests.support.conformance.storage import make_event, make_meta, write_snapshot

@@ -19,7 +19,8 @@ from coordlib.api.locks.spec import lock_spec
 from coordlib.errors import LockLost, LockTimeout, SessionExpired
 from coordlib.machine import commands
 from coordlib.machine.lock_replies import AcquisitionState
-from coordlib.operations.request import Expiry, OpGen, Request, SessionState, SessionView
+from coordlib.operations.request import OpGen, Request, SessionState, SessionView
+from coordlib.operations.special_requests import Expiry
 from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv
 from tests.simulation.campaign.workloads.rotating_keys import Key, RotatingKeys

@@ -22,7 +22,8 @@ from coordlib.machine import commands
 from coordlib.machine.locks import Locks
 from coordlib.machine.sessions import Sessions
 from coordlib.node.client import session as module
-from coordlib.operations.request import FOREVER_MS, Expiry, OrderedQuery, Request, SessionState, SessionView, Withdrawal
+from coordlib.operations.request import FOREVER_MS, Request, SessionState, SessionView
+from coordlib.operations.special_requests import Expiry, OrderedQuery, Withdrawal
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, NOTICE_ID, Reply, ReplyStatus, RequestKind, WireRequest
 from tests.support.harnesses.session import DEFAULTS, TIMING, Client, ok, put_command, ready_client
 

@@ -18,7 +18,8 @@ from coordlib.node.network.call_client import SERVING_EVERY_MS, WINDOW_CALLS, Ca
 from coordlib.node.network.call_router import HOLD_MS, NOTICE_MS, CallRouter
 from coordlib.node.network.calls import BUDGET_MS_MAX, check_answer
 from coordlib.node.network.scheduler import WorkScheduler
-from coordlib.operations.request import EarlyCall, Interruption, QueuedCall, Request, ResumedCall
+from coordlib.operations.request import Interruption, Request
+from coordlib.operations.special_requests import EarlyCall, QueuedCall, ResumedCall
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
