@@ -150,7 +150,7 @@ class Machine:
         self._events = events
         self._contacts = contacts
         self._install(_new_context(limits or Limits(), self._reclaimer))
-        self.kind(MemberRegistry).found(initial_members)
+        self.kind(MemberRegistry).set_founders(initial_members)
 
     def _install(self, context: Context) -> None:
         """Make a new or restored state the current one, and give it this member's own settings."""

@@ -101,9 +101,9 @@ class MemberRegistry(Kind):
         self.table: Table[tuple[Any, ...]] = Table(context, encode)
         self.version = 0
 
-    def found(self, members: Iterable[tuple[str, str, bytes]]) -> None:
+    def set_founders(self, members: Iterable[tuple[str, str, bytes]]) -> None:
         """
-        Found a new cluster with the given members, each of which is (name, endpoint, disk id).
+        Replace all members with the founders of a new cluster, each given as (name, endpoint, disk id).
 
         The disk id may be empty. This is not a command, but sets the state to which the log is then applied.
         """

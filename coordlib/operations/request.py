@@ -8,23 +8,8 @@ members. The same request object travels from the caller to that thread and back
 
     operation ──yields──▶ runner ──sets `wake`, submits──▶ node ──sets `reply` or `error`, wakes──▶ runner ──▶ operation
 
-A *session* is a client's registration with the cluster, which owns its locks and expires unless it is kept alive. A
-*command* changes the replicated state, and is identified by its session and its *sequence* number in that session. A
-*query* only reads. A *call* goes to a service in another application. A *detached* request has no waiting caller.
-
-This module has four parts:
-
-1. `SessionView`, the state of a session that the node thread shares with callers.
-2. `Request`, and the subclasses that the node treats specially:
-
-   * to undo a command or stop waiting: `Withdrawal`, `Expiry` and `Interruption`;
-   * to wait without sending at once: `GrantWait`, `Join`, `QueuedCall` and `PiggybackedCommand`;
-   * to read before later writes: `OrderedQuery`;
-   * to announce a commit early: `Decision`, `EarlyCall` and `ResumedCall`.
-
-3. The steps that are not requests: `Pause`, `Do` and `Together`.
-4. The runners `run` (in a thread) and `start` (in the background). `tasks.arun` is the runner for asyncio, and the
-   simulator has its own.
+`run` is the runner for a thread, and `start` runs an operation in the background. `tasks.arun` is the runner for
+asyncio, and the simulator has its own. Further kinds of request are in `special_requests`.
 """
 
 from __future__ import annotations
@@ -80,6 +65,9 @@ GRACE_SECONDS: Final = 0.25
 """How long a caller waits beyond its deadline for the node to complete a request, before it gives up."""
 
 
+# --- sessions -------------------------------------------------------------------------------------------
+
+
 class SessionState(IntEnum):
     """
     The stages in the life cycle of a session. It can be valid only while it is CONNECTED or SUSPENDED.
@@ -121,6 +109,8 @@ class SessionView:
     """
     The state of a session, which the node thread writes and other threads read.
 
+    A *session* is a client's registration with the cluster, which owns its locks and expires unless it is kept alive.
+
     Attributes:
         valid_until_ms: The time, on the node's clock, until which the session is guaranteed to be alive. It never
             decreases.
@@ -160,6 +150,9 @@ SessionListener: TypeAlias = Callable[[SessionView, SessionState], None]
 """A callback that runs in the node thread when the session's state changes. It must not block or raise."""
 
 
+# --- requests -------------------------------------------------------------------------------------------
+
+
 class AllShards(NamedTuple):
     """
     A request destination that sends the request to every shard and merges the replies into one.
@@ -181,13 +174,18 @@ class Request:
     """
     A command, query or service call that the application sends through its node. An operation may only yield it once.
 
+    A *command* changes the replicated state, and is identified by its session and its *sequence* number in that
+    session. A *query* only reads. A *call* goes to a service in another application.
+
     Args:
         kind: A `RequestKind`.
         body: The encoded command, query or call.
         deadline_ms: The time at which the request times out, on the node's clock.
-        sequence: Its meaning depends on `kind`. For a WAIT, it is the sequence of the command to wait for. For a
-            LOCAL_QUERY, it is the log index that the member must have applied before it answers. For a FLUSH, it is the
-            number of the write to an eventual map that must be durable, or 0 for none.
+        sequence: What the request waits for, which depends on `kind`:
+
+            * WAIT: the sequence of the command to wait for.
+            * LOCAL_QUERY: the log index that the member must have applied before it answers.
+            * FLUSH: the number of the write to an eventual map that must be durable, or 0 for none.
         view: The only session in which the request may be sent. By default, a command uses the current session.
         is_detached: If True, no caller waits for the request and it has no deadline. It is retransmitted until it is
             answered or its session expires.
@@ -308,6 +306,36 @@ class Join(Request):
         self.add = add
 
 
+def wake_all(requests: Iterable[Request]) -> None:
+    """
+    Wake the callers of completed requests.
+
+    Each event loop is woken only once, however many of its tasks are waiting.
+    """
+    by_loop: dict[AbstractEventLoop, list[Callable[[], object]]] = {}
+    for request in requests:
+        wake = request.wake
+        if wake is None:
+            continue
+        if request.loop is None:  # the caller is a thread, not an asyncio task
+            wake()
+        else:
+            by_loop.setdefault(request.loop, []).append(wake)
+    for loop, wakes in by_loop.items():
+        try:
+            loop.call_soon_threadsafe(_call_all, wakes)
+        except RuntimeError:
+            pass  # the loop was closed, with all its tasks
+
+
+def _call_all(wakes: list[Callable[[], object]]) -> None:
+    for wake in wakes:
+        wake()
+
+
+# --- other steps ----------------------------------------------------------------------------------------
+
+
 class Pause(NamedTuple):
     """A step that suspends the operation for a positive number of seconds."""
 
@@ -375,33 +403,6 @@ into the generator. After that, it may only yield detached requests, or a `Do` o
 """
 
 
-def wake_all(requests: Iterable[Request]) -> None:
-    """
-    Wake the callers of completed requests.
-
-    Each event loop is woken only once, however many of its tasks are waiting.
-    """
-    by_loop: dict[AbstractEventLoop, list[Callable[[], object]]] = {}
-    for request in requests:
-        wake = request.wake
-        if wake is None:
-            continue
-        if request.loop is None:  # the caller is a thread, not an asyncio task
-            wake()
-        else:
-            by_loop.setdefault(request.loop, []).append(wake)
-    for loop, wakes in by_loop.items():
-        try:
-            loop.call_soon_threadsafe(_call_all, wakes)
-        except RuntimeError:
-            pass  # the loop was closed, with all its tasks
-
-
-def _call_all(wakes: list[Callable[[], object]]) -> None:
-    for wake in wakes:
-        wake()
-
-
 # --- runners ----------------------------------------------------------------------------------------------
 
 
@@ -424,9 +425,9 @@ def run(driver: RequestDriver, operation: OpGen[T]) -> T:
                 step = resume(result)
                 result = None  # an exception kept here would form a reference cycle with this frame, via its traceback
                 if isinstance(step, Request) and not step.is_detached:
-                    result = _wait(driver, step, _submit(driver, step))
+                    result = _wait_for_reply(driver, step, _submit(driver, step))
                 else:
-                    result = _perform(driver, step)
+                    result = _perform_step(driver, step)
                 resume = operation.send
         except BaseException as error:
             if cast("GeneratorType[Step, Any, T]", operation).gi_suspended:
@@ -443,7 +444,7 @@ def run(driver: RequestDriver, operation: OpGen[T]) -> T:
             raise
 
 
-def _perform(driver: RequestDriver, step: Step) -> Any:
+def _perform_step(driver: RequestDriver, step: Step) -> Any:
     """Execute any step other than a request that waits for a reply, and return the step's result."""
     if isinstance(step, Request):  # it is detached, so there is no reply to wait for
         driver.submit(step)
@@ -461,17 +462,17 @@ def _submit(driver: RequestDriver, request: Request) -> threading.Lock:
     """Submit a request, and return a held lock that is released when the request completes."""
     check_may_wait()
     # An Event costs five times as much as a bare lock, and this is on the path of every operation.
-    ended = threading.Lock()
-    ended.acquire()
-    request.wake = ended.release
+    completion = threading.Lock()
+    completion.acquire()
+    request.wake = completion.release
     if isinstance(request, Join):
         request.add(request)
     else:
         driver.submit(request)
-    return ended
+    return completion
 
 
-def _wait(driver: RequestDriver, request: Request, ended: threading.Lock) -> bytes:
+def _wait_for_reply(driver: RequestDriver, request: Request, completion: threading.Lock) -> bytes:
     """
     Block until `request` completes, and return its reply.
 
@@ -479,10 +480,10 @@ def _wait(driver: RequestDriver, request: Request, ended: threading.Lock) -> byt
         CoordError: The request failed, or its deadline passed while the node thread was stalled.
     """
     # Most requests complete during this first, short wait, which does not need to read the clock.
-    if not ended.acquire(timeout=GRACE_SECONDS):
+    if not completion.acquire(timeout=GRACE_SECONDS):
         left_seconds = (request.deadline_ms - driver.clock()) / 1000 + GRACE_SECONDS
         timeout_seconds = min(max(0.0, left_seconds), threading.TIMEOUT_MAX)
-        if not ended.acquire(timeout=timeout_seconds):
+        if not completion.acquire(timeout=timeout_seconds):
             raise request.give_up()
     if request.error is not None:
         raise request.error
@@ -515,9 +516,9 @@ def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]) -> l
         for position, (value, failure) in do_all(calls).items():
             outcomes[position] = Success(value) if failure is None else Failure(failure)
 
-    for position, (request, ended) in requests.items():
+    for position, (request, completion) in requests.items():
         try:
-            outcomes[position] = Success(_wait(driver, request, ended))
+            outcomes[position] = Success(_wait_for_reply(driver, request, completion))
         except CoordError as error:
             outcomes[position] = Failure(error)
     return [outcomes[position] for position in range(len(steps))]

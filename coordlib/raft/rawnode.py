@@ -14,20 +14,8 @@ The state machine of one Raft member: its roles, its votes, and the interface th
 and messages are released. Each of the other modules owns its own state, as described in the package's docstring.
 That docstring also shows the loop in which a caller drives a `RawNode`.
 
-The module uses these terms in addition to those of the Raft paper:
-
-* A *tick* is the unit of time. The node only learns the time when the caller passes it to `tick`.
-* A *pre-vote* is a trial election that changes no term or vote. A node normally has to win one before it campaigns.
-* A node is *silent* for `election_ticks_min` after it starts or receives a message from a leader, which means that it
-  refuses to vote for other candidates. This gives the leader a *lease*, during which it can confirm reads on its own.
-* A *stall* is a period in which a member sends nothing, usually because it is waiting for its disk. After recent
-  stalls, a node is *patient*: it waits for longer than its usual timeouts. A leader may also *pause* after its own
-  stall, and delay its new entries briefly so that waiting reads can finish.
-* A node is *barred* from voting and campaigning if its disk has lost entries that it had acknowledged, until it has
-  caught up. Otherwise, it could help to elect a leader that lacks a committed entry.
-
-`RawNode` begins with the methods that the caller uses for input and output. The private methods that follow deal with
-roles, campaigns, votes for others, messages from a leader and replies to a leader. The read-only views come last.
+Time is measured in *ticks*, and the node only learns it when the caller passes it to `tick`. A *pre-vote* is a trial
+election that changes no term or vote, and a node normally has to win one before it campaigns.
 """
 
 from __future__ import annotations
@@ -67,6 +55,8 @@ from coordlib.raft.reads import ReadQueue
 __all__ = ["RawNode", "Ready", "Role"]
 
 _COMMAND = int(EntryKind.COMMAND)
+_NO_LEADER = ""
+_NO_VOTE = ""
 
 
 class Role(IntEnum):
@@ -158,7 +148,7 @@ class RawNode:
         invariant(self.term >= log.last_term, "term %d, log has %d", self.term, log.last_term)
         self.role = Role.FOLLOWER
         self.is_leader = False
-        self.leader = ""  # empty if no leader is known
+        self.leader = _NO_LEADER
         self._election = ElectionState(config, random_ticks, now, is_alone(log.configuration, self.node_id))
         self._patience = Patience(config)
         self._reads = ReadQueue()
@@ -167,17 +157,17 @@ class RawNode:
         self.is_namesake = False
 
         self._durable_state = hard_state  # the term and vote that are on disk
-        self._written_state = hard_state  # the term and vote that are on disk or being written
-        self._outstanding: deque[Ready] = deque()  # the Readies that `persisted` has not received yet
+        self._writing_state = hard_state  # the term and vote that are on disk or being written
+        self._unpersisted_readies: deque[Ready] = deque()  # oldest first
         # Messages to send once all state changes so far are durable. The leader and follower states also add to it.
         self._after_write: list[tuple[str, RaftMessage]] = []
         self._as_follower = FollowerState(log, self.counters, self._after_write)
         self._as_leader: LeaderState | None = None  # only while this node leads
-        self._reported = (self.term, "", self.role)  # term, leader and role in the last Ready
+        self._reported_leadership = (self.term, _NO_LEADER, self.role)  # as of the last Ready
         # Voting is barred until the durable log reaches this (term, index). None means that it is not barred.
         self._required_log_end: tuple[int, int] | None = None
 
-    # -- input
+    # -- input: messages and time
 
     def step(self, sender: str, message: RaftMessage) -> None:
         """
@@ -216,47 +206,16 @@ class RawNode:
                 self._handle_election_timeout(now)
         elif not leader.check_quorum(now):
             self.counters["quorum_lost"] += 1
-            self._become_follower(self.term, "")
+            self._become_follower(self.term, _NO_LEADER)
             election.start_timer(now)
-        elif self._outstanding and self._is_disk_stuck(now):
+        elif self._unpersisted_readies and self._is_disk_stuck(now):
             # A leader that cannot write commits nothing, yet its heartbeats stop other nodes from campaigning.
             self.counters["disk_stuck"] += 1
-            self._become_follower(self.term, "")
+            self._become_follower(self.term, _NO_LEADER)
         else:
             leader.tick(now)
 
-    def _handle_election_timeout(self, now: int) -> None:
-        election = self._election
-        if self._is_patient():
-            election.keep_waiting(now)
-            return
-        if self._can_campaign():
-            self._begin_campaign()
-        election.start_timer(now)
-
-    def _is_patient(self) -> bool:
-        """Return True if slow disks can explain why the leader, or the outcome of an election, is overdue."""
-        waited = self.now - self._election.waiting_since
-        if self.leader:
-            return waited < self._patience.for_leader(self.leader, self.now)
-        # An election may still be under way if this node has voted in the current term, but has no entry from a winner
-        # yet. A pre-candidate has already given up on that election.
-        is_vote_pending = bool(self.vote) and self.log.last_term < self.term and self.role is not Role.PRE_CANDIDATE
-        return is_vote_pending and waited < self._patience.for_election(self.now)
-
-    def _answer_deferred_votes(self) -> None:
-        """Answer the vote requests that arrived during this node's silence, now that the time is known."""
-        deferred, self._election.deferred = self._election.deferred, {}
-        for sender, request in deferred.items():
-            if request.term >= self.term and self._is_silent_towards(sender):
-                self._refuse_vote(sender, request)
-            else:
-                self._answer_vote(sender, request)
-
-    def _is_disk_stuck(self, now: int) -> bool:
-        """Return True if the oldest outstanding write has taken as long as the longest election timeout."""
-        ready = self._outstanding[0]
-        return ready.must_persist and now - ready._made_at >= self.config.election_ticks_max
+    # -- input: requests
 
     def propose(self, data: bytes, kind: int = _COMMAND) -> Entry:
         """
@@ -291,26 +250,6 @@ class RawNode:
             raise Overloaded("too many reads wait for a quorum", reads=self._reads.pending_count)
         self._reads.ask(context, by_quorum=by_quorum)
 
-    @property
-    def voters(self) -> tuple[str, ...]:
-        return self.configuration.voters
-
-    def successors(self, index: int) -> dict[str, int]:
-        """
-        Return the voters that could take over as leader, each mapped to its last matching log index.
-
-        A voter qualifies if it has replied recently, is replicating normally, and has the log up to `index`.
-        """
-        return {
-            name: progress.match
-            for name, progress in self.progress.items()
-            if name in self.voters
-            and name != self.node_id
-            and progress.is_recent
-            and progress.state is ProgressState.REPLICATE
-            and progress.match >= index
-        }
-
     def transfer_leadership(self, target: str | None = None) -> bool:
         """
         Start transferring leadership to `target`, or to the most up-to-date voter (Thesis §3.10).
@@ -320,6 +259,20 @@ class RawNode:
         the leader or the target is not another voter.
         """
         return self._as_leader is not None and self._as_leader.transfer_to(target)
+
+    def campaign(self) -> None:
+        """
+        Start an election without waiting for the election timeout.
+
+        This does nothing if the node is already the leader, is not eligible to lead, or still refuses to vote
+        for others after a restart or a message from a leader (see `election`).
+        """
+        election = self._election
+        if self.is_leader or not self._can_campaign() or election.is_leader_heard:
+            return
+        # A node in term 0 has never answered a leader, so no lease can depend on its silence.
+        if self.term == 0 or self.now >= election.silent_until:
+            self._become_pre_candidate()
 
     def compact(self, index: int, retain: int, hold_bytes_max: int = 0) -> None:
         """
@@ -345,6 +298,21 @@ class RawNode:
                 held = log.count_before(index, index - progress.pending_snapshot, hold_bytes_max)
                 start_index = min(start_index, index - held)
         log.compact(meta, start_index)
+
+    @property
+    def wants_commits(self) -> bool:
+        """True if this follower asks to be notified of commits immediately, not with the next entries or heartbeat."""
+        return self._as_follower.wants_commits
+
+    @wants_commits.setter
+    def wants_commits(self, is_wanted: bool) -> None:
+        if is_wanted and not self._as_follower.wants_commits and self.leader not in (_NO_LEADER, self.node_id):
+            # The leader may be holding back entries and commits that this follower now needs, so tell it immediately.
+            # Round 0 means that this reply answers no heartbeat.
+            self._after_write.append((self.leader, HeartbeatReply(self.term, round=0, wants_commits=True)))
+        self._as_follower.wants_commits = is_wanted
+
+    # -- input: reports about connections and disks
 
     def report_snapshot(self, follower: str, status: SnapshotStatus) -> None:
         """
@@ -379,7 +347,11 @@ class RawNode:
         return is_slow
 
     def report_stall(self, member: str, ticks: int, now: int) -> None:
-        """Report that `member`, which may be this node, has just been blocked for `ticks`. See `patience`."""
+        """
+        Report that `member`, which may be this node, has just been blocked for `ticks`, usually by its disk.
+
+        After such a *stall*, this node waits for longer than its usual timeouts. See `patience`.
+        """
         self._patience.record_stall(member, ticks, now)
         if member != self.node_id:
             return
@@ -403,51 +375,24 @@ class RawNode:
         if self._as_leader is not None:
             self._as_leader.take_back_match(follower, last_index)
 
-    def campaign(self) -> None:
-        """
-        Start an election without waiting for the election timeout.
-
-        This does nothing if the node is already the leader, is not eligible to lead, or is still silent after a restart
-        or a message from a leader.
-        """
-        election = self._election
-        if self.is_leader or not self._can_campaign() or election.is_leader_heard:
-            return
-        # A node in term 0 has never answered a leader, so no lease can depend on its silence.
-        if self.term == 0 or self.now >= election.silent_until:
-            self._begin_campaign()
-
     def bar_until(self, term: int, index: int) -> None:
         """
         Prevent this node from voting or campaigning until its durable log has reached (`term`, `index`).
 
         This is needed when the node has restarted and its peers report that it acknowledged entries that it no longer
-        has.
+        has. Unless it is *barred* in this way, it could help to elect a leader that lacks a committed entry.
         """
         self._required_log_end = max((term, index), self._required_log_end or (0, 0))
-        self._lift_bar()
+        self._lift_bar_if_caught_up()
         if self.is_barred and self.role is not Role.FOLLOWER:
-            self._become_follower(self.term, "")
+            self._become_follower(self.term, _NO_LEADER)
 
-    def _lift_bar(self) -> None:
+    def _lift_bar_if_caught_up(self) -> None:
         """Allow this node to vote again if its durable log has reached the position given to `bar_until`."""
         log = self.log
         required = self._required_log_end
         if required is not None and (log.term_at(log.stable_index), log.stable_index) >= required:
             self._required_log_end = None
-
-    @property
-    def wants_commits(self) -> bool:
-        """True if this follower asks to be notified of commits immediately, not with the next entries or heartbeat."""
-        return self._as_follower.wants_commits
-
-    @wants_commits.setter
-    def wants_commits(self, is_wanted: bool) -> None:
-        if is_wanted and not self._as_follower.wants_commits and self.leader not in ("", self.node_id):
-            # The leader may be holding back entries and commits that this follower now needs, so tell it immediately.
-            # Round 0 means that this reply answers no heartbeat.
-            self._after_write.append((self.leader, HeartbeatReply(self.term, round=0, wants_commits=True)))
-        self._as_follower.wants_commits = is_wanted
 
     # -- output
 
@@ -464,8 +409,8 @@ class RawNode:
             or reads.failed
             or log.restored is not None  # a snapshot to install
             or (leader is not None and (leader.is_send_due or (leader.has_committed_in_term and reads.is_round_due)))
-            or (self.term, self.vote) != self._written_state  # a term or vote to write
-            or (self.term, self.leader, self.role) != self._reported  # a change of leadership to report
+            or (self.term, self.vote) != self._writing_state  # a term or vote to write
+            or (self.term, self.leader, self.role) != self._reported_leadership  # a change of leadership to report
         )
 
     def ready(self) -> Ready:
@@ -473,19 +418,19 @@ class RawNode:
         log = self.log
         reads = self._reads
         leader = self._as_leader
-        reported = (self.term, self.leader, self.role)
-        is_leadership_changed = reported != self._reported
+        leadership = (self.term, self.leader, self.role)
+        is_leadership_changed = leadership != self._reported_leadership
         ready = Ready(self.term, self.leader, self.role, is_leadership_changed)
-        self._reported = reported
+        self._reported_leadership = leadership
         if leader is not None:
             if leader.has_committed_in_term and reads.is_round_due:
                 leader.begin_read_round()
             if leader.is_send_due:
                 ready.messages = leader.take_messages()
                 ready.snapshots_wanted = leader.snapshots_wanted
-        if (self.term, self.vote) != self._written_state:
-            self._written_state = HardState(self.term, self.vote)
-            ready.hard_state = self._written_state
+        if (self.term, self.vote) != self._writing_state:
+            self._writing_state = HardState(self.term, self.vote)
+            ready.hard_state = self._writing_state
         if log.restored is not None:
             ready.snapshot, log.restored = log.restored, None
         if log.writing_index < log.last_index and not self.is_pausing:
@@ -501,7 +446,7 @@ class RawNode:
             self._after_write.clear()
         ready._log_rewrites = log.rewrites
         ready._made_at = self.now
-        self._outstanding.append(ready)
+        self._unpersisted_readies.append(ready)
         return ready
 
     def persisted(self, ready: Ready) -> list[tuple[str, RaftMessage]]:
@@ -511,9 +456,9 @@ class RawNode:
         Returns:
             The messages that may now be sent, because the state that they depend on is durable.
         """
-        if not self._outstanding or self._outstanding[0] is not ready:
+        if not self._unpersisted_readies or self._unpersisted_readies[0] is not ready:
             invariant(False, "Readies must become durable in order")
-        self._outstanding.popleft()
+        self._unpersisted_readies.popleft()
         if ready.entries:
             log = self.log
             leader = self._as_leader
@@ -521,30 +466,56 @@ class RawNode:
             if leader is not None:
                 leader.advance_commit()
                 if leader.is_removed:
-                    self._become_follower(self.term, "")
+                    self._become_follower(self.term, _NO_LEADER)
         if ready.hard_state is not None:
             self._durable_state = ready.hard_state
             self._count_own_vote()
         if self._required_log_end is not None:
-            self._lift_bar()
+            self._lift_bar_if_caught_up()
         if not ready._messages_after_write:
             return []
         # Each item is a (receiver, message) pair. Drop the messages from an earlier term. They are no longer needed,
         # and a newer leader may have replaced the entries that they acknowledge, even before those were written.
         return [item for item in ready._messages_after_write if item[1].term >= self.term]
 
+    # -- timeouts
+
+    def _handle_election_timeout(self, now: int) -> None:
+        election = self._election
+        if self._can_slow_disks_explain_timeout():
+            election.keep_waiting(now)
+            return
+        if self._can_campaign():
+            self._become_pre_candidate()
+        election.start_timer(now)
+
+    def _can_slow_disks_explain_timeout(self) -> bool:
+        """Return True if slow disks can explain why the leader, or the outcome of an election, is overdue."""
+        waited = self.now - self._election.waiting_since
+        if self.leader:
+            return waited < self._patience.for_leader(self.leader, self.now)
+        # An election may still be under way if this node has voted in the current term, but has no entry from a winner
+        # yet. A pre-candidate has already given up on that election.
+        is_vote_pending = bool(self.vote) and self.log.last_term < self.term and self.role is not Role.PRE_CANDIDATE
+        return is_vote_pending and waited < self._patience.for_election(self.now)
+
+    def _is_disk_stuck(self, now: int) -> bool:
+        """Return True if the oldest outstanding write has taken as long as the longest election timeout."""
+        ready = self._unpersisted_readies[0]
+        return ready.must_persist and now - ready._made_at >= self.config.election_ticks_max
+
     # -- roles
 
     def _become_follower(self, term: int, leader: str) -> None:
         """
-        Become a follower of `leader` (empty if unknown) in `term`, which must not be lower than the current term.
+        Become a follower of `leader` in `term`, which must not be lower than the current term.
 
         The vote is kept if the term is unchanged, because a former candidate must not vote twice (Raft §5.2).
         """
         invariant(term >= self.term, "term falls from %d to %d", self.term, term)
         if term > self.term:
             self.term = term
-            self.vote = ""
+            self.vote = _NO_VOTE
         if self.role is not Role.FOLLOWER:
             if self.is_leader:
                 self.counters["stepped_down"] += 1
@@ -555,15 +526,15 @@ class RawNode:
             self._election.restart()
         self.leader = leader
 
-    def _begin_campaign(self) -> None:
+    def _become_pre_candidate(self) -> None:
         """Start a pre-vote to check whether this node could win an election without deposing a leader (Thesis §9.6)."""
         self.counters["pre_campaigns"] += 1
         self.role = Role.PRE_CANDIDATE
-        self.leader = ""
+        self.leader = _NO_LEADER
         self._election.restart(self.node_id)
         # Only the message carries the next term. Our own term changes once a quorum would vote for us.
         self._ask_for_votes(self.term + 1, is_pre_vote=True)
-        self._tally()
+        self._tally_votes()
 
     def _become_candidate(self, *, is_transfer: bool = False) -> None:
         """
@@ -575,7 +546,7 @@ class RawNode:
         self.role = Role.CANDIDATE
         self.term += 1
         self.vote = self.node_id
-        self.leader = ""
+        self.leader = _NO_LEADER
         self._election.restart()
         self._ask_for_votes(self.term, is_transfer=is_transfer)
 
@@ -623,13 +594,13 @@ class RawNode:
             and self._durable_state == (self.term, self.node_id)
         ):
             self._election.votes[self.node_id] = True
-            self._tally()
+            self._tally_votes()
 
     def _handle_vote_reply(self, sender: str, message: VoteReply) -> None:
         # A higher term makes this node step down, except in a granted pre-vote. That reply only repeats the term that
         # this node proposed.
         if message.term > self.term and not (message.is_pre_vote and message.is_granted):
-            self._meet_later_term(sender, message.term)
+            self._step_down_for_later_term(sender, message.term)
             return
         if message.is_pre_vote:
             is_awaited = self.role is Role.PRE_CANDIDATE and message.request_term == self.term + 1
@@ -641,13 +612,13 @@ class RawNode:
             self.counters["not_a_member"] += 1
         elif sender not in self._election.votes:  # only the first reply from each voter counts
             self._election.votes[sender] = message.is_granted
-            self._tally()
+            self._tally_votes()
 
-    def _tally(self) -> None:
+    def _tally_votes(self) -> None:
         """Count the votes or pre-votes received so far, and change roles if they decide the campaign."""
         result = vote_result(self.log.configuration, self._election.votes)
         if result is VoteResult.LOST:
-            self._become_follower(self.term, "")
+            self._become_follower(self.term, _NO_LEADER)
         elif result is VoteResult.WON:
             if self.role is Role.PRE_CANDIDATE:
                 self._become_candidate()
@@ -662,6 +633,9 @@ class RawNode:
             self._become_candidate(is_transfer=True)
 
     # -- votes for others
+
+    # A node is *silent* for `election_ticks_min` after it starts or receives a message from a leader, which means that
+    # it refuses to vote for other candidates. This lets the leader confirm reads on its own for a while.
 
     def _is_silent_towards(self, candidate: str) -> bool:
         """
@@ -689,6 +663,15 @@ class RawNode:
             # The period of refusing votes may have ended by now, but that is only known at the next tick.
             self._election.deferred[sender] = message
 
+    def _answer_deferred_votes(self) -> None:
+        """Answer the vote requests that arrived during this node's silence, now that the time is known."""
+        deferred, self._election.deferred = self._election.deferred, {}
+        for sender, request in deferred.items():
+            if request.term >= self.term and self._is_silent_towards(sender):
+                self._refuse_vote(sender, request)
+            else:
+                self._answer_vote(sender, request)
+
     def _refuse_vote(self, sender: str, message: RequestVote) -> None:
         # A refusal carries our term, so that a candidate with a longer log and a lower term learns it. Otherwise, a
         # node with a long log and a node with a high term could refuse each other forever (openraft #1796).
@@ -712,11 +695,11 @@ class RawNode:
         a newer configuration (etcd #10998). The candidate only counts the votes of its own voters.
         """
         log = self.log
-        if message.is_pre_vote and self.leader not in ("", sender) and self._may_leader_be_writing():
+        if message.is_pre_vote and self.leader not in (_NO_LEADER, sender) and self._may_leader_be_writing():
             self._refuse_vote(sender, message)
             return
         if message.term > self.term and not message.is_pre_vote:
-            self._become_follower(message.term, "")
+            self._become_follower(message.term, _NO_LEADER)
         # The vote is available in a later term, to the node that already has it, or if this term has neither a vote nor
         # a leader yet.
         is_vote_available = message.term > self.term or self.vote == sender or not (self.vote or self.leader)
@@ -752,7 +735,7 @@ class RawNode:
             self.counters["malformed"] += 1
             return False
         if term > self.term or self.role is not Role.FOLLOWER or self.leader != sender:
-            if term == self.term and (self.is_leader or self.leader not in ("", sender)):
+            if term == self.term and (self.is_leader or self.leader not in (_NO_LEADER, sender)):
                 self.counters["two_leaders"] += 1  # some node voted twice; never follow both
                 return False
             self._become_follower(term, sender)
@@ -777,7 +760,7 @@ class RawNode:
 
     # -- replies to a leader
 
-    def _meet_later_term(self, sender: str, term: int) -> None:
+    def _step_down_for_later_term(self, sender: str, term: int) -> None:
         """
         Step down after a reply with a higher term.
 
@@ -785,21 +768,21 @@ class RawNode:
         """
         log = self.log
         if is_voter(log.configuration, sender) or sender in log.configuration.learners:
-            self._become_follower(term, "")
+            self._become_follower(term, _NO_LEADER)
         else:
             self.counters["not_a_member"] += 1
 
     def _handle_append_reply(self, sender: str, message: AppendReply) -> None:
         if message.term > self.term:
-            self._meet_later_term(sender, message.term)
+            self._step_down_for_later_term(sender, message.term)
         elif message.term == self.term and self._as_leader is not None:
             self._as_leader.handle_append_reply(sender, message)
             if self._as_leader.is_removed:
-                self._become_follower(self.term, "")
+                self._become_follower(self.term, _NO_LEADER)
 
     def _handle_heartbeat_reply(self, sender: str, message: HeartbeatReply) -> None:
         if message.term > self.term:
-            self._meet_later_term(sender, message.term)
+            self._step_down_for_later_term(sender, message.term)
         elif message.term == self.term and self._as_leader is not None:
             self._as_leader.handle_heartbeat_reply(sender, message)
 
@@ -817,6 +800,26 @@ class RawNode:
     def configuration(self) -> Configuration:
         """The newest configuration in the log, which takes effect as soon as it is appended (Thesis §4.1)."""
         return self.log.configuration
+
+    @property
+    def voters(self) -> tuple[str, ...]:
+        return self.configuration.voters
+
+    def successors(self, index: int) -> dict[str, int]:
+        """
+        Return the voters that could take over as leader, each mapped to its last matching log index.
+
+        A voter qualifies if it has replied recently, is replicating normally, and has the log up to `index`.
+        """
+        return {
+            name: progress.match
+            for name, progress in self.progress.items()
+            if name in self.voters
+            and name != self.node_id
+            and progress.is_recent
+            and progress.state is ProgressState.REPLICATE
+            and progress.match >= index
+        }
 
     @property
     def is_barred(self) -> bool:
@@ -852,8 +855,8 @@ class RawNode:
         if leader is None:
             return election.deadline
         deadline = leader.deadline
-        if self._outstanding and self._outstanding[0].must_persist:
-            deadline = min(deadline, self._outstanding[0]._made_at + self.config.election_ticks_max)
+        if self._unpersisted_readies and self._unpersisted_readies[0].must_persist:
+            deadline = min(deadline, self._unpersisted_readies[0]._made_at + self.config.election_ticks_max)
         return deadline
 
     def check_invariants(self) -> None:
@@ -865,7 +868,7 @@ class RawNode:
         """
         self.log.check_invariants()
         invariant(self.term >= self.log.last_term, "log has a later term than the node")
-        invariant(self._durable_state.term <= self._written_state.term <= self.term, "terms out of order")
+        invariant(self._durable_state.term <= self._writing_state.term <= self.term, "terms out of order")
         invariant(self.is_leader == (self.role is Role.LEADER), "leader in another role")
         invariant(self.is_leader == (self._as_leader is not None), "leader without a leader's state")
         if self._as_leader is not None:

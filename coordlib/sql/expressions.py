@@ -28,7 +28,7 @@ def find_calls(tokens: list[str]) -> Iterator[tuple[str, list[str]]]:
     `("f", ["1", ",", "g", "(", ")"])`.
     """
     words = ["", "", "", *join_names(tokens)]  # the padding gives every parenthesis three words before it
-    # For each open parenthesis: its position, whether it may begin a call, and the contents of the level around it.
+    # A stack with (position, is_call, contents of the level around it) for each open parenthesis.
     enclosing: list[tuple[int, bool, list[str]]] = []
     contents: list[str] = []  # the words so far inside the innermost open parenthesis
     # The position just after the latest closing parenthesis. A name there is an alias and not a function, even if a
@@ -37,8 +37,8 @@ def find_calls(tokens: list[str]) -> Iterator[tuple[str, list[str]]]:
     for position, word in enumerate(words):
         if word == "(":
             earlier, before, name = words[position - 3 : position]
-            follows_alias = position - 1 == alias_position
-            is_call = not follows_alias and _is_function(earlier, before, name)
+            is_alias = position - 1 == alias_position
+            is_call = not is_alias and _is_function(earlier, before, name)
             enclosing.append((position, is_call, contents))
             contents = []
         elif word == ")" and enclosing:

@@ -85,6 +85,7 @@ class SetConfigCall(NamedTuple):
 
 
 def read_set_config(arguments: list[str]) -> SetConfigCall:
+    """Return the call of `set_config` that has these tokens between its parentheses."""
     match split_at_commas(arguments):
         # The first and the third argument are single tokens, each with or without a cast.
         case [[name] | [name, "::", _], _, [is_local] | [is_local, "::", _]]:

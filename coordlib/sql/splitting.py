@@ -17,18 +17,19 @@ __all__ = ["executed_part", "may_lock_or_set_config", "rest_of_statement", "spli
 
 # The first words of the statements that EXPLAIN can run, which mark the end of its options.
 _EXPLAINABLE: Final = ROW_CHANGES | {"select", "with", "values", "create", "declare", "execute", "refresh"}
-# A function is *notable* if it takes a lock, releases one or changes a setting. Each such function has one of these
-# fragments in its name, so a quick search for them can show that a text calls none.
+# Every function that takes a lock, releases one or changes a setting has one of these fragments in its name.
 _LOCK_OR_CONFIG_FRAGMENTS: Final = ("_advisory_", "get_lock", "release_lock", "release_all_locks", "set_config")
 _POSITIONAL_PLACEHOLDERS: Final = frozenset({"%s", "%b", "%t"})
 
 
 def may_lock_or_set_config(sql: str) -> bool:
+    """Return False if a quick search shows that `sql` calls neither a lock function nor `set_config`."""
     lowered = sql.lower()
     return any(fragment in lowered for fragment in _LOCK_OR_CONFIG_FRAGMENTS)
 
 
 def rest_of_statement(lexer: Lexer) -> list[str]:
+    """Consume the current statement and its semicolon, and return the tokens before the semicolon."""
     return list(takewhile(lambda token: token != ";", lexer))
 
 
@@ -39,11 +40,11 @@ def split_statements(sql: str, dialect: Dialect) -> Iterator[list[str]]:
     Positional placeholders are numbered, so that `%s` becomes `$1`, `$2` and so on.
     """
     lexer = Lexer(sql, dialect)
-    is_notable = may_lock_or_set_config(sql)
+    do_calls_matter = may_lock_or_set_config(sql)
     numbers = count(1)
     for first in lexer:
-        if first in ROW_CHANGES and not is_notable:
-            # The first word already shows that the statement writes, and only a notable function could add to that.
+        if first in ROW_CHANGES and not do_calls_matter:
+            # The first word already shows that the statement writes, and no call in it can add to that.
             lexer.skip_statement()
             yield [first]
         elif first != ";":

@@ -6,19 +6,12 @@ the transaction. `describe` tells them, without asking the server::
 
     describe("SELECT * FROM item FOR UPDATE", Dialect.POSTGRESQL).impact == Impact.READS | Impact.LOCKS_ROWS
 
-It works in two steps. `_scan` splits the text into statements, and judges each by its first words and by the functions
-that it calls. That result is cached. `_with_set_configs` then adds the settings that calls of `set_config` change,
-because their names may be among the parameters.
-
 This is not a parser, and it errs on the side of caution: a statement counts as a plain read only if it is a query that
 calls nothing but well-known functions.
 
-A *script* is a text with one or more statements. `lexer` turns it into *tokens*, which are plain strings: keywords and
-unquoted names in lower case, strings in single quotes, quoted names in double quotes, and punctuation. An *advisory
-lock* is a lock that the application names itself, with a function such as `pg_advisory_lock` or `GET_LOCK`.
-
-The result types, the tables of keywords and the public functions come first. Three private sections follow: "commands"
-judges whole statements, "expressions" finds function calls, and "settings" works out which settings change.
+A *script* is a text with one or more statements. `splitting` turns it into a list of *tokens* for each statement, which
+are plain strings (see `lexer`). `_ScriptReader` then judges each statement by its first words, and by the functions
+that it calls.
 """
 
 from __future__ import annotations
@@ -66,6 +59,7 @@ class Impact(Flag):
     MAY_WRITE = auto()  # only the database can tell, as with a call of a stored function
     LOCKS_ROWS = auto()
     LOCKS_TABLE = auto()
+    # An *advisory lock* is one that the application names itself, as with `pg_advisory_lock` or `GET_LOCK`.
     ACQUIRES_ADVISORY = auto()  # an advisory lock that lasts until it is released
     RELEASES_ADVISORY = auto()
     ADVISORY_XACT_LOCK = auto()  # an advisory lock that lasts until the end of the transaction
@@ -112,46 +106,6 @@ OPAQUE: Final = Statement(Impact.READS | Impact.MAY_WRITE)
 DRIVER_ACCESS: Final = Statement(Impact.READS | Impact.UNOBSERVED)
 """The description of whatever the application may do with the driver's own connection."""
 
-# The commands whose first word says what they do.
-_COMMANDS: Final = {
-    **dict.fromkeys(("create", "alter", "drop", "truncate", "rename", "comment", "grant", "revoke"), Impact.WRITES),
-    **dict.fromkeys(("notify", "refresh"), Impact.WRITES),
-    **dict.fromkeys(("commit", "end", "rollback", "abort", "xa"), Impact.ENDS_TRANSACTION),
-    **dict.fromkeys(("savepoint", "release"), Impact.SAVEPOINT),
-    **dict.fromkeys(("show", "pragma", "describe", "desc", "explain", "attach", "detach"), Impact.NONE),
-    "lock": Impact.LOCKS_TABLE,
-}
-# The tokens that can follow BEGIN or START TRANSACTION. With any other token, BEGIN may open a block of code.
-_TRANSACTION_MODES: Final = frozenset(
-    {"work", "transaction", "deferred", "immediate", "exclusive", "isolation", "level", "serializable", "repeatable"}
-    | {"read", "committed", "uncommitted", "write", "only", "not", "deferrable", "with", "consistent", "snapshot", ","}
-)
-# The impact of each known function. Any other function may write. Calls are not examined in `Dialect.OTHER`.
-_FUNCTIONS: Final = {
-    Dialect.POSTGRESQL: {
-        **dict.fromkeys(POSTGRESQL_FUNCTIONS, Impact.NONE),
-        "pg_advisory_lock": Impact.ACQUIRES_ADVISORY,
-        "pg_advisory_lock_shared": Impact.ACQUIRES_ADVISORY,
-        "pg_try_advisory_lock": Impact.ACQUIRES_ADVISORY,
-        "pg_try_advisory_lock_shared": Impact.ACQUIRES_ADVISORY,
-        "pg_advisory_xact_lock": Impact.ADVISORY_XACT_LOCK,
-        "pg_advisory_xact_lock_shared": Impact.ADVISORY_XACT_LOCK,
-        "pg_try_advisory_xact_lock": Impact.ADVISORY_XACT_LOCK,
-        "pg_try_advisory_xact_lock_shared": Impact.ADVISORY_XACT_LOCK,
-        "pg_advisory_unlock": Impact.RELEASES_ADVISORY,
-        "pg_advisory_unlock_shared": Impact.RELEASES_ADVISORY,
-        "pg_advisory_unlock_all": Impact.RELEASES_ADVISORY,
-        "pg_notify": Impact.WRITES,
-    },
-    Dialect.MARIADB: {
-        **dict.fromkeys(MARIADB_FUNCTIONS, Impact.NONE),
-        "get_lock": Impact.ACQUIRES_ADVISORY,
-        "release_lock": Impact.RELEASES_ADVISORY,
-        "release_all_locks": Impact.RELEASES_ADVISORY,
-    },
-}
-_BOOLEANS: Final = {"true": True, "t": True, "on": True, "false": False, "f": False, "off": False}
-
 
 def describe(sql: object, dialect: Dialect, parameters: Any = None) -> Statement:
     """
@@ -167,6 +121,7 @@ def describe(sql: object, dialect: Dialect, parameters: Any = None) -> Statement
         statement, set_configs = _scan_long(text, dialect)
     else:
         statement, set_configs = _scan(text, dialect)
+    # The settings that `set_config` changes are not cached, because their names may be among the parameters.
     return _with_set_configs(statement, set_configs, parameters) if set_configs else statement
 
 
@@ -199,15 +154,56 @@ def read_savepoint(sql: str, dialect: Dialect) -> tuple[str, str] | None:
     return verb, unquote(words[-1]).lower()
 
 
-# --- commands ---------------------------------------------------------------------------------------------
+# --- judging a script -------------------------------------------------------------------------------------
+
+
+# The commands whose first word says what they do.
+_IMPACT_BY_FIRST_WORD: Final = {
+    **dict.fromkeys(("create", "alter", "drop", "truncate", "rename", "comment", "grant", "revoke"), Impact.WRITES),
+    **dict.fromkeys(("notify", "refresh"), Impact.WRITES),
+    **dict.fromkeys(("commit", "end", "rollback", "abort", "xa"), Impact.ENDS_TRANSACTION),
+    **dict.fromkeys(("savepoint", "release"), Impact.SAVEPOINT),
+    **dict.fromkeys(("show", "pragma", "describe", "desc", "explain", "attach", "detach"), Impact.NONE),
+    "lock": Impact.LOCKS_TABLE,
+}
+# The tokens that can follow BEGIN or START TRANSACTION. With any other token, BEGIN may open a block of code.
+_TRANSACTION_MODES: Final = frozenset(
+    {"work", "transaction", "deferred", "immediate", "exclusive", "isolation", "level", "serializable", "repeatable"}
+    | {"read", "committed", "uncommitted", "write", "only", "not", "deferrable", "with", "consistent", "snapshot", ","}
+)
+# The impact of each known function. Any other function may write. Calls are not examined in `Dialect.OTHER`.
+_IMPACT_BY_FUNCTION: Final = {
+    Dialect.POSTGRESQL: {
+        **dict.fromkeys(POSTGRESQL_FUNCTIONS, Impact.NONE),
+        "pg_advisory_lock": Impact.ACQUIRES_ADVISORY,
+        "pg_advisory_lock_shared": Impact.ACQUIRES_ADVISORY,
+        "pg_try_advisory_lock": Impact.ACQUIRES_ADVISORY,
+        "pg_try_advisory_lock_shared": Impact.ACQUIRES_ADVISORY,
+        "pg_advisory_xact_lock": Impact.ADVISORY_XACT_LOCK,
+        "pg_advisory_xact_lock_shared": Impact.ADVISORY_XACT_LOCK,
+        "pg_try_advisory_xact_lock": Impact.ADVISORY_XACT_LOCK,
+        "pg_try_advisory_xact_lock_shared": Impact.ADVISORY_XACT_LOCK,
+        "pg_advisory_unlock": Impact.RELEASES_ADVISORY,
+        "pg_advisory_unlock_shared": Impact.RELEASES_ADVISORY,
+        "pg_advisory_unlock_all": Impact.RELEASES_ADVISORY,
+        "pg_notify": Impact.WRITES,
+    },
+    Dialect.MARIADB: {
+        **dict.fromkeys(MARIADB_FUNCTIONS, Impact.NONE),
+        "get_lock": Impact.ACQUIRES_ADVISORY,
+        "release_lock": Impact.RELEASES_ADVISORY,
+        "release_all_locks": Impact.RELEASES_ADVISORY,
+    },
+}
+_BOOLEANS: Final = {"true": True, "t": True, "on": True, "false": False, "f": False, "off": False}
 
 
 def _scan(sql: str, dialect: Dialect) -> tuple[Statement, tuple[SetConfigCall, ...]]:
     """Return the part of the description that does not depend on parameters, and the calls of `set_config`."""
-    script = _Script(dialect)
+    reader = _ScriptReader(dialect)
     for tokens in split_statements(sql, dialect):
-        script.add(tokens)
-    return script.statement, tuple(script.set_configs)
+        reader.add(tokens)
+    return reader.statement, tuple(reader.set_configs)
 
 
 # The results of `_scan` are cached by text. Short and long texts have separate caches, so that each holds at most
@@ -218,7 +214,7 @@ _scan_short: Final = lru_cache(maxsize=1024)(_scan)
 _scan_long: Final = lru_cache(maxsize=64)(_scan)
 
 
-class _Script:
+class _ScriptReader:
     """
     The combined description of a series of statements, which `add` receives one at a time.
 
@@ -246,12 +242,12 @@ class _Script:
         return statement
 
     def add(self, tokens: list[str]) -> None:
-        impact = self._read_command(executed_part(tokens))
+        impact = self._read_statement(executed_part(tokens))
         self._impact |= impact
         if Impact.MAY_WRITE in impact and not selects_from_table(tokens):
             self._has_bare_call = True
 
-    def _read_command(self, tokens: list[str]) -> Impact:
+    def _read_statement(self, tokens: list[str]) -> Impact:
         """Read one whole statement. One that is not recognised may write."""
         is_mariadb = self._dialect is Dialect.MARIADB
         match tokens:
@@ -283,8 +279,8 @@ class _Script:
                 return self._read_set(assignments) | self._read_query(assignments)  # a value can be a query
             case ["use", *_]:  # MariaDB's USE counts as a change to a setting called "database"
                 return self._read_set(["database"])
-            case [first, *_] if first in _COMMANDS and not (first == "end" and is_mariadb):
-                return _COMMANDS[first]  # in MariaDB, END closes a block of code instead of committing
+            case [first, *_] if first in _IMPACT_BY_FIRST_WORD and not (first == "end" and is_mariadb):
+                return _IMPACT_BY_FIRST_WORD[first]  # in MariaDB, END closes a block of code instead of committing
         return Impact.MAY_WRITE | self._read_calls(tokens)
 
     def _read_code_block(self, arguments: list[str]) -> Impact:
@@ -293,8 +289,8 @@ class _Script:
         for argument in arguments:
             code.extend(Lexer(unquote(argument), self._dialect))
         # The block may not reach a given statement, so only the server knows its writes and settings. A separate
-        # script keeps its calls of `set_config` from being recorded.
-        advisory_locks = _Script(self._dialect)._read_calls(code) & Impact.ANY_ADVISORY
+        # reader keeps its calls of `set_config` from being recorded.
+        advisory_locks = _ScriptReader(self._dialect)._read_calls(code) & Impact.ANY_ADVISORY
         return Impact.MAY_WRITE | advisory_locks
 
     def _read_set(self, tokens: list[str]) -> Impact:
@@ -349,7 +345,7 @@ class _Script:
             elif name == "set_config":
                 self.set_configs.append(read_set_config(arguments))
                 continue
-            impact |= _FUNCTIONS[self._dialect].get(name, Impact.MAY_WRITE)
+            impact |= _IMPACT_BY_FUNCTION[self._dialect].get(name, Impact.MAY_WRITE)
         return impact
 
 

@@ -1,7 +1,8 @@
 """
 The names and the byte layout of the files in which `events` stores the events of streams.
 
-A file is named `<group>-<start>.events`, and has this layout (offset, field, size in bytes)::
+A file is named `<group>-<position>.events` after its first event, and has this layout
+(offset, field, size in bytes)::
 
     file     = header, index, events
     header   = 0  magic          8   "coordevt"
@@ -16,6 +17,9 @@ A file is named `<group>-<start>.events`, and has this layout (offset, field, si
                4  payload
 
 Finding an event takes one read of the index and one of the event, so no index has to be kept in memory.
+
+A *marker* is an empty file named `<group>-<position>.dropped`. It records that the events before that position were
+deleted on purpose.
 """
 
 from __future__ import annotations

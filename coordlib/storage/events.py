@@ -10,14 +10,7 @@ Every event is also in the Raft log until a snapshot covers it. Events are there
 is called before a snapshot is installed. After a crash, replaying the log produces the events that follow the snapshot
 again, at the same positions, and they overwrite whatever the crash left of them.
 
-There are two rare cases:
-
-* A member that has fallen far behind may receive a snapshot whose events begin after the end of its own. It then
-  deletes all its files, after creating an empty *marker* file, `<group>-<position>.dropped`. The marker records that
-  the events before that position are gone on purpose, until the member's own snapshot records the same.
-* A read that finds a file damaged lists it in `damage`. `node.member.scrubber` then *repairs* the file step by step,
-  with events from other members. A repair writes a copy, with `.tmp` appended to its name, and finally renames it, so a
-  crash during a repair leaves the original file unchanged.
+`event_format` describes the layout of a file.
 """
 
 from __future__ import annotations
@@ -67,19 +60,19 @@ While there are n files, the newest counts as full at n / GROWTH_STEPS of the fu
 
 COPY_SIZE = 256 << 10  # bytes of intact events that one step of a repair copies
 READ_EVENTS_MAX = 4096  # the most events that one call to `read` returns
-OPEN_FILES_MAX = 4  # the file that is being appended to may stay open in addition
+OPEN_FILES_MAX = 4  # the active file may stay open in addition
 REMOVALS_MAX = 1
 """The maximum number of files that one call to `drop` removes. Removing 64 MiB takes several ms on ext4."""
 
 _TEMPORARY = ".tmp"
+_NOTHING_TO_FETCH = 0  # the result of `repair` if it needs no event from another member
 
 
 class EventFiles:
     """
     An implementation of `EventStorage` that keeps events in a series of files.
 
-    `EventStorage` documents the public methods. An argument or a list item that is called `file` is the start of a
-    file. The *last* file is the newest, to which events are appended.
+    `EventStorage` documents the public methods. The *active* file is the one to which events are being appended.
 
     Args:
         file_size_bytes: The size at which a file is considered full.
@@ -117,15 +110,15 @@ class EventFiles:
         self._is_directory_synced = True
         # Appending:
         self.next = 1  # the position of the next event
-        self._last: OpenEventFile | None = None  # the file being appended to; None to start a new one
-        self._end_offset = 0  # the end offset of the last file, including buffered events
+        self._active: OpenEventFile | None = None  # None if the next event starts a new file
+        self._end_offset = 0  # the end offset of the active file, including buffered events
         self._buffer: list[bytes] = []  # the checksums and events that have not been written yet
-        self._offsets: list[int] = []  # the end offsets of the buffered events
+        self._buffered_end_offsets: list[int] = []
         self._buffered_size = 0
-        self._unsynced_size = 0  # the bytes of events that have been written to the last file since it was synced
+        self._unsynced_size = 0  # the bytes of events that have been written to the active file since it was synced
         # Repairing:
         self.damage: dict[int, str] = {}  # the start of each damaged file -> a description of the damage
-        self._copy: EventFiles | None = None  # the replacement for the file being repaired
+        self._repair_copy: EventFiles | None = None  # the replacement for the file being repaired
         self._first_needed = 1  # a repair skips the events before this position, because they have been dropped
 
     # -- life cycle --------------------------------------------------------------------------------
@@ -133,22 +126,22 @@ class EventFiles:
     def resume(self, first: int, next: int) -> None:
         self._check()
         try:
-            self._sync_last()
+            self._sync_active()
             self.cancel_repair()
-            files, markers = self._list_directory()
+            file_starts, markers = self._list_directory()
             for dropped in markers:
                 if dropped > first:
-                    # The snapshot is older than the marker, and expects events that were deleted on purpose.
+                    # The snapshot expects events that `_discard_all_and_skip_to` has since deleted on purpose.
                     first = dropped
                     next = max(dropped, next)
                 else:
                     self._fs.unlink(self._path(dropped, DROPPED))  # `first` now says as much as the marker
-            self._keep_only(files, first, next)
-            self._last = None
+            self._adopt_files(file_starts, first, next)
+            self._active = None
             self.next = next
             self._first_needed = first
             if first != next:  # otherwise there are no events
-                self._reopen(first, next)
+                self._verify_and_reopen(first, next)
         except OSError as exc:
             self._on_error(exc)
 
@@ -164,21 +157,21 @@ class EventFiles:
                 positions[kind].append(position)
         return positions[EVENTS], positions[DROPPED]
 
-    def _keep_only(self, files: list[int], first: int, next: int) -> None:
-        """Adopt those of `files` that hold the events from `first` up to `next`, and delete the others."""
+    def _adopt_files(self, file_starts: list[int], first: int, next: int) -> None:
+        """Keep the files that hold the events from `first` up to `next`, and delete the others."""
         # If `first == next`, no events are wanted, and both lists are empty.
-        earlier = [file for file in files if file <= first < next]
-        later = [file for file in files if first < file < next]
+        earlier = [start for start in file_starts if start <= first < next]
+        later = [start for start in file_starts if first < start < next]
         self._file_starts = earlier[-1:] + later  # of the earlier files, only the last can hold the event at `first`
-        for file in files:
-            if file not in self._file_starts:
-                self._unlink(file)
+        for start in file_starts:
+            if start not in self._file_starts:
+                self._delete_file(start)
                 # The deletion must be durable by the next snapshot. If a crash brought back a file that starts at or
                 # after `next`, reads would look there for the events that we append from now on.
                 self._is_directory_synced = False
-        self.damage = {file: text for file, text in self.damage.items() if file in self._file_starts}
+        self.damage = {start: text for start, text in self.damage.items() if start in self._file_starts}
 
-    def _reopen(self, first: int, next: int) -> None:
+    def _verify_and_reopen(self, first: int, next: int) -> None:
         """
         Check that the events from `first` up to `next` are there, and prepare to append to the last file.
 
@@ -198,30 +191,33 @@ class EventFiles:
             except StorageCorrupt as error:
                 errors.append(error)
         if self._file_starts[-1] not in self.damage:
-            self._last = self._open(self._file_starts[-1])
-            (self._end_offset,) = self._last.read_offsets(next, count=1)
+            self._active = self._open(self._file_starts[-1])
+            (self._end_offset,) = self._active.read_offsets(next, count=1)
         if errors:
             raise errors[0]
 
-    def _skip_to(self, position: int) -> None:
+    def _discard_all_and_skip_to(self, position: int) -> None:
         """
         Discard all events, and continue at `position`.
 
-        The marker is written first. If the member crashes before its next snapshot is durable, it restarts from an
-        older one, and without the marker `resume` would report the discarded events as lost.
+        This happens when a member that has fallen far behind receives a snapshot whose events begin after its own end.
+
+        An empty *marker* file is written first, to record that the events before `position` are gone on purpose. If the
+        member crashes before its next snapshot is durable, it restarts from an older one, and without the marker
+        `resume` would report the discarded events as lost.
         """
-        self._sync_last()
+        self._sync_active()
         self._fs.open(self._path(position, DROPPED), create=True).close()
         self._fs.sync_directory(self._directory)
         while self._file_starts:
-            self._unlink(self._file_starts.pop())
-        self._last = None
+            self._delete_file(self._file_starts.pop())
+        self._active = None
         self.next = position
 
     def close(self) -> None:
         """Close all files without syncing, so unsynced events may be lost. Never raises."""
-        if self._copy is not None:
-            self._copy.close()
+        if self._repair_copy is not None:
+            self._repair_copy.close()
         files, self._open_files = self._open_files, {}
         for opened in files.values():
             try:
@@ -243,35 +239,39 @@ class EventFiles:
         self._check()
         try:
             if position > self.next:
-                self._skip_to(position)
+                self._discard_all_and_skip_to(position)
             # Each pass fills one file, and advances `self.next`.
             while unstored := events[self.next - position :]:
-                last = self._last
-                if last is None or self._end_offset >= self._last_size_max or self.next - last.first >= last.slots:
-                    last = self._start_file()
-                    self._last = last
-                self._fill(last, unstored)
+                active = self._active
+                if (
+                    active is None
+                    or self._end_offset >= self._active_size_max
+                    or self.next - active.first >= active.slots
+                ):
+                    active = self._start_file()
+                    self._active = active
+                self._buffer_events(active, unstored)
             if self._buffered_size >= BUFFER_SIZE:
                 self._flush()
         except OSError as exc:
             self._on_error(exc)
 
     @property
-    def _last_size_max(self) -> int:
-        """The size at which the file that is being appended to counts as full. See `GROWTH_STEPS`."""
+    def _active_size_max(self) -> int:
+        """The size at which the active file counts as full. See `GROWTH_STEPS`."""
         # A copy may reach the full size at once, because the file that it replaces may have that size.
         steps = GROWTH_STEPS if self._is_copy else min(len(self._file_starts), GROWTH_STEPS)
         return self._file_size * steps // GROWTH_STEPS
 
-    def _fill(self, last: OpenEventFile, events: Sequence[bytes]) -> None:
-        """Add `events` to the write buffer, stopping early if the current file becomes full."""
+    def _buffer_events(self, active: OpenEventFile, events: Sequence[bytes]) -> None:
+        """Add `events` to the write buffer, stopping early if the active file becomes full."""
         buffer = self._buffer
-        offsets = self._offsets
+        offsets = self._buffered_end_offsets
         pack = CHECKSUM.pack
         end = self._end_offset
-        seed = last.seed + self.next
-        size_max = self._last_size_max
-        free_slots = last.first + last.slots - self.next
+        seed = active.seed + self.next
+        size_max = self._active_size_max
+        free_slots = active.first + active.slots - self.next
         for event in events[:free_slots]:
             buffer += (pack(crc32(event, seed)), event)  # crc32 takes its start mod 2^32
             seed += 1
@@ -281,12 +281,12 @@ class EventFiles:
                 break
         self._buffered_size += end - self._end_offset
         self._end_offset = end
-        self.next = seed - last.seed  # the seed has advanced by one for each event
+        self.next = seed - active.seed  # the seed has advanced by one for each event
 
     def sync(self) -> None:
         self._check()
         try:
-            self._sync_last()
+            self._sync_active()
             if not self._is_directory_synced:
                 self._fs.sync_directory(self._directory)
                 self._is_directory_synced = True
@@ -294,8 +294,8 @@ class EventFiles:
             self._on_error(exc)
 
     def _start_file(self) -> OpenEventFile:
-        """Sync the last file, and create a new one that starts at `self.next`."""
-        self._sync_last()
+        """Sync the active file, and create a new one that starts at `self.next`."""
+        self._sync_active()
         first = self.next
         slots = self._slots
         header = HEADER.pack(MAGIC, FORMAT_VERSION, self._group, self._disk_id, first, slots)
@@ -308,33 +308,35 @@ class EventFiles:
         return self._keep_open(OpenEventFile(file, first, slots, seed))
 
     def _flush(self) -> None:
-        """Write the buffered events to the current file, followed by their offsets in its index."""
-        last = self._last
-        offsets = self._offsets
-        if last is None or not offsets:
+        """Write the buffered events to the active file, followed by their offsets in its index."""
+        active = self._active
+        offsets = self._buffered_end_offsets
+        if active is None or not offsets:
             return
         buffer_offset = self._end_offset - self._buffered_size
-        last.file.pwrite(b"".join(self._buffer), buffer_offset)
+        active.file.pwrite(b"".join(self._buffer), buffer_offset)
         # This is the index slot of the first buffered event. It already has the offset at which that event begins, so
         # the end offsets go into the slots after it.
-        slot = self.next - len(offsets) - last.first
-        last.file.pwrite(struct.pack(f"<{len(offsets)}I", *offsets), INDEX_OFFSET + OFFSET.size * (slot + 1))
+        slot = self.next - len(offsets) - active.first
+        active.file.pwrite(struct.pack(f"<{len(offsets)}I", *offsets), INDEX_OFFSET + OFFSET.size * (slot + 1))
         self._unsynced_size += self._buffered_size
         # Start the writeback of each stretch of `WRITEBACK_SIZE` bytes that this write has completed.
         start = buffer_offset // WRITEBACK_SIZE * WRITEBACK_SIZE
         stop = self._end_offset // WRITEBACK_SIZE * WRITEBACK_SIZE
         self._buffer = []
-        self._offsets = []
+        self._buffered_end_offsets = []
         self._buffered_size = 0
         if start < stop:
-            last.file.start_writeback(start, stop - start)
+            active.file.start_writeback(start, stop - start)
 
-    def _sync_last(self) -> None:
-        """Write out the buffer, and make the last file durable. Earlier files were synced before it was created."""
+    def _sync_active(self) -> None:
+        """Write out the buffer, and make the active file durable. Earlier files were synced before it was created."""
         self._flush()
-        if self._last is not None and self._unsynced_size:
-            self._last.file.datasync()
+        if self._active is not None and self._unsynced_size:
+            self._active.file.datasync()
         self._unsynced_size = 0
+
+    # -- dropping --------------------------------------------------------------------------------
 
     def drop(self, position: int) -> None:
         self._check()
@@ -343,56 +345,46 @@ class EventFiles:
             for _ in range(REMOVALS_MAX):
                 if self._file_starts and self.end_of(self.first) <= position:  # the whole oldest file is dropped
                     if len(self._file_starts) == 1:
-                        self._finish_last()
+                        self._sync_and_retire_active()
                     # No sync is needed: if a crash brings the file back, its events are never requested.
-                    self._unlink(self._file_starts.pop(0))
+                    self._delete_file(self._file_starts.pop(0))
         except OSError as exc:
             self._on_error(exc)
 
-    def _finish_last(self) -> None:
-        """Sync the current file and stop appending to it, so that the next event starts a new file."""
-        self._sync_last()
-        self._last = None
+    def _sync_and_retire_active(self) -> None:
+        """Sync the active file and stop appending to it, so that the next event starts a new file."""
+        self._sync_active()
+        self._active = None
 
     def end_of(self, position: int) -> int:
         following = bisect_right(self._file_starts, position)
         return self._file_starts[following] if following < len(self._file_starts) else self.next
 
-    def _unlink(self, file_start: int) -> None:
-        """Delete a file, and cancel any repair if it is damaged. The caller updates the list of files."""
-        if file_start in self.damage:
-            self.cancel_repair()
-        self._forget(file_start)
-        with suppress(FileNotFoundError):
-            self._fs.unlink(self._path(file_start))
-
-    def _forget(self, file_start: int) -> None:
-        """Close a file if it is open, and clear its record of damage."""
-        self.damage.pop(file_start, None)
-        opened = self._open_files.pop(file_start, None)
-        if opened is not None:
-            opened.file.close()
-
     # -- repairing ---------------------------------------------------------------------------------
+
+    # A read that finds a file damaged lists it in `damage`. `node.member.scrubber` then calls `repair` repeatedly, with
+    # events from other members. The repair writes a copy, with `.tmp` appended to its name, and finally renames it, so
+    # a crash during a repair leaves the original file unchanged. An argument called `file` is the start of a file.
 
     def repair(self, file: int, position: int = 0, events: Sequence[bytes] = ()) -> int:
         self._check()
-        # The repair copies the events from `first` up to `end`. Returning 0 means that no event has to be fetched.
+        # The repair copies the events from `first` up to `end`.
         first = max(file, self._first_needed)
         end = self.end_of(file)
         try:
             if file == self._file_starts[-1]:
-                self._finish_last()  # new events go to a new file, so that `end` stays fixed during the repair
+                # New events go to a new file, so that `end` stays fixed during the repair.
+                self._sync_and_retire_active()
             if first >= end:  # none of the file's events is needed any more
                 self.drop(first)
-                return 0
-            copy = self._copy
+                return _NOTHING_TO_FETCH
+            copy = self._repair_copy
             # Continue an earlier step's copy only if it is of this file, is unfinished, and either contains `first` or
             # would get it next. The copy may be of another file, or `drop` may have moved `first` beyond its end.
             if copy is None or not file <= copy.first <= first <= copy.next < end:
                 self.cancel_repair()
                 copy = self._begin_copy(first)
-                self._copy = copy
+                self._repair_copy = copy
             if position != copy.next or not events:
                 # The caller has not supplied the next events, so read them from the damaged file, if they are intact.
                 try:
@@ -401,10 +393,10 @@ class EventFiles:
                     return copy.next  # the caller must fetch this event from another member
             copy.append(copy.next, events[: end - copy.next])
             if copy.next == end:
-                self._replace(file, copy)
+                self._replace_with_copy(file, copy)
         except OSError as exc:
             self._on_error(exc)
-        return 0
+        return _NOTHING_TO_FETCH
 
     def _begin_copy(self, first: int) -> EventFiles:
         """Return an empty copy for a repair, whose first event will have the position `first`."""
@@ -422,7 +414,7 @@ class EventFiles:
         copy.next = first
         return copy
 
-    def _replace(self, file: int, copy: EventFiles) -> None:
+    def _replace_with_copy(self, file: int, copy: EventFiles) -> None:
         """
         Replace a damaged event file with its repaired copy.
 
@@ -430,23 +422,23 @@ class EventFiles:
         """
         copy.sync()
         copy.close()
-        self._copy = None
-        self._forget(file)
+        self._repair_copy = None
+        self._close_and_clear_damage(file)
         # Rename the copy's first file last, because it may overwrite the damaged file. If we crash before then, the
         # damaged file still has its intact events.
         for file_start in reversed(copy._file_starts):
             self._fs.rename(copy._path(file_start), self._path(file_start))
             self._fs.sync_directory(self._directory)
         if copy.first != file:  # the copy leaves out dropped events, so its name differs and nothing was overwritten
-            self._unlink(file)
+            self._delete_file(file)
         place = self._file_starts.index(file)
         self._file_starts[place : place + 1] = copy._file_starts
 
     def cancel_repair(self) -> None:
-        copy, self._copy = self._copy, None
+        copy, self._repair_copy = self._repair_copy, None
         try:
             while copy is not None and copy._file_starts:
-                copy._unlink(copy._file_starts.pop())
+                copy._delete_file(copy._file_starts.pop())
         except OSError as exc:
             self._on_error(exc)
 
@@ -478,7 +470,7 @@ class EventFiles:
             # An unreadable or missing file can be repaired. Any other error makes the whole storage fail.
             if exc.errno not in (errno.EIO, errno.ENOENT):
                 self._on_error(exc)
-            raise self._damaged(position, f"it cannot be read ({exc.strerror})") from exc
+            raise self._record_damage(position, f"it cannot be read ({exc.strerror})") from exc
 
         # Split `data` into events, each of which follows its checksum of 4 bytes.
         events: list[bytes] = []
@@ -488,13 +480,15 @@ class EventFiles:
             event = data[begin + 4 : end]
             checksum = crc32(event, seed)
             if data[begin : begin + 4] != CHECKSUM.pack(checksum):
-                error = self._damaged(position + len(events), "it fails its checksum")
+                error = self._record_damage(position + len(events), "it fails its checksum")
                 if events:  # return the intact ones, and leave the error to the next read
                     break
                 raise error
             events.append(event)
             begin = end
         return events
+
+    # -- helpers for single files ----------------------------------------------------------------
 
     def _open(self, file_start: int) -> OpenEventFile:
         """Return the file with the given start. If it is not open yet, open it and verify its header."""
@@ -508,33 +502,48 @@ class EventFiles:
             header = data[: HEADER.size]
             checksum = data[HEADER.size :]
             if checksum != CHECKSUM.pack(crc32(header)):
-                raise self._damaged(file_start, "the header of its file is wrong")
+                raise self._record_damage(file_start, "the header of its file is wrong")
             _magic, version, group, disk_id, stored_start, slots = HEADER.unpack(header)
             check_format(path, version)
             if (group, disk_id, stored_start) != (self._group, self._disk_id, file_start):
-                raise self._damaged(file_start, "its file is of another disk or was renamed")
+                raise self._record_damage(file_start, "its file is of another disk or was renamed")
         except BaseException:
             file.close()
             raise
         return self._keep_open(OpenEventFile(file, file_start, slots, crc32(header)))
 
     def _keep_open(self, opened: OpenEventFile) -> OpenEventFile:
-        """Add a file to the open ones. To make room, close the oldest, except the one that is being appended to."""
+        """Add a file to the open ones. To make room, close the oldest, except the active one."""
         # These are all but the newest `OPEN_FILES_MAX - 1`, which leaves room for the new one.
         oldest = list(self._open_files)[: -(OPEN_FILES_MAX - 1)]
         for file_start in oldest:
-            if self._open_files[file_start] is not self._last:
+            if self._open_files[file_start] is not self._active:
                 self._open_files.pop(file_start).file.close()
         self._open_files[opened.first] = opened
         return opened
+
+    def _delete_file(self, file_start: int) -> None:
+        """Delete a file, and cancel any repair if it is damaged. The caller updates the list of files."""
+        if file_start in self.damage:
+            self.cancel_repair()
+        self._close_and_clear_damage(file_start)
+        with suppress(FileNotFoundError):
+            self._fs.unlink(self._path(file_start))
+
+    def _close_and_clear_damage(self, file_start: int) -> None:
+        """Close a file if it is open, and clear its record of damage."""
+        self.damage.pop(file_start, None)
+        opened = self._open_files.pop(file_start, None)
+        if opened is not None:
+            opened.file.close()
 
     def _path(self, position: int, kind: str = EVENTS) -> str:
         path = f"{self._directory}/{self._group:08x}-{position:016x}.{kind}"
         return path + _TEMPORARY if self._is_copy else path
 
-    def _damaged(self, position: int, problem: str) -> StorageCorrupt:
+    def _record_damage(self, position: int, problem: str) -> StorageCorrupt:
         """Record that the event at `position` is damaged, and return the error to raise."""
-        file = self._file_starts[bisect_right(self._file_starts, position) - 1]
-        text = f"{self._path(file)}: event number {position} is damaged: {problem}"
-        self.damage.setdefault(file, text)
-        return StorageCorrupt(f"{text}; {CORRUPT_REMEDY}", path=self._directory, position=position, file=file)
+        file_start = self._file_starts[bisect_right(self._file_starts, position) - 1]
+        text = f"{self._path(file_start)}: event number {position} is damaged: {problem}"
+        self.damage.setdefault(file_start, text)
+        return StorageCorrupt(f"{text}; {CORRUPT_REMEDY}", path=self._directory, position=position, file=file_start)

@@ -109,7 +109,7 @@ class Keyring:
         self.value = value
         self._copies = copies
 
-    def first(self, cluster_uuid: bytes) -> bytes:
+    def generate(self, cluster_uuid: bytes) -> bytes:
         """Return the encoded keyring for a new cluster, containing one random data key."""
         return self._encode(cluster_uuid, [self.random_bytes(_KEY_SIZE)], others={})
 

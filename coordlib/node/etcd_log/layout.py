@@ -160,7 +160,7 @@ class Archive:
 
     The previous folder is kept until another one is started, because members may still be reading it.
 
-    To read an archive, pass the label from etcd to `take`, and then run `read_gen`.
+    To read an archive, pass the label from etcd to `load_label`, and then run `read_gen`.
 
     Invariant: every write is conditional on the previous label, so a request that arrives late or twice has no effect.
 
@@ -182,7 +182,7 @@ class Archive:
         self._keyring = keyring
         self._piece_size_bytes = piece_size_bytes
 
-    def take(self, label: bytes) -> int:
+    def load_label(self, label: bytes) -> int:
         """
         Update the archive's metadata from `label`, its encoded form in etcd, and return the version of that label.
 
@@ -275,7 +275,7 @@ class Archive:
         label = seal(self._key, cbor.encode((version, folder, count, size_bytes, notes)))
         reply = yield Txn(conditions, (*operations, PutOp(self._key, label), *also))
         if reply.is_done:
-            self.take(label)
+            self.load_label(label)
         return bool(reply.is_done)
 
     def _delete_other_folders(self, kept: list[bytes]) -> list[DeleteOp]:

@@ -615,7 +615,7 @@ class EtcdLog:
                 "with an empty cluster, restart the application"
             )
         cluster_uuid = self._keyring.random_bytes(16)
-        first_keys = (PutOp(CLUSTER, self._keyring.first(cluster_uuid)), PutOp(TAIL, Position().encode()))
+        first_keys = (PutOp(CLUSTER, self._keyring.generate(cluster_uuid)), PutOp(TAIL, Position().encode()))
         self._next_poll_ms = AT_ONCE
         reply = yield Txn((Compare(CLUSTER, b""), Compare(CLOSED, b"")), first_keys)
         if reply.is_done:
@@ -664,8 +664,8 @@ class EtcdLog:
 
         # Take in the archives' labels and the new records, and check that they continue what this member has seen.
         is_same_history = (
-            self._snapshot_archive.take(polled.get(STATE, b"")) >= snapshot_version
-            and self._maps.archive.take(polled.get(REPLICA, b"")) >= maps_version
+            self._snapshot_archive.load_label(polled.get(STATE, b"")) >= snapshot_version
+            and self._maps.archive.load_label(polled.get(REPLICA, b"")) >= maps_version
         )
         needs_snapshot_first = not records.index and STATE in polled  # a new member starts from the snapshot
         if is_same_history and not needs_snapshot_first:

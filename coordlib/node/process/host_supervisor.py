@@ -18,10 +18,6 @@ then starts the next one (see `server`):
 * with backoff after kill -9, a failed write, or a port that was in use;
 * never after corruption, removal from the cluster, or a violated invariant. Such a failure is *final*.
 
-A *newcomer* is a supervisor that has attached while no other one with its version was attached. Its arrival means that
-the application has been restarted, perhaps because the operator has fixed the problem. It therefore ignores a backoff
-and even a final failure, and tries once to start the member.
-
 Invariant: once a cluster object has seen its member in a cluster (`has_run`), it never starts a member that could form
 another cluster.
 """
@@ -56,7 +52,7 @@ BACKOFF_MS_MAX: Final = 5000
 STABLE_MS: Final = 30_000
 """The backoff is reset once a member has been running for this length of time."""
 
-_EMPTIED: Final = (
+_DATA_LOST: Final = (
     "{} has lost its data, and an automatic restart forms no new cluster. Stop the applications of this host. Then put "
     "the directory back, or run `coordlib members replace` or `coordlib restore`"
 )
@@ -95,19 +91,22 @@ class HostSupervisor(Supervisor):
         # This cluster object's place in the directory.
         self._version: MemberVersion  # set by the first `_attach`
         self._attachment: PosixLock | None = None  # the lock that marks this cluster object as a user of the member
-        self._is_newcomer = False  # see the module docstring; reset once a member has been started or found
-        self._has_compared = False  # `_compare_versions` has reached a conclusion, or is not needed
+        self._is_version_resolved = False  # see `_resolve_version`
+        # A *newcomer* has attached while no other supervisor with its version was attached. That means that the
+        # application has been restarted, perhaps because the operator has fixed a problem. A newcomer therefore ignores
+        # a backoff and even a final failure, and tries once to start the member.
+        self._is_newcomer = False
 
         # The member, if this supervisor has started it. At most one of the first two is set.
         self._server: Server | None = None  # a member running on a thread of this process
         self._process: SpawnedMember | None = None  # a member running in a separate process
-        self._error: CoordError | None = None  # the error that stopped it, until `_restart_if_stopped` handles that
+        self._exit_error: CoordError | None = None  # why it stopped, until `_restart_if_stopped` handles that
 
         # Private substitutes for the shared `Run` record, which cannot be written on a failing disk, for example.
-        self._not_before_ms = 0  # this supervisor starts no member before this time
+        self._no_start_before_ms = 0  # the end of a backoff that only this supervisor observes
         self._logged_problem = ""  # a problem that this supervisor has logged, and must not log again
 
-        self._listening: object = None  # the result of `_identify_listener` when the client last reconnected
+        self._last_listener: object = None  # the result of `_identify_listener` when the client last reconnected
 
     def _check_member(self, now: int) -> bool:
         """
@@ -117,32 +116,40 @@ class HostSupervisor(Supervisor):
         error, or because the member does not run with the wanted version yet.
         """
         try:
-            if self._attachment is None and self._is_guest():
+            if self._attachment is None and self._try_settle_as_guest():
                 self._reconnect_if_replaced()
                 return True
             self._check_member_exit()
-            if now >= self._not_before_ms:
+            if now >= self._no_start_before_ms:
                 self._attach()
                 if self._server is None and self._process is None:
                     self._restart_if_stopped(now)
             self._reconnect_if_replaced()
-            if now < self._not_before_ms:
+            if now < self._no_start_before_ms:
                 return False
-            return self._has_compared or self._compare_versions()
+            return self._is_version_resolved or self._resolve_version()
         except (CoordError, OSError) as error:
             if isinstance(error, OSError):
                 error = directory_error(self._directory.path, error)
-            self._not_before_ms = now + BACKOFF_MS_MAX
-            self._report_once(str(error), is_final=self._is_emptied())
+            self._no_start_before_ms = now + BACKOFF_MS_MAX
+            self._report_once(str(error), is_final=self._has_lost_data())
             self._fail_start(error)
             return False
 
-    def _is_guest(self) -> bool:
-        """
-        Return True if the member is kept running by another user's processes.
+    def _note_member(self, now: int) -> None:
+        """Record that the client is connected to the correct member. The base class calls this."""
+        # A newcomer may find a member that is running already, left behind by a process that was killed.
+        self._is_newcomer = False
+        super()._note_member(now)
 
-        This is the case in a root shell, or in a worker that has switched users. Such a process creates no files in the
-        directory, because they would lock the owner out.
+    # -- attaching to the directory
+
+    def _try_settle_as_guest(self) -> bool:
+        """
+        If the directory belongs to another user, let `start()` stop waiting for the member, and return True.
+
+        This process is then a *guest*, such as a root shell or a worker that has switched users. A guest creates no
+        files in the directory, because they would lock the owner out.
 
         Raises:
             StartError: The directory belongs to another user, and no member is running in it.
@@ -163,7 +170,7 @@ class HostSupervisor(Supervisor):
         """Register this cluster object in the directory, or register it again if its file there has been removed."""
         if self._attachment is not None and self._directory.is_attachment_intact(self._version, self._attachment):
             return
-        if self.has_run and self._settings.data_dir is not None:
+        if self._expects_data():
             # If the directory has been deleted, recreate it, so that the `Run` record can tell new workers that it has
             # lost its data.
             os.makedirs(self._directory.path, 0o700, exist_ok=True)
@@ -177,28 +184,30 @@ class HostSupervisor(Supervisor):
         is_continuing = self.has_run and (self._is_inherited or not is_first_attachment)
         self._is_newcomer = is_alone and not is_continuing
         if not self._is_newcomer:
-            self._has_compared = self.has_run  # a cluster object that has seen its member has compared already
+            self._is_version_resolved = self.has_run  # it was resolved before the member was first seen
             # Only a newcomer's `start()` waits for this host's member. Any other can use whichever member answers.
             self.settled.set()
+
+    # -- noticing that the member has stopped
 
     def _check_member_exit(self) -> None:
         """Check whether the member that this supervisor started has exited, and record its error if so."""
         is_recorded = True  # whether the member has written its error into the `Run` record
         if self._process is not None and self._process.has_ended():
-            self._error = self._process.error
+            self._exit_error = self._process.error
             is_recorded = self._process.is_recorded
             self._process = None
         elif self._server is not None and self._server.should_stop():
-            self._error, is_recorded = self._finish_server(self._server)
-            if isinstance(self._error, StorageFailed):
+            self._exit_error, is_recorded = self._stop_server(self._server)
+            if isinstance(self._exit_error, StorageFailed):
                 # A write has failed in this process, so this process must never open the storage again.
-                self._not_before_ms = NEVER
-                self._report_once(f'{self._error}. With isolation="thread", restart this process', is_final=True)
-                self._fail_start(self._error)
-        if self._error is not None and not is_recorded:
-            self._report_once(str(self._error))
+                self._no_start_before_ms = NEVER
+                self._report_once(f'{self._exit_error}. With isolation="thread", restart this process', is_final=True)
+                self._fail_start(self._exit_error)
+        if self._exit_error is not None and not is_recorded:
+            self._report_once(str(self._exit_error))
 
-    def _finish_server(self, server: Server) -> tuple[CoordError | None, bool]:
+    def _stop_server(self, server: Server) -> tuple[CoordError | None, bool]:
         """Stop the member on our thread. Return its error, if any, and whether the `Run` record was written."""
         self._server = None
         outcome = server.finish()
@@ -207,35 +216,35 @@ class HostSupervisor(Supervisor):
 
     def _restart_if_stopped(self, now: int) -> None:
         """If no member is running, report why the previous one stopped, and start a new one once a restart is due."""
-        error, self._error = self._error, None
+        error, self._exit_error = self._exit_error, None
         lock = self._directory.try_lock()
         try:
             run = self._directory.read_run()
             if lock is not None:  # no member is running
-                run = self._update_record(run, error)
+                run = self._record_why_stopped(run, error)
 
             # Adopt the last run's problem as our own, except in a newcomer, which is about to try again.
             if run.problem and not self._is_newcomer:
                 self.problem = run.problem
                 self.final_problem = run.problem if run.is_final else ""
-            if run.is_final and not (self._is_newcomer or self.has_run):
+            if run.is_final and not self._is_newcomer and not self.has_run:
                 # This cluster object has never seen the member work. Log the reason again, because the processes that
                 # logged it at the time may have exited.
                 self._report_once(run.problem, is_final=True)
 
-            if self._is_emptied():
-                self._fail_start(StartError(_EMPTIED.format(self._directory.path)))
+            if self._has_lost_data():
+                self._fail_start(StartError(_DATA_LOST.format(self._directory.path)))
             elif error is not None:  # our own member has just failed; a later check may restart it
                 self._fail_start(error)
             elif lock is not None and self._is_start_due(run, now):
-                self._start(lock, run, now)
+                self._start_member(lock, run, now)
         finally:
             # A member on our thread keeps using the lock. A member process has taken the lock over, in which case
             # `release` does nothing.
             if lock is not None and self._server is None:
                 lock.release()
 
-    def _update_record(self, last: Run, error: CoordError | None) -> Run:
+    def _record_why_stopped(self, last: Run, error: CoordError | None) -> Run:
         """
         Return the record of the member's last run, updated with the reason why the member stopped.
 
@@ -247,11 +256,12 @@ class HostSupervisor(Supervisor):
         if run.is_running:
             run.is_running = False  # the lock was free, so the member has stopped without recording it
             run.problem = KILLED if error is None else str(error)
-        if self._is_emptied():
-            run.problem = _EMPTIED.format(self._directory.path)
+        if self._has_lost_data():
+            run.problem = _DATA_LOST.format(self._directory.path)
             run.is_final = True
         # Log a problem that no process has logged yet. A newcomer skips this, because it is about to try again.
-        if run.problem not in ("", run.reported) and not self._is_newcomer:
+        is_unreported = bool(run.problem) and run.problem != run.reported
+        if is_unreported and not self._is_newcomer:
             run.reported = run.problem
             if run.problem != self._logged_problem:
                 self._report(run.problem, is_final=run.is_final)
@@ -261,9 +271,28 @@ class HostSupervisor(Supervisor):
             self._logged_problem = run.problem  # the record cannot say that it has been logged, so remember that here
         return run
 
-    def _is_emptied(self) -> bool:
+    def _report_once(self, problem: str, *, is_final: bool = False) -> None:
+        """
+        Log why the member is not running, unless this supervisor has just logged the same problem.
+
+        This is used when duplicate messages cannot be suppressed across processes through the shared `Run` record.
+        """
+        self.problem = problem
+        if is_final:
+            self.final_problem = problem
+        if problem != self._logged_problem:
+            self._logged_problem = problem
+            self._report(problem, is_final=is_final)
+
+    def _expects_data(self) -> bool:
+        """Return True if the member keeps its data on disk, and has been seen in a cluster."""
+        return self.has_run and self._settings.data_dir is not None
+
+    def _has_lost_data(self) -> bool:
         """Return True if the directory has lost its data since the member was last seen in a cluster."""
-        return self.has_run and self._settings.data_dir is not None and not self._directory.has_identity()
+        return self._expects_data() and not self._directory.has_identity()
+
+    # -- starting the member
 
     def _is_start_due(self, run: Run, now: int) -> bool:
         """Return True if this supervisor should start a member now, given the record of the last `run`."""
@@ -274,7 +303,7 @@ class HostSupervisor(Supervisor):
             return False
         return choose_version(self._directory.attached()) == self._version
 
-    def _start(self, lock: PosixLock, last: Run, now: int) -> None:
+    def _start_member(self, lock: PosixLock, last: Run, now: int) -> None:
         """Record a new run in the directory, and start a member that takes over `lock`."""
         run = self._next_run(last, now)
         differences = self._version.differences(last.version or self._version)
@@ -284,7 +313,7 @@ class HostSupervisor(Supervisor):
             log.warning(text, self._client.label, differences, extra={"event": "member.replaced"})
         self._directory.remove_unused_versions()
         if not self._directory.write_run(run):
-            self._not_before_ms = now + BACKOFF_MS_MAX  # the record cannot hold the backoff, so keep one here
+            self._no_start_before_ms = now + BACKOFF_MS_MAX  # the record cannot hold the backoff, so keep one here
         self._is_newcomer = False
         settings = replace(self._settings, is_restart=self.has_run)  # if true, it must not form a new cluster
         if self._make_server is None:
@@ -303,11 +332,13 @@ class HostSupervisor(Supervisor):
         reported = last.reported if is_failing and last.reported != KILLED else ""
         return Run(self._version, is_running=True, reported=reported, next_ms=now + backoff_ms, failures=failures)
 
+    # -- following a replaced member
+
     def _reconnect_if_replaced(self) -> None:
         """Make the client reconnect if a new member has started listening on the local socket."""
-        listening = self._identify_listener()
-        if listening != self._listening:
-            self._listening = listening
+        listener = self._identify_listener()
+        if listener != self._last_listener:
+            self._last_listener = listener
             self._client.connect_to_member()
 
     def _identify_listener(self) -> object:
@@ -322,13 +353,12 @@ class HostSupervisor(Supervisor):
             return None
         return status.st_ino, status.st_mtime_ns
 
-    def _compare_versions(self) -> bool:
+    def _resolve_version(self) -> bool:
         """
-        Compare the member's code and settings with this cluster object's, and return True if that is concluded.
+        Return True once it is known which version this cluster object will use, and False if the caller must ask again.
 
-        It is concluded if the member is running with this cluster object's version, or if another version takes
-        precedence. In the latter case, any differences are logged as a warning. The result is False while the member
-        has yet to be started or replaced, and the caller then asks again later.
+        It is known when the member runs with this cluster object's version, or when another version takes precedence.
+        In the latter case, any differences are logged as a warning.
         """
         if self._attachment is None:
             return False
@@ -343,7 +373,7 @@ class HostSupervisor(Supervisor):
         elif self._settings.data_dir is not None and not self._directory.has_identity():
             # Our member has not opened its directory yet. A member that answers on its port must be a different one.
             return False
-        self._has_compared = True
+        self._is_version_resolved = True
         return True
 
     def _warn_of_differences(self, chosen: MemberVersion) -> None:
@@ -363,34 +393,17 @@ class HostSupervisor(Supervisor):
         text = "%s: the member of this host keeps its version, although %s"
         log.warning(text, self._client.label, self.problem, extra={"event": "member.differs"})
 
-    def _note_member(self, now: int) -> None:
-        """Record that the client is connected to the correct member. The base class calls this."""
-        # A newcomer may find a member that is running already, left behind by a process that was killed.
-        self._is_newcomer = False
-        super()._note_member(now)
-
-    def _report_once(self, problem: str, *, is_final: bool = False) -> None:
-        """
-        Log why the member is not running, unless this supervisor has just logged the same problem.
-
-        This is used when duplicate messages cannot be suppressed across processes through the shared `Run` record.
-        """
-        self.problem = problem
-        if is_final:
-            self.final_problem = problem
-        if problem != self._logged_problem:
-            self._logged_problem = problem
-            self._report(problem, is_final=is_final)
+    # -- shutting down
 
     def _release_member(self) -> None:
         """Stop a member on our thread, and detach. A member process exits when it finds that nothing is attached."""
         try:
             if self._server is not None:
-                self._finish_server(self._server)
+                self._stop_server(self._server)
             if self._attachment is not None:
                 was_last = self._directory.detach(self._version, self._attachment)
                 if was_last:
-                    self._wait_for_member()
+                    self._wait_for_member_exit()
         except OSError:
             pass  # the directory is gone; the member will notice and stop
         finally:
@@ -399,7 +412,7 @@ class HostSupervisor(Supervisor):
             if self._process is not None:
                 self._process.close()
 
-    def _wait_for_member(self) -> None:
+    def _wait_for_member_exit(self) -> None:
         """Wait until the member has exited and freed its directory and port, or another cluster object attaches."""
         deadline = time.monotonic() + END_SECONDS - 1  # give up a second before `close()` stops waiting for this thread
         while (lock := self._directory.try_lock()) is None:

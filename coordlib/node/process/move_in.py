@@ -70,12 +70,12 @@ def restore_into_etcd(
     if kind != Piece.HEADER:
         raise UsageError("the backup has shards, and a log in etcd has none. Nothing was changed")
     events = MemoryEvents()
-    machine, states = load_backup(pieces, events)
+    machine, eventual_states = load_backup(pieces, events)
     check_clock(machine.date_ms, now_ms, not_before_ms)
     _check_events(machine, events, events_limit)
     _reserve(etcd, _RESTORING)
     skip_ahead(machine, now_ms, not_before_ms)
-    _write_cluster(etcd, _RESTORING, original_uuid, machine, events, states)
+    _write_cluster(etcd, _RESTORING, original_uuid, machine, events, eventual_states)
 
 
 def move_in(
@@ -106,14 +106,13 @@ def move_in(
     _check_events(machine, events, events_limit)
     uuid_hex = identity.cluster_uuid.hex().encode()
     reason = b"the move of cluster %s has not ended. Run `coordlib move` at its other members, or again" % uuid_hex
-    votes_folder = VOTES + uuid_hex + b"/"
+    votes_prefix = VOTES + uuid_hex + b"/"
 
-    # 1. Reserve the target, and disable this directory. If there are votes although the target is open, the move
-    # has been completed already.
-    stored = etcd.read(GetOp(CLOSED), _get_folder(votes_folder))
-    is_complete = bool(stored) and CLOSED not in stored
+    # 1. Reserve the target, and disable this directory.
+    is_complete = _is_move_complete(etcd, votes_prefix)
     if not is_complete:
         _reserve(etcd, reason)
+    # No member starts in a directory that has the name of another cluster.
     write_identity(PosixFileSystem(), directory, identity._replace(cluster_name=etcd.moved_name))
     if is_complete:
         return []
@@ -122,39 +121,50 @@ def move_in(
     last = group.entries[-1] if group.entries else group.snapshot
     assert last is not None
     vote = cbor.encode((identity.disk_id, last.term, last.index))
-    etcd.write_if([Compare(CLOSED, reason)], PutOp(votes_folder + identity.node_id.encode(), vote))
+    etcd.write_if([Compare(CLOSED, reason)], PutOp(votes_prefix + identity.node_id.encode(), vote))
     disk_ids = {name: disk_id for name, _, disk_id in machine.members()}
-    voters = _voters_up_to(etcd, votes_folder, disk_ids, last.term, last.index)
-    lacks_quorum = needs_repair(found, voters)  # this tests whether the given members form a quorum
-    if lacks_quorum:
+    voters = _voters_up_to(etcd, votes_prefix, disk_ids, last.term, last.index)
+    if not _is_quorum(voters, found):
         # An empty list would mean that the move is complete, so name this member if no other is left.
         return sorted(disk_ids.keys() - voters) or [identity.node_id]
 
     # 3. Copy this member's state, which opens the target.
     with closing(EventualFile(directory)) as file:
-        states, _ = file.load()  # the contents of the eventual maps
+        eventual_states, _ = file.load()
     skip_ahead(machine, now_ms, not_before_ms)
-    _write_cluster(etcd, reason, identity.cluster_uuid, machine, events, states)
+    _write_cluster(etcd, reason, identity.cluster_uuid, machine, events, eventual_states)
     return []
 
 
+def _is_move_complete(etcd: StoredCluster, votes_prefix: bytes) -> bool:
+    """Return True if members have voted and the target is open, which only the last step of a move brings about."""
+    stored = etcd.read(GetOp(CLOSED), _get_prefix_op(votes_prefix))
+    has_votes = any(key.startswith(votes_prefix) for key in stored)
+    return has_votes and CLOSED not in stored
+
+
 def _voters_up_to(
-    etcd: StoredCluster, folder: bytes, disk_ids: dict[str, bytes], last_term: int, last_index: int
+    etcd: StoredCluster, prefix: bytes, disk_ids: dict[str, bytes], last_term: int, last_index: int
 ) -> set[str]:
     """
-    Return the members whose votes in `folder` show a log that ends at or before the given entry.
+    Return the members whose votes in `prefix` show a log that ends at or before the given entry.
 
     A vote counts only if it came from the member's disk in `disk_ids`. If a disk's id is unknown, it is b""
     there, and any disk is accepted.
     """
     voters = set()
-    for key, vote in etcd.read(_get_folder(folder)).items():
-        name = key.removeprefix(folder).decode()
+    for key, vote in etcd.read(_get_prefix_op(prefix)).items():
+        name = key.removeprefix(prefix).decode()
         disk_id, term, index = cbor.decode(vote)
         is_member = disk_ids.get(name) in (disk_id, b"")
         if is_member and (term, index) <= (last_term, last_index):
             voters.add(name)
     return voters
+
+
+def _is_quorum(voters: set[str], found: RecoveredDisk) -> bool:
+    """Return True if the old cluster could run with only `voters`, without `coordlib repair`."""
+    return not needs_repair(found, alive=voters)
 
 
 def _reserve(etcd: StoredCluster, reason: bytes) -> None:
@@ -179,7 +189,7 @@ def _write_cluster(
     original_uuid: bytes,
     machine: Machine,
     events: EventSource,
-    states: list[SavedState],
+    eventual_states: list[SavedState],
 ) -> None:
     """
     Write the state of a new cluster to the reserved key prefix, and open the prefix to members as the last step.
@@ -188,19 +198,22 @@ def _write_cluster(
     """
     keyring = etcd.keyring
     cluster_uuid = successor_of(original_uuid, machine.date_ms, os.urandom(2))
-    keyring.read(keyring.first(cluster_uuid))  # create a keyring with a new random key, and load it
+    encoded_keyring = keyring.generate(cluster_uuid)
+    keyring.read(encoded_keyring)
     log_start = Position()
     etcd.write_if(
         [Compare(CLOSED, reason)],
-        DeleteOp(RECORDS, TAIL),  # this range holds the log and both archives
+        # The keys sort as RECORDS < REPLICA < STATE < TAIL, so this deletes the log, the maps and the snapshot.
+        DeleteOp(RECORDS, TAIL),
         PutOp(CLUSTER, keyring.value),
         PutOp(TAIL, log_start.encode()),
     )
-    machine.kind(MemberRegistry).found([])  # clear the list of members, because in etcd they register themselves
+    machine.kind(MemberRegistry).set_founders([])  # in etcd, the members register themselves
     # Each further write is conditional on our keyring, so it fails if a later attempt has stored its own.
     guard = Compare(CLUSTER, keyring.value)
 
-    # Write the eventual maps, and then the snapshot. The last transaction of the snapshot also deletes `closed`.
+    # Write the eventual maps and then the snapshot, each as an `Archive` with the *notes* that describe it. The last
+    # transaction of the snapshot also deletes `closed`.
     horizon_ms = 0  # the time before which deletions from eventual maps may have been forgotten
     maps_notes = [horizon_ms]
     state_notes = SnapshotNotes(
@@ -208,15 +221,15 @@ def _write_cluster(
     )
     with closing(machine.begin_snapshot()) as state:
         blocks = snapshot_blocks(machine, state, events, PIECE_SIZE_BYTES)
-        write_maps = Archive(REPLICA, keyring).write_gen(guard, _eventual_blocks(states), maps_notes)
+        write_maps = Archive(REPLICA, keyring).write_gen(guard, _eventual_blocks(eventual_states), maps_notes)
         write_state = Archive(STATE, keyring).write_gen(guard, blocks, state_notes, [DeleteOp(CLOSED)])
-        etcd.run(write_maps)
-        etcd.run(write_state)
+        etcd.run_archive_steps(write_maps)
+        etcd.run_archive_steps(write_state)
 
 
-def _get_folder(folder: bytes) -> GetOp:
-    """Return the operation that reads all keys that start with `folder`."""
-    return GetOp(folder, folder + b"\xff")
+def _get_prefix_op(prefix: bytes) -> GetOp:
+    """Return the operation that reads all keys that start with `prefix`."""
+    return GetOp(prefix, prefix + b"\xff")
 
 
 def _check_events(machine: Machine, events: EventSource, limit_bytes: int) -> None:
@@ -235,11 +248,11 @@ def _check_events(machine: Machine, events: EventSource, limit_bytes: int) -> No
             )
 
 
-def _eventual_blocks(states: Iterable[SavedState]) -> Iterator[bytes]:
+def _eventual_blocks(eventual_states: Iterable[SavedState]) -> Iterator[bytes]:
     """Encode the keys of the eventual maps as blocks for their archive, which does not store change numbers."""
     rows = []
     size_bytes = 0
-    for id, key, _number, state in states:
+    for id, key, _number, state in eventual_states:
         rows.append((id, key, state))
         size_bytes += len(id) + len(key) + len(state)
         if size_bytes > PIECE_SIZE_BYTES // 2:

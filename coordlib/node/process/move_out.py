@@ -73,6 +73,7 @@ def move_out(etcd: StoredCluster, directory: str, node: str, now_ms: int, not_be
 
     # 2. Close the cluster, provided that it has not changed and has no leader. Only a leader writes, and no member
     # can become leader while the `closed` key exists.
+    # In a `Compare`, b"" means that the key does not exist.
     unchanged = [Compare(key, stored.get(key, b"")) for key in (CLOSED, REPLICA, TAIL)]
     etcd.write_if([*unchanged, Compare(LEADER, b"")], PutOp(CLOSED, reason))
 
@@ -102,12 +103,12 @@ def _check_movable(etcd: StoredCluster, stored: dict[bytes, bytes], reason: byte
 
 
 def _read_archive(
-    etcd: StoredCluster, key: bytes, stored: dict[bytes, bytes], take: Callable[[bytes], None]
+    etcd: StoredCluster, key: bytes, stored: dict[bytes, bytes], on_block: Callable[[bytes], None]
 ) -> Sequence[Any]:
-    """Read the archive stored at `key` in etcd, call `take` with each block, and return the archive's notes."""
+    """Call `on_block` with each block of the `Archive` at `key`, and return the notes that describe the archive."""
     archive = Archive(key, etcd.keyring)
-    archive.take(stored.get(key, b""))
-    etcd.run(archive.read_gen(take))
+    archive.load_label(stored.get(key, b""))
+    etcd.run_archive_steps(archive.read_gen(on_block))
     return archive.notes
 
 

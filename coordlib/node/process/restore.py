@@ -365,7 +365,7 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
 
 def _save_as_only_member(storage: LogStorage, machine: Machine, identity: DiskIdentity, term: int, group: int) -> None:
     """Replace the log with a snapshot of `machine`, in which this member is the cluster's only member."""
-    machine.kind(MemberRegistry).found([(identity.node_id, "", identity.disk_id)])
+    machine.kind(MemberRegistry).set_founders([(identity.node_id, "", identity.disk_id)])
     meta = SnapshotMeta(machine.applied_index, term, Configuration((identity.node_id,)))
     storage.write([Persist(group, HardState(term, ""), entries=())])
     writer = storage.create_snapshot(group, meta)

@@ -26,11 +26,12 @@ from coordlib.system import fork
 __all__ = ["KILLED", "SpawnedMember"]
 
 KILLED: Final = "the member's process was killed, or has crashed"
+"""The problem that is reported for a member that has stopped without giving a reason."""
 
 
 class SpawnedMember:
     """
-    A member process started by this supervisor, which is monitored through its stderr pipe. See `server.main`.
+    A member process started by a supervisor, which is monitored through its stderr pipe. See `server.main`.
 
     Attributes:
         error: The reason why the process failed, set once it has exited.
@@ -43,10 +44,10 @@ class SpawnedMember:
         self.is_recorded = True
         self._name = settings.node or settings.cluster
         self._unread = b""  # the output after the last newline
-        given = {"settings": asdict(settings), "version": asdict(version), "lock": lock.fileno()}
+        arguments = {"settings": asdict(settings), "version": asdict(version), "lock": lock.fileno()}
         # The title only labels the process in the output of `ps`.
         title = f"member {settings.node or '(log in etcd)'} of cluster {settings.cluster} in {settings.directory}"
-        paths = [_FIRST_PATHS.get(path, resolved) for path, resolved in _resolved_paths().items()]
+        paths = [_PATHS_AT_IMPORT.get(path, resolved) for path, resolved in _resolved_paths().items()]
         with fork.starting:
             # -P and PYTHONPATH make it import exactly the same modules as the application.
             process = subprocess.Popen(
@@ -62,7 +63,7 @@ class SpawnedMember:
             assert process.stdin is not None and process.stderr is not None
             lock.hand_over()  # closes our descriptor without unlocking, so the new process alone holds the lock
             with contextlib.suppress(BrokenPipeError), process.stdin:
-                process.stdin.write(json.dumps(given).encode() + b"\n")
+                process.stdin.write(json.dumps(arguments).encode() + b"\n")
         process.wait()  # the process that we started forks and exits immediately; the member is its child
         self._pipe = process.stderr
         os.set_blocking(self._pipe.fileno(), False)
@@ -103,7 +104,7 @@ def _resolved_paths() -> dict[str, str]:
     return resolved
 
 
-_FIRST_PATHS: Final = _resolved_paths()
+_PATHS_AT_IMPORT: Final = _resolved_paths()
 """
 `sys.path` as resolved at import time.
 

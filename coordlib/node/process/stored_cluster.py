@@ -62,13 +62,13 @@ class StoredCluster:
         if not reply.is_done:
             raise UsageError(_CHANGED)
 
-    def run(self, steps: EtcdGen[bool]) -> None:
+    def run_archive_steps(self, steps: EtcdGen[bool]) -> None:
         """Read or write an archive, and raise UsageError if another process interferes."""
         if not self.client.run(steps):
             raise UsageError(_CHANGED)
 
-    def closed_error(self, text: bytes) -> UsageError:
-        return UsageError(f"this cluster in etcd is closed: {text.decode(errors='replace')}")
+    def closed_error(self, reason: bytes) -> UsageError:
+        return UsageError(f"this cluster in etcd is closed: {reason.decode(errors='replace')}")
 
     def exists(self) -> bool:
         """Return True if a cluster has been created under this key prefix in etcd."""

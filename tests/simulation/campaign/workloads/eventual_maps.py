@@ -300,7 +300,7 @@ def _stored_in_etcd(etcd: SimulatedEtcd) -> dict[MapKey, bytes]:
         keyring = Keyring(etcd.keys, bytes)
         keyring.read(etcd.values[CLUSTER])
         archive = Archive(REPLICA, keyring)
-        archive.take(etcd.values[REPLICA])
+        archive.load_label(etcd.values[REPLICA])
         etcd.run(archive.read_gen(blocks.append))
     return {(id, key): state for block in blocks for id, key, state in rows_of(block)}
 

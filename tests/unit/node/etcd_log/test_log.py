@@ -298,7 +298,7 @@ def test_etcd_keeps_two_snapshots_and_the_records_since_the_older_one(fleet: Eph
 
 def test_a_snapshot_may_end_in_the_middle_of_a_batch(fleet: EphemeralMembers) -> None:
     keyring = Keyring(fleet.etcd.keys, os.urandom)
-    keyring.read(keyring.first(b"id"))
+    keyring.read(keyring.generate(b"id"))
     writer, reader, backlog = Records(keyring), Records(keyring), Backlog(0, 1000)
     for batch in ([b"1"], [b"2", b"3", b"4"]):
         for data in batch:
@@ -523,10 +523,10 @@ def test_an_archive_that_another_member_has_replaced_can_be_neither_read_nor_ove
     fleet: EphemeralMembers,
 ) -> None:
     keyring = Keyring(fleet.etcd.keys, os.urandom)
-    keyring.read(keyring.first(b"id"))
+    keyring.read(keyring.generate(b"id"))
     stale, current, guard = Archive(STATE, keyring), Archive(STATE, keyring), Compare(CLOSED, b"")
     assert fleet.etcd.run(stale.write_gen(guard, [b"first"], []))
-    current.take(stale.label)
+    current.load_label(stale.label)
     for block in (b"second", b"third"):
         assert fleet.etcd.run(current.write_gen(guard, [block], []))
     blocks: list[bytes] = []
@@ -539,7 +539,7 @@ def test_an_archive_that_another_member_has_replaced_can_be_neither_read_nor_ove
 def two_writers(fleet: EphemeralMembers) -> list[StoredMaps]:
     """Return two replicas that share an archive. Neither gossips, or learns of a new label unless it is given one."""
     keyring = Keyring(fleet.etcd.keys, os.urandom)
-    keyring.read(keyring.first(b"id"))
+    keyring.read(keyring.generate(b"id"))
     replicas = [fleet.start_client(name, ["memory://nobody"]).replica for name in ("c1", "c2")]
     return [StoredMaps(Archive(REPLICA, keyring), make_kernel(1, replica=replica).gossip) for replica in replicas]
 
@@ -555,9 +555,9 @@ def test_a_save_that_loses_a_race_keeps_the_changes_of_both_members(fleet: Ephem
     assert save(fleet, winner)
     assert not save(fleet, loser)
     assert loser.saved == 0
-    loser.archive.take(winner.archive.label)
+    loser.archive.load_label(winner.archive.label)
     assert save(fleet, loser)
-    winner.archive.take(loser.archive.label)
+    winner.archive.load_label(loser.archive.label)
     assert fleet.etcd.run(winner.load_gen())
     assert dict(theirs) == dict(ours) == {"ann": 1, "bob": 2}
 
@@ -566,7 +566,7 @@ def test_eventual_maps_are_neither_loaded_nor_saved_with_an_outdated_label(fleet
     writer, reader = two_writers(fleet)
     eventual(fleet.up_clients[0])["ann"] = 1
     assert save(fleet, writer)
-    reader.archive.take(writer.archive.label)
+    reader.archive.load_label(writer.archive.label)
     for guard_key in (LEADER, CLOSED):  # each change of guard rewrites the archive
         assert save(fleet, writer, guard_key)
     assert not fleet.etcd.run(reader.load_gen())
@@ -581,14 +581,14 @@ def test_a_replica_behind_the_horizon_drops_the_old_keys_that_the_archive_lacks(
     theirs, ours = map(eventual, fleet.up_clients)
     theirs["kept"] = ours["deleted"] = 1
     assert save(fleet, writer)
-    reader.archive.take(writer.archive.label)
+    reader.archive.load_label(writer.archive.label)
     assert fleet.etcd.run(reader.load_gen())
     fleet.run(1000)
     horizon_ms = writer.replica.horizon_ms = reader.replica.clock.now_ms()
     fleet.run(1000)
     ours["recent"] = 1
     assert save(fleet, writer)
-    reader.archive.take(writer.archive.label)
+    reader.archive.load_label(writer.archive.label)
     assert fleet.etcd.run(reader.load_gen())
     assert dict(ours) == {"kept": 1, "recent": 1}
     assert reader.replica.horizon_ms == horizon_ms
