@@ -8,5 +8,6 @@ structures and performs no I/O:
 * `clock` provides the timestamps of writes.
 * `strategies` has the rules for merging two versions of a key.
 * `log` lists a replica's keys in the order of their last change.
+* `contents` holds the keys of one map, and `watcher` collects their changes for a watch.
 * `replica` combines these into the copy that a process uses.
 """

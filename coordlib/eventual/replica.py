@@ -38,11 +38,14 @@ from typing import Final, NamedTuple, TypeAlias
 
 from coordlib.errors import RemoteProtocolError, UsageError
 from coordlib.eventual.clock import HybridClock, milliseconds_of, time_of
+from coordlib.eventual.contents import Contents
 from coordlib.eventual.log import ChangeLog, KeyChange, Place, Row, name_of
-from coordlib.eventual.strategies import FOREVER_MS, STRATEGIES, Stamp, Strategy, strategy_number
+from coordlib.eventual.strategies import STRATEGIES, strategy_number
+from coordlib.eventual.strategies.base import FOREVER_MS, Stamp, Strategy
+from coordlib.eventual.watcher import Watcher, do_nothing
 from coordlib.quotas import Quotas, exceeded
 
-__all__ = ["OPEN_MAPS_MAX", "Changes", "Contents", "KeyChange", "NumberedState", "Replica", "Usage", "Watcher"]
+__all__ = ["OPEN_MAPS_MAX", "Changes", "KeyChange", "NumberedState", "Replica", "Usage"]
 
 OPEN_MAPS_MAX: Final = 4096  # per process, because a client lists all its maps in each request for changes
 ENTRY_OVERHEAD_BYTES: Final = 300  # the measured memory overhead of a key
@@ -75,89 +78,13 @@ class Changes(NamedTuple):
     is_complete: bool  # there are no changes after `up_to`
 
 
-class Watcher:
-    """
-    A record of the keys of a map that have changed since the application last checked, with their previous states.
-
-    Because each key is recorded once, a slow consumer needs no more memory than the map itself, and only misses values
-    that were overwritten in the meantime.
-
-    Args:
-        start, stop: The range of keys to watch, from `start` up to but excluding `stop`. If `stop` is None, it is
-            unbounded.
-
-    Attributes:
-        before: The previous state of each key that has changed, until `Replica.take` moves it to `taken`.
-        taken: Changed keys and their previous states, ready for the application to consume.
-    """
-
-    __slots__ = ("before", "start", "stop", "taken", "wake")
-
-    def __init__(self, start: bytes = b"", stop: bytes | None = None) -> None:
-        self.start = start
-        self.stop = stop
-        self.before: dict[bytes, bytes] = {}
-        self.taken: deque[tuple[bytes, bytes]] = deque()
-        # Called once, at the next change. It must not block or raise.
-        self.wake: Callable[[], object] = _do_nothing
-
-    def changed(self, key: bytes, old: bytes) -> None:
-        """Record that `key`, whose state was `old`, has changed, and wake the consumer."""
-        if key < self.start or (self.stop is not None and key >= self.stop):
-            return
-        self.before.setdefault(key, old)
-        wake, self.wake = self.wake, _do_nothing
-        wake()
-
-
 def _size_of(key: bytes, state: bytes) -> int:
     return len(key) + len(state) + ENTRY_OVERHEAD_BYTES
-
-
-def _do_nothing() -> None:
-    """Do nothing. This is the `wake` callback of a watcher that has no waiting consumer."""
 
 
 def _with_all_strategies(name: bytes) -> list[bytes]:
     """Return the map ids for `name`, one for each strategy."""
     return [bytes([number]) + name for number in STRATEGIES]
-
-
-class Contents:
-    """The keys and states of one eventual map. Only `Replica` modifies them, but any thread may read them."""
-
-    __slots__ = (
-        "count",
-        "deleted_bytes",
-        "entries",
-        "id",
-        "live_bytes",
-        "strategy",
-        "timed",
-        "was_awaited",
-        "watchers",
-    )
-
-    def __init__(self, id: bytes) -> None:
-        self.id = id  # one byte for the strategy, then the map's name
-        self.strategy: Strategy = STRATEGIES[id[0]]
-        # Maps each key to its state and the number of its last change.
-        self.entries: dict[bytes, tuple[bytes, int]] = {}
-        self.count = 0  # live keys
-        self.live_bytes = 0
-        self.deleted_bytes = 0
-        # For each key that has a timer in `Replica._timers`, the time of the valid one. Its other timers are ignored.
-        self.timed: dict[bytes, int] = {}
-        self.watchers: tuple[Watcher, ...] = ()
-        self.was_awaited = False  # whether this process has already waited for the map's keys to be downloaded
-
-    def live(self, key: bytes) -> bytes | None:
-        """Return the state of `key`, or None if the key is absent or deleted."""
-        entry = self.entries.get(key)
-        if entry is None:
-            return None
-        state, _ = entry
-        return state if self.strategy.is_live(state) else None
 
 
 def _rows_of(maps: Iterable[Contents]) -> list[Row]:
@@ -725,7 +652,7 @@ class Replica:
         """Unregister `watcher`, and wake any consumer that is waiting on it."""
         with self.lock:
             contents.watchers = tuple(other for other in contents.watchers if other is not watcher)
-            wake, watcher.wake = watcher.wake, _do_nothing
+            wake, watcher.wake = watcher.wake, do_nothing
             wake()
 
     def take(self, watcher: Watcher, wake: Callable[[], object]) -> None:
@@ -739,7 +666,7 @@ class Replica:
                 taken = deque(watcher.before.items())
                 # One statement without calls, so that Ctrl-C cannot separate the two assignments.
                 watcher.taken, watcher.before = taken, {}
-            watcher.wake = _do_nothing if watcher.taken else wake
+            watcher.wake = do_nothing if watcher.taken else wake
 
 
 def _expiry_ms(strategy: Strategy, state: bytes, now_ms: int) -> int | None:
@@ -751,3 +678,20 @@ def _expiry_ms(strategy: Strategy, state: bytes, now_ms: int) -> int | None:
         return None
     written_ms = min(milliseconds_of(strategy.time(state)), now_ms)  # a stamp in the future comes from a wrong clock
     return written_ms + ttl_ms
+
+
+def _size_of(key: bytes, state: bytes) -> int:
+    return len(key) + len(state) + ENTRY_OVERHEAD_BYTES
+
+
+def _with_all_strategies(name: bytes) -> list[bytes]:
+    """Return the map ids for `name`, one for each strategy."""
+    return [bytes([number]) + name for number in STRATEGIES]
+
+
+def _rows_of(maps: Iterable[Contents]) -> list[Row]:
+    """Return a row for each key of `maps`, in the order of their last changes, without using the log."""
+    rows = []
+    for contents in maps:
+        rows += [Row(number, contents.id, key, None) for key, (_, number) in contents.entries.items()]
+    return sorted(rows)

@@ -37,14 +37,15 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from operator import length_hint
-from typing import Final, Literal, TypeVar, TypeVarTuple, Unpack, overload
+from typing import Final, Literal, TypeVar, TypeVarTuple, Unpack
 
 from coordlib import system
 from coordlib.errors import ClusterClosed, ForkedError, IdOverflow, UsageError
+from coordlib.ids.block import IdBlock
 from coordlib.ids.layout import Layout
 from coordlib.system import fork
 
-__all__ = ["IdBlock", "Minter", "MinterInfo", "NeedsWait", "NeedsWindow", "local_clock_ns"]
+__all__ = ["Minter", "MinterInfo", "NeedsWait", "NeedsWindow", "local_clock_ns"]
 
 # The number of ids in a chunk. Creating a chunk takes a microsecond, which is negligible per id. Chunks must stay short
 # because mint_many() builds a list of the unused ids to give them back. Sizes from 64 to 1024 measured equally fast.
@@ -109,72 +110,6 @@ class MinterInfo:
     borrowed: int
     regressions: int
     waits: int
-
-
-class IdBlock(Sequence[int]):
-    """
-    A compact sequence of consecutive ids, used instead of a `range` when the worker is not in the layout's lowest bits.
-
-    Blocks are immutable and hashable, and slicing a block returns a block. Two blocks are equal if they contain the
-    same ids in the same order.
-    """
-
-    __slots__ = ("_base", "_mask", "_shift", "_ticks")
-
-    def __init__(self, ticks: range, sequence_bits: int, worker_bits: int, worker: int) -> None:
-        self._ticks = ticks
-        # `_id` shifts a tick's unit by `_shift` to make room for the worker number, which `_base` holds in its final
-        # position. `_mask` selects the sequence number.
-        self._shift = worker_bits
-        self._mask = (1 << sequence_bits) - 1
-        self._base = worker << sequence_bits
-
-    def _id(self, tick: int) -> int:
-        """Return the id for `tick`, by inserting the worker number between its unit and its sequence number."""
-        sequence = tick & self._mask
-        unit_part = tick ^ sequence
-        return (unit_part << self._shift) | self._base | sequence
-
-    def __len__(self) -> int:
-        return len(self._ticks)
-
-    @overload
-    def __getitem__(self, index: int) -> int: ...
-    @overload
-    def __getitem__(self, index: slice) -> IdBlock: ...
-    def __getitem__(self, index: int | slice) -> int | IdBlock:
-        if isinstance(index, slice):
-            part = IdBlock.__new__(IdBlock)
-            part._ticks = self._ticks[index]
-            part._shift = self._shift
-            part._mask = self._mask
-            part._base = self._base
-            return part
-        return self._id(self._ticks[index])
-
-    def __iter__(self) -> Iterator[int]:
-        return map(self._id, self._ticks)
-
-    def __contains__(self, value: object) -> bool:
-        if not isinstance(value, int):
-            return False
-        sequence = value & self._mask
-        unit_part = (value >> self._shift) & ~self._mask
-        tick = unit_part | sequence
-        return tick in self._ticks and self._id(tick) == value
-
-    def _key(self) -> tuple[object, ...]:
-        """Return the value by which blocks are compared and hashed. All empty blocks are equal."""
-        return (self._ticks, self._shift, self._mask, self._base) if self._ticks else ()
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, IdBlock) and self._key() == other._key()
-
-    def __hash__(self) -> int:
-        return hash(self._key())
-
-    def __repr__(self) -> str:
-        return f"<IdBlock of {len(self)} ids from {self[0]} to {self[-1]}>" if self else "<IdBlock, empty>"
 
 
 def _interpreter_needs_lock() -> bool:
@@ -747,3 +682,75 @@ class Minter:
 
     def _schedule_renewal(self, now: int) -> None:
         self._renew_at_unit = now + max(0, self._until_unit - now) // _RENEWAL_DIVISOR
+
+
+# -- the two implementations of `Minter.mint` ------------------------------------------------------------------
+
+
+def _interpreter_needs_lock() -> bool:
+    """Return True if this interpreter runs threads in parallel, so that a shared iterator needs a lock."""
+    if sys.implementation.name != "cpython":
+        return True
+    is_gil_enabled = getattr(sys, "_is_gil_enabled", lambda: True)  # which exists since Python 3.13
+    return not is_gil_enabled()
+
+
+_Publish = Callable[[Iterator[int], int], None]
+"""A function that gives `mint` a chunk, and the time on the fast clock until which it may take ids from that chunk."""
+
+
+def _make_unlocked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
+    """
+    Return lock-free `mint` and `publish` functions, for interpreters on which a call into C is atomic.
+
+    `mint` takes the next id from the chunk, and `publish` replaces the chunk and its deadline. They are closures, so
+    that `mint` does not have to look up any attribute.
+    """
+    fast_clock_ns = minter._fast_clock_ns
+    refill = minter._refill
+    chunk = _EMPTY
+    deadline_ns = _LONG_AGO
+
+    def mint() -> int:
+        if fast_clock_ns() < deadline_ns:
+            for number in chunk:  # the fastest way to take the next element, if there is one
+                return number
+        while True:
+            refill()
+            # Do not check the time again, or a slow thread might never get an id. We loop because other threads may
+            # have emptied the chunk.
+            for number in chunk:
+                return number
+
+    def publish(new: Iterator[int], new_deadline_ns: int) -> None:
+        nonlocal chunk, deadline_ns
+        chunk = new
+        deadline_ns = new_deadline_ns
+
+    return mint, publish
+
+
+def _make_locked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
+    """Return `mint` and `publish` functions that use the minter's lock, for interpreters with parallel threads."""
+    fast_clock_ns = minter._fast_clock_ns
+    refill = minter._refill
+    chunk = _EMPTY
+    deadline_ns = _LONG_AGO
+
+    def mint() -> int:
+        with minter._lock:
+            if fast_clock_ns() < deadline_ns:
+                for number in chunk:
+                    return number
+        while True:
+            refill()
+            with minter._lock:
+                for number in chunk:
+                    return number
+
+    def publish(new: Iterator[int], new_deadline_ns: int) -> None:
+        nonlocal chunk, deadline_ns
+        chunk = new
+        deadline_ns = new_deadline_ns
+
+    return mint, publish

@@ -13,9 +13,10 @@ that the history still reaches back far enough.
 from collections import OrderedDict
 from collections.abc import Mapping
 
-from coordlib.machine.history import History, Rewind
+from coordlib.machine.history import History
 from coordlib.machine.kind import Context
 from coordlib.machine.map_histories import MapHistories
+from coordlib.machine.rewind import Rewind
 from coordlib.machine.table import BytesTable, TableView
 
 __all__ = ["MapCursor", "MapCursors"]

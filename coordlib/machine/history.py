@@ -26,22 +26,21 @@ import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from operator import itemgetter
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
 
 from coordlib.errors import invariant
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
-from coordlib.machine.table import CHUNK_BYTES, TableView
+from coordlib.machine.table import CHUNK_BYTES
 
 __all__ = [
     "CHANGE_OVERHEAD_BYTES",
     "DROPS_MAX",
+    "KEY",
+    "OLD_RECORD",
     "REVISION",
-    "SHRINK_BYTES_MAX",
     "ChangeFields",
     "History",
     "HistoryView",
-    "Rewind",
-    "split_page",
 ]
 
 ChangeFields: TypeAlias = tuple[int, int, bytes, bytes | None, bytes | None, int, int]
@@ -67,9 +66,7 @@ _NO_CHANGE: Final = -1  # in place of a serial number, and lower than any real o
 _NOT_CALLED: Final = -1  # see `History._sorted_count`
 _FREED: Final[ChangeFields] = (0, 0, b"", None, None, _NO_CHANGE, 0)  # takes the place of a change that has been freed
 LOOKAHEAD: Final = 1000  # changes that `History.versions` scans forwards; takes about 0.05 ms
-REWOUND_MAX: Final = 4096  # changes in one step of a `Rewind`
 DROPS_MAX: Final = 512  # changes dropped by one command; takes about 0.2 ms
-SHRINK_BYTES_MAX: Final = 2 << 20  # the most that `MapHistories` aims to drop at once; more than the largest change
 
 # The layout of a history in snapshots.
 _HEADER = struct.Struct(">QQQ")  # compacted, changes_max, age_ms_max
@@ -77,7 +74,6 @@ _CHANGE = struct.Struct(">QQQ")  # revision, date in ms, elapsed time in ms; the
 
 _revision_of = itemgetter(REVISION)
 _elapsed_of = itemgetter(ELAPSED_MS)
-_revision_of_row = itemgetter(1)  # the field `revision` of a `maps.ChangeRow`
 
 
 def _size_of(change: ChangeFields) -> int:
@@ -444,53 +440,6 @@ class History:
         invariant(all(table.get(key) == new for key, new in records.items()), "a change after the last one")
 
 
-class Rewind:
-    """
-    An incremental reconstruction of a map as it was at an earlier revision.
-
-    Args:
-        view: A view of the map's current content, which must stay open during the reconstruction.
-
-    Attributes:
-        table: The map's content at `revision`. It is complete once `step` has returned True.
-    """
-
-    __slots__ = ("_end", "_history", "_next", "_seen", "table")
-
-    def __init__(self, view: TableView, history: History, revision: int) -> None:
-        self.table = view.to_table()
-        self._history = history
-        self._next = history.first_after(revision)
-        self._end = history.end
-        self._seen: set[bytes] = set()
-
-    def step(self) -> bool | None:
-        """
-        Undo the next batch of changes, which takes a few milliseconds at most.
-
-        Return True if the rewind is complete, False if more steps are needed, or None if the changes it needs have been
-        freed.
-        """
-        if self._next < self._end:
-            changes = self._history.take(self._next, min(self._end, self._next + REWOUND_MAX))
-            if changes is None:
-                return None
-            self._next += len(changes)
-            seen = self._seen
-            table = self.table
-            for change in changes:
-                key = change[KEY]
-                # A key's first change after the revision holds the record that the key had at that revision.
-                if key not in seen:
-                    seen.add(key)
-                    old = change[OLD_RECORD]
-                    if old is None:
-                        table.delete(key)
-                    else:
-                        table.put(key, old)
-        return self._next == self._end
-
-
 class HistoryView:
     """A frozen view of a map's history, as returned by `History.view`."""
 
@@ -520,12 +469,34 @@ class HistoryView:
         self._changes = []
 
 
-def split_page(rows: list[Any], up_to: int) -> tuple[list[Any], list[Any]]:
+class _SortedKeys:
     """
-    Split a page from `Maps.changes` into the rows with revisions up to and including `up_to`, and the remaining rows.
+    An index that finds the newest change in a range of keys, without visiting each key in the range.
 
-    `up_to` is the revision up to which the page is complete. The remaining rows belong to a log entry whose changes
-    continue on the next page, so the caller keeps them until it has the rest.
+    The sorted keys are divided into blocks, and the highest serial number in each block is computed in advance.
+
+    Args:
+        last: The serial number of each key's last change.
     """
-    end = bisect_right(rows, up_to, key=_revision_of_row)
-    return rows[:end], rows[end:]
+
+    _BLOCK: Final = 64  # keys
+
+    def __init__(self, keys: set[bytes], last: dict[bytes, int]) -> None:
+        self._keys = sorted(keys)
+        self._numbers = [last[key] for key in self._keys]
+        self._block_maxima = [max(self._numbers[at : at + self._BLOCK]) for at in range(0, len(keys), self._BLOCK)]
+
+    def newest(self, start: bytes, stop: bytes | None) -> int:
+        """Return the number of the newest change with start <= key < stop, or `_NO_CHANGE` if there is none."""
+        begin = bisect_left(self._keys, start)
+        end = len(self._keys) if stop is None else bisect_left(self._keys, stop)
+        # The blocks from `first_block` up to `end_block` lie entirely within the range.
+        first_block = begin // self._BLOCK + 1
+        end_block = end // self._BLOCK
+        if first_block >= end_block:
+            return max(self._numbers[begin:end], default=_NO_CHANGE)
+        edges = self._numbers[begin : first_block * self._BLOCK] + self._numbers[end_block * self._BLOCK : end]
+        return max(edges + self._block_maxima[first_block:end_block])
+
+
+_NO_KEYS: Final = _SortedKeys(set(), {})

@@ -22,7 +22,7 @@ from collections.abc import Container
 from heapq import nsmallest
 
 from coordlib.errors import RevisionCompacted, UsageError, invariant
-from coordlib.machine.history import DROPS_MAX, SHRINK_BYTES_MAX, History
+from coordlib.machine.history import DROPS_MAX, History
 from coordlib.machine.history_overflow import Overflow
 from coordlib.machine.kind import Context
 from coordlib.machine.limits import exceeded
@@ -30,6 +30,8 @@ from coordlib.machine.ranking import Ranking
 from coordlib.machine.restore_gaps import Gaps, check_not_lost
 
 __all__ = ["MapHistories"]
+
+SHRINK_BYTES_MAX = 2 << 20  # the most that `_shrink` aims to drop at once; more than the largest change
 
 # Two bounds on the number of histories, as multiples of `maps_max`.
 _IN_USE_FACTOR = 2  # once this many maps have keys or custom limits, no further map may get custom limits

@@ -773,7 +773,7 @@ class Maps(Kind):
         Reply with the revision up to which the result is complete, and the changes (see `ChangeRow`).
 
         A page may end in the middle of a log entry's changes. The revision in the reply then precedes that entry, and
-        the caller uses `skip` to get the rest (see `history.split_page`). If this member has not applied `since` yet,
+        the caller uses `skip` to get the rest (see `change_pages`). If this member has not applied `since` yet,
         the page is simply empty.
 
         Args:

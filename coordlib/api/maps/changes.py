@@ -17,7 +17,7 @@ from coordlib.api.base import ABSENT, Absent, Node, Revision, ask_gen, deadline_
 from coordlib.api.encoding.codec import Span, decode_key
 from coordlib.api.feeds.feed import Feed
 from coordlib.errors import FlavourError, RevisionCompacted, UsageError, WaitTimeout
-from coordlib.machine.history import split_page
+from coordlib.machine.change_pages import split_page
 from coordlib.machine.map_replies import ChangeRow
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.transactions import Transactions

@@ -27,7 +27,11 @@ from coordlib.api.maps.ranges import KeyRange, encode_keys, encode_range
 from coordlib.api.maps.watches import AsyncWatch, Change, Watch
 from coordlib.config.model import milliseconds
 from coordlib.errors import UsageError
-from coordlib.eventual.strategies import STRATEGIES, Causal, CounterStrategy, LastWriterWins, Stamp, strategy_number
+from coordlib.eventual.strategies import STRATEGIES, strategy_number
+from coordlib.eventual.strategies.base import Stamp
+from coordlib.eventual.strategies.causal import Causal
+from coordlib.eventual.strategies.counter import CounterStrategy
+from coordlib.eventual.strategies.last_writer_wins import LastWriterWins
 from coordlib.operations.request import OpGen
 from coordlib.system.threads import check_may_wait
 

@@ -13,7 +13,8 @@ from typing import Final
 from coordlib.api.base import Node
 from coordlib.api.context.lookup import current_buffer, unsupported_in_transaction
 from coordlib.errors import CommitTimeout
-from coordlib.eventual.replica import Contents, Replica
+from coordlib.eventual.contents import Contents
+from coordlib.eventual.replica import Replica
 from coordlib.operations.request import OpGen, Request, run
 from coordlib.wire.messages import RequestKind
 

@@ -20,7 +20,9 @@ from coordlib.api.maps.eventual_contents import ContentsLoader, replica_of
 from coordlib.api.maps.watches import CLOSE_CHECK_MS, AsyncWatch, Change, Watch, WatchBase
 from coordlib.errors import ForkedError, NoQuorum, UsageError
 from coordlib.eventual.clock import milliseconds_of
-from coordlib.eventual.replica import Contents, Replica, Watcher
+from coordlib.eventual.contents import Contents
+from coordlib.eventual.replica import Replica
+from coordlib.eventual.watcher import Watcher
 from coordlib.operations.request import Join, OpGen, Request, wake_all
 
 __all__ = ["AsyncEventualWatch", "EventualWatch"]

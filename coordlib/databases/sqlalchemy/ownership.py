@@ -25,6 +25,7 @@ from weakref import WeakKeyDictionary, ref
 from coordlib.databases.base import cleaning_up
 from coordlib.databases.outside import refusal
 from coordlib.databases.sqlalchemy import internals
+from coordlib.databases.sqlalchemy.borrowers import EARLIER_WORK
 from coordlib.databases.sqlalchemy.pool import IN_USE
 from coordlib.databases.sqlalchemy.registered import RegisteredEngine
 from coordlib.databases.sqlalchemy.session_state import (
@@ -37,7 +38,6 @@ from coordlib.databases.sqlalchemy.session_state import (
     explain_earlier_work,
     has_unfinished_work,
 )
-from coordlib.databases.sqlalchemy.sharing import EARLIER_WORK
 from coordlib.operations.request import Do
 from coordlib.txn.frameworks import CurrentTransaction
 

@@ -24,7 +24,8 @@ from coordlib.databases.connection_limit import ExtraConnections
 from coordlib.databases.cursors import STATEMENT_METHODS, GuardedCursor
 from coordlib.databases.outside import OutsideConnection, beside_batch, note_statement, refusal
 from coordlib.databases.sqlalchemy import internals
-from coordlib.databases.sqlalchemy.sharing import UNFINISHED, Borrower, SharedConnection
+from coordlib.databases.sqlalchemy.borrowers import UNFINISHED, Borrower
+from coordlib.databases.sqlalchemy.sharing import SharedConnection
 from coordlib.errors import UsageError
 from coordlib.patches.thread_pools import current_job
 from coordlib.sql.settings import UNKNOWN_SETTING

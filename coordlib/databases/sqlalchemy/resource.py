@@ -11,7 +11,7 @@ This module has the public classes. Their base class is in `engine_resource`, an
 
 * `sessions` and `ownership`, which look after the objects that sessions hold in memory;
 * `registered` and `pool`, which direct each checkout to the caller's transaction;
-* `sharing`, which decides which session may use the shared connection;
+* `sharing`, which decides which session may use the shared connection, with `borrowers` and `earlier_use`;
 * `savepoints`, which defines provisional commits.
 
 An `AsyncSession` is a blocking session that SQLAlchemy runs in a greenlet. Its branch is the blocking branch, run in

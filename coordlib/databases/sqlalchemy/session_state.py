@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from coordlib.databases.sqlalchemy import internals
+from coordlib.databases.sqlalchemy.borrowers import EARLIER_WORK
 from coordlib.databases.sqlalchemy.pool import Checkout, checkout_of
 from coordlib.databases.sqlalchemy.registered import RegisteredEngine
-from coordlib.databases.sqlalchemy.sharing import EARLIER_WORK
 
 # isort: split
 from sqlalchemy.orm import Mapper, Session, object_mapper

@@ -35,14 +35,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Final
-from weakref import ref
 
 from coordlib.databases.base import sqlstate_of
-from coordlib.databases.row_locks import explain_earlier_lock
 from coordlib.databases.sqlalchemy import internals
+from coordlib.databases.sqlalchemy.borrowers import (
+    EARLIER_CURSOR,
+    EARLIER_WORK,
+    TIED_TO_CONNECTION,
+    UNFINISHED,
+    ApparentTransaction,
+    Borrower,
+    DriverCommit,
+    Freshness,
+)
+from coordlib.databases.sqlalchemy.earlier_use import EarlierUse, inspect_earlier_use
 from coordlib.databases.sqlalchemy.savepoints import Savepoint
 from coordlib.errors import RefusalReason, TransactionRefused, UsageError
 from coordlib.sql.statements import DRIVER_ACCESS, Impact, Statement
@@ -55,19 +63,10 @@ from coordlib.txn.refusals import as_refusal
 from sqlalchemy.engine import Engine
 from sqlalchemy.pool import NullPool, PoolProxiedConnection
 
-__all__ = ["DISCARDED", "EARLIER_WORK", "UNFINISHED", "Borrower", "SharedConnection"]
-
-UNFINISHED: Final = Impact.CHANGES | Impact.LOCKS | Impact.SETS | Impact.SAVEPOINT
-"""The kinds of work that a session would miss if its database transaction ended without its knowledge."""
-
-_EXCLUSIVE_UNTIL_CLOSED: Final = Impact.SETS_SESSION | Impact.UNOBSERVED
-"""The kinds of work that outlast a commit, so that they keep other borrowers out until this one is closed."""
-
-_TIED_TO_CONNECTION: Final = _EXCLUSIVE_UNTIL_CLOSED | Impact.ADVISORY_LOCK | Impact.STREAMS
-"""The kinds of work after which a borrower would notice if it were given another connection."""
+__all__ = ["DISCARDED", "SharedConnection"]
 
 _ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")  # weakest first
-# The drivers that can commit without a call of commit(). See `_DriverCommit`. psycopg commits at the end of a
+# The drivers that can commit without a call of commit(). See `DriverCommit`. psycopg commits at the end of a
 # transaction() block, and so does asyncpg, which also commits each bare statement.
 _DRIVERS_WITH_BLOCKS: Final = ("psycopg", "asyncpg")
 
@@ -100,15 +99,6 @@ _AUTOCOMMIT: Final = (
     'a connection in autocommit mode, as with isolation_level="AUTOCOMMIT", cannot take part in a transaction: '
     "use it before or after"
 )
-EARLIER_WORK: Final = (
-    "this session has uncommitted changes, row locks or a savepoint from before the transaction began, or from another "
-    "request. Commit or roll back first, move that work into the transaction, or give each request a session of its own"
-)
-_EARLIER_CURSOR: Final = (
-    "this session opened a server-side cursor before the transaction began, as yield_per and stream_results do, and "
-    "the transaction would close it. Do not use this session inside the transaction, even for a lazy load: load what "
-    "you need beforehand, or use another session. If you have finished with the cursor, commit the session first"
-)
 _EARLIER_STATE: Final = (
     "this session has settings, locks or a snapshot from before the transaction began, which already uses "
     "another connection. Close the session first, or use it before any other session"
@@ -117,125 +107,6 @@ _NOT_FRESH: Final = (
     "with NullPool, each checkout expects a new connection, but those of a transaction share one, so this session {}. "
     "Use SET LOCAL, a `connect` listener for constant settings, or a pool that reuses its connections"
 )
-
-
-class _DriverCommit(Enum):
-    """
-    Whether a borrower may believe that the driver has committed its writes, without a call of `commit()`.
-
-    On an idle connection, psycopg and asyncpg commit at the end of a `transaction()` block. The shared connection is
-    never idle, so there such a block is only a savepoint, and a later rollback would silently undo it.
-
-    POSSIBLE lasts until the first statement through SQLAlchemy outside such a block. The other two states are final.
-    """
-
-    POSSIBLE = auto()  # the borrower has used only the driver's connection, so an unshared one could still be idle
-    ASSUMED = auto()  # the borrower may have written in the state POSSIBLE, and so may take those writes as committed
-    RULED_OUT = auto()  # the driver has no such blocks, or the borrower wrote nothing before it used SQLAlchemy
-
-
-class _Freshness(Enum):
-    """How the commits of other borrowers have affected a borrower's reads. It only ever moves down this list."""
-
-    CURRENT = auto()  # no other borrower has committed changes
-    OVERTAKEN = auto()  # another borrower has committed changes
-    LOST_LOCK = auto()  # that other borrower and this one both had implicit locks in the same table
-
-
-@dataclass
-class _LocalTransaction:
-    """
-    The database transaction that a borrower believes it has, from its first statement to its commit or rollback.
-
-    Attributes:
-        implicit_locks: The tables in which coordlib has locked rows for it. See `SharedConnection.note_implicit_lock`.
-    """
-
-    driver_commit: _DriverCommit
-    freshness: _Freshness = _Freshness.CURRENT
-    implicit_locks: set[str] = field(default_factory=set)
-
-
-@dataclass(eq=False)
-class Borrower:
-    """
-    What is known about one session or connection, from its checkout until it is closed or its transaction ends.
-
-    Attributes:
-        impact: The impact of its statements since its last commit or rollback.
-        history: The impact of all its statements, including those that it has committed or rolled back.
-        options: The execution options that configure its database transactions, such as the isolation level.
-        connection: A pooled connection that it does not share, if it has one.
-        local: Its unfinished database transaction on the shared connection, if it has one.
-        lock_count: The number of session-level advisory locks that it has requested and not released.
-        locked_table: A table whose rows coordlib has locked on its own connection, until that commits or rolls back.
-            It is "" if there is none, and is only used in error messages.
-        streams: SQLAlchemy's execution contexts for the results that it has streamed on its own connection, until that
-            commits or rolls back.
-        has_left: Whether it has stopped using the shared connection.
-        is_enlisted: Whether it is the session from `Transaction.enlist`. The application never commits that session,
-            so it would not notice if its work were lost. Any rollback of it therefore fails the branch.
-    """
-
-    impact: Impact = Impact.NONE
-    history: Impact = Impact.NONE
-    options: dict[str, Any] = field(default_factory=dict)
-    connection: PoolProxiedConnection | None = None
-    local: _LocalTransaction | None = None
-    lock_count: int = 0
-    locked_table: str = ""
-    streams: list[ref[Any]] = field(default_factory=list)
-    has_left: bool = False
-    is_enlisted: bool = False
-
-    def note(self, impact: Impact) -> None:
-        """Record the impact of one of its statements."""
-        self.impact |= impact
-        self.history |= impact
-        if impact & Impact.ADVISORY_LOCK:
-            lock_count = self.lock_count
-            if Impact.ACQUIRES_ADVISORY in impact:
-                lock_count += 1
-            if Impact.RELEASES_ADVISORY in impact:
-                lock_count -= 1
-            self.lock_count = max(0, lock_count)
-
-    @property
-    def is_busy(self) -> bool:
-        """Whether it has unfinished work other than plain reads, which keeps the other borrowers out."""
-        is_unfinished = self.impact & (UNFINISHED | Impact.SETS_TRANSACTION)
-        return bool(is_unfinished or self.history & _EXCLUSIVE_UNTIL_CLOSED or self.lock_count)
-
-    def note_stream(self, context: object) -> None:
-        """Record the execution context of a streamed result, and forget those that have been garbage collected."""
-        self.streams = [reference for reference in self.streams if reference() is not None]
-        self.streams.append(ref(context))
-
-    def open_streams(self) -> list[Any]:
-        """Return the execution contexts whose server-side cursors are still open."""
-        contexts = [reference() for reference in self.streams]
-        return [context for context in contexts if context is not None and internals.is_streaming(context)]
-
-    def explain_earlier_work(self, default: str = EARLIER_WORK) -> str:
-        """Return the reason why a transaction cannot take over its connection, as precisely as that is known."""
-        if self.open_streams():
-            return _EARLIER_CURSOR
-        if self.locked_table and not self.impact & Impact.WRITES:
-            return explain_earlier_lock(self.locked_table)
-        return default
-
-    def leave(self) -> Borrower:
-        """
-        Stop using the shared connection, and return the record with which the session or connection continues.
-
-        If `SharedConnection.release` has handed the connection to this borrower, the new record inherits that
-        connection, together with the history and the advisory locks that belong to it.
-        """
-        self.has_left = True
-        connection, self.connection = self.connection, None
-        if connection is None:
-            return Borrower(options=self.options)
-        return Borrower(history=self.history, options=self.options, connection=connection, lock_count=self.lock_count)
 
 
 class _State(Enum):
@@ -279,25 +150,6 @@ class _Committed(Enum):
     NO_CHANGES = auto()  # nothing before the savepoint has changed the database, so no lock has anything to protect
     CHANGES = auto()  # there may be changes before the savepoint
     CHANGES_UNDER_LOCK = auto()  # like CHANGES, and a rollback would free a kept lock that may protect those changes
-
-
-class _EarlierUse(Enum):
-    """What a borrower has left on a connection that it checked out before the transaction began."""
-
-    NOTHING = auto()  # it has only read, so it can continue on any connection
-    CONNECTION_STATE = auto()  # settings, locks or a snapshot, so it can continue only on this connection
-    UNFINISHED_WORK = auto()  # writes or a savepoint, which must not become part of the transaction
-    OPEN_CURSOR = auto()  # a server-side cursor, which the end of the transaction would close
-
-    @staticmethod
-    def classify(impact: Impact, history: Impact) -> _EarlierUse:
-        if impact & Impact.STREAMS:
-            return _EarlierUse.OPEN_CURSOR
-        if impact & (Impact.WRITES | Impact.SAVEPOINT):
-            return _EarlierUse.UNFINISHED_WORK
-        if impact & ~Impact.READS or history & _TIED_TO_CONNECTION:
-            return _EarlierUse.CONNECTION_STATE
-        return _EarlierUse.NOTHING
 
 
 class SharedConnection:
@@ -473,13 +325,13 @@ class SharedConnection:
         If the branch has no connection yet, this one becomes the shared connection. Otherwise it returns to the pool.
         """
         if borrower.open_streams():
-            raise TransactionRefused(_EARLIER_CURSOR, reason="connection-in-use")
+            raise TransactionRefused(EARLIER_CURSOR, reason="connection-in-use")
         savepoint = self._savepoint_on(connection.dbapi_connection)
-        impact = self._inspect_earlier_use(borrower, savepoint)
-        earlier_use = _EarlierUse.classify(impact, borrower.history)
-        if earlier_use is _EarlierUse.OPEN_CURSOR:
-            raise TransactionRefused(borrower.explain_earlier_work(_EARLIER_CURSOR), reason="connection-in-use")
-        if earlier_use is _EarlierUse.UNFINISHED_WORK:
+        impact = inspect_earlier_use(borrower, savepoint, self._engine)
+        earlier_use = EarlierUse.classify(impact, borrower.history)
+        if earlier_use is EarlierUse.OPEN_CURSOR:
+            raise TransactionRefused(borrower.explain_earlier_work(EARLIER_CURSOR), reason="connection-in-use")
+        if earlier_use is EarlierUse.UNFINISHED_WORK:
             raise TransactionRefused(borrower.explain_earlier_work(EARLIER_WORK), reason="connection-in-use")
 
         borrower.history |= impact
@@ -492,7 +344,7 @@ class SharedConnection:
             self._state = _State.HELD
             self._holder = borrower
             self._lender = borrower
-        elif earlier_use is _EarlierUse.CONNECTION_STATE:
+        elif earlier_use is EarlierUse.CONNECTION_STATE:
             raise TransactionRefused(borrower.explain_earlier_work(_EARLIER_STATE), reason="connection-in-use")
         else:
             # The borrower has only read, so it can give up its own connection and continue on the shared one.
@@ -501,18 +353,6 @@ class SharedConnection:
             connection.close()
         borrower.connection = None
         borrower.impact = impact
-
-    def _inspect_earlier_use(self, borrower: Borrower, savepoint: Savepoint) -> Impact:
-        """Return the impact of the borrower's work on its own connection, asking the server where that is uncertain."""
-        suspected = borrower.impact
-        if borrower.history & Impact.UNOBSERVED:
-            suspected |= Impact.MAY_WRITE  # the application may have kept the driver's connection, and written on it
-        finished = borrower.history & ~suspected
-        if self._engine.pool.dispatch.checkout or finished & Impact.MAY_WRITE:
-            # A listener or a stored function may have selected a tenant. This flag makes `inspect` ask the server about
-            # that, and is removed from the result again.
-            suspected |= Impact.UNOBSERVED
-        return savepoint.inspect(suspected) & ~Impact.UNOBSERVED
 
     def _others(self, borrower: Borrower | None) -> list[Borrower]:
         """Return the borrowers that still use the connection, except for `borrower`."""
@@ -560,19 +400,19 @@ class SharedConnection:
         self._error = None
 
     def _track_local_transaction(self, holder: Borrower, statement: Statement) -> None:
-        """Begin the holder's `_LocalTransaction` if it has none, or else advance its `_DriverCommit`."""
+        """Begin the holder's `ApparentTransaction` if it has none, or else advance its `DriverCommit`."""
         local = holder.local
         if local is None:
             has_blocks = self._engine.dialect.driver in _DRIVERS_WITH_BLOCKS
             if has_blocks and statement is DRIVER_ACCESS:
-                holder.local = _LocalTransaction(_DriverCommit.POSSIBLE)
+                holder.local = ApparentTransaction(DriverCommit.POSSIBLE)
             else:
-                holder.local = _LocalTransaction(_DriverCommit.RULED_OUT)
-        elif local.driver_commit is _DriverCommit.POSSIBLE:
+                holder.local = ApparentTransaction(DriverCommit.RULED_OUT)
+        elif local.driver_commit is DriverCommit.POSSIBLE:
             if statement is DRIVER_ACCESS or self._savepoint.is_in_driver_block:
                 return
             # On a connection of its own, this statement would begin a transaction that only `commit()` can commit.
-            local.driver_commit = _DriverCommit.ASSUMED if self._may_lose_commit(holder) else _DriverCommit.RULED_OUT
+            local.driver_commit = DriverCommit.ASSUMED if self._may_lose_commit(holder) else DriverCommit.RULED_OUT
 
     def note_implicit_lock(self, borrower: Borrower, table: str) -> None:
         """
@@ -588,11 +428,11 @@ class SharedConnection:
     def _check_isolation(self, borrower: Borrower, statement: Statement) -> None:
         """Refuse `statement` if a connection of its own would have protected the borrower from another one's commit."""
         local = borrower.local
-        if local is None or local.freshness is _Freshness.CURRENT:
+        if local is None or local.freshness is Freshness.CURRENT:
             return
         # A query that applies an unknown function to a table could write, but rarely does, so it counts as a read.
         is_write = statement.impact & Impact.CHANGES and not statement.is_table_query
-        if is_write and local.freshness is _Freshness.LOST_LOCK:
+        if is_write and local.freshness is Freshness.LOST_LOCK:
             raise TransactionRefused(_OVERTAKEN.format("if both write after locking a row"), reason="connection-in-use")
         if self._savepoint.has_repeatable_reads():
             raise TransactionRefused(_OVERTAKEN.format("at REPEATABLE READ or SERIALIZABLE"), reason="isolation-level")
@@ -713,10 +553,10 @@ class SharedConnection:
             local = other.local
             if local is None:
                 continue
-            if local.freshness is _Freshness.CURRENT:
-                local.freshness = _Freshness.OVERTAKEN
+            if local.freshness is Freshness.CURRENT:
+                local.freshness = Freshness.OVERTAKEN
             if not locked_tables.isdisjoint(local.implicit_locks):
-                local.freshness = _Freshness.LOST_LOCK
+                local.freshness = Freshness.LOST_LOCK
 
     @contextmanager
     def keeping_settings(self) -> Iterator[None]:
@@ -788,9 +628,9 @@ class SharedConnection:
     def _may_lose_commit(self, holder: Borrower) -> bool:
         """Return True if a rollback could undo writes that the driver would have committed outside a transaction."""
         local = holder.local
-        if local is None or local.driver_commit is _DriverCommit.RULED_OUT:
+        if local is None or local.driver_commit is DriverCommit.RULED_OUT:
             return False
-        if local.driver_commit is _DriverCommit.ASSUMED:
+        if local.driver_commit is DriverCommit.ASSUMED:
             return True
         try:
             return bool(holder.impact & Impact.WRITES) or self._savepoint.has_new_writes()
@@ -835,7 +675,7 @@ class SharedConnection:
         dependants = [
             borrower
             for borrower in self._others(None)
-            if borrower is self._lender or borrower.history & _TIED_TO_CONNECTION
+            if borrower is self._lender or borrower.history & TIED_TO_CONNECTION
         ]
         # After a failure, statements that should have reset a setting or released a lock may have been refused.
         if not is_usable or self.failure or not self._savepoint.is_reusable(is_rolled_back=is_rolled_back):

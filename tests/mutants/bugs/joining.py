@@ -118,7 +118,7 @@ MUTANTS = (
         integration_test(_SHARED_SESSIONS, "test_a_row_lock_keeps_the_other_sessions_of_its_transaction_out[psycopg]"),
         [
             Edit(
-                "coordlib.databases.sqlalchemy.sharing:Borrower.is_busy",
+                "coordlib.databases.sqlalchemy.borrowers:Borrower.is_busy",
                 "UNFINISHED",
                 "_mutant_hit(UNFINISHED & ~Impact.LOCKS)",
             )

@@ -14,8 +14,13 @@ from coordlib import cbor
 from coordlib.errors import QuotaExceeded, UsageError
 from coordlib.eventual.clock import HybridClock, milliseconds_of
 from coordlib.eventual.log import SEGMENT_ROWS, ChangeLog, KeyChange, Place
-from coordlib.eventual.replica import OPEN_MAPS_MAX, Replica, Watcher
-from coordlib.eventual.strategies import STRATEGIES, Causal, CounterStrategy, LastWriterWins, Stamp
+from coordlib.eventual.replica import OPEN_MAPS_MAX, Replica
+from coordlib.eventual.strategies import STRATEGIES
+from coordlib.eventual.strategies.base import Stamp
+from coordlib.eventual.strategies.causal import Causal
+from coordlib.eventual.strategies.counter import CounterStrategy
+from coordlib.eventual.strategies.last_writer_wins import LastWriterWins
+from coordlib.eventual.watcher import Watcher
 from coordlib.wire.messages import GossipQuery
 from coordlib.wire.schema import decode_messages, encode_messages
 from tests.support.interruption import Signal, interrupted

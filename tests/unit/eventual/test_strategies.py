@@ -13,7 +13,11 @@ from hypothesis import strategies as st
 
 from coordlib import cbor
 from coordlib.errors import QuotaExceeded, RemoteProtocolError
-from coordlib.eventual.strategies import STRATEGIES, TOTAL_MAX, Causal, CounterStrategy, LastWriterWins, Stamp, Strategy
+from coordlib.eventual.strategies import STRATEGIES
+from coordlib.eventual.strategies.base import Stamp, Strategy
+from coordlib.eventual.strategies.causal import Causal
+from coordlib.eventual.strategies.counter import TOTAL_MAX, CounterStrategy
+from coordlib.eventual.strategies.last_writer_wins import LastWriterWins
 
 PROCESSES = 3
 BY_NAME = {strategy.name: strategy for strategy in STRATEGIES.values()}

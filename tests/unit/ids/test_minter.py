@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from coordlib.errors import ClusterClosed, IdOverflow, UsageError
 from coordlib.ids import DEFAULT, JS53, SONYFLAKE, TWITTER, Layout
-from coordlib.ids.minter import IdBlock, Minter, NeedsWait, NeedsWindow
+from coordlib.ids.block import IdBlock
+from coordlib.ids.minter import Minter, NeedsWait, NeedsWindow
 from tests.support.harnesses.ids import MS, Clock
 
 TINY = Layout(time_bits=8, sequence_bits=2, worker_bits=2)

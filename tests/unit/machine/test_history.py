@@ -9,7 +9,8 @@ import pytest
 
 from coordlib.errors import QuotaExceeded, RevisionCompacted, UsageError
 from coordlib.machine import history
-from coordlib.machine.history import CHANGE_OVERHEAD_BYTES, DROPS_MAX, split_page
+from coordlib.machine.change_pages import split_page
+from coordlib.machine.history import CHANGE_OVERHEAD_BYTES, DROPS_MAX
 from coordlib.machine.map_changes import NAME_SEPARATOR
 from coordlib.machine.maps import Maps
 from coordlib.machine.table import CHUNK_BYTES
@@ -253,7 +254,7 @@ def test_every_retained_revision_can_be_read_and_replayed_to_the_present(
 ) -> None:
     rng = random.Random(seed)
     driver, session = ready(history_changes_max=40, history_size_bytes_max=20_000, maps_max=3, update_pairs_max=6)
-    monkeypatch.setattr("coordlib.machine.history.REWOUND_MAX", 3)
+    monkeypatch.setattr("coordlib.machine.rewind.REWOUND_MAX", 3)
     names = [b"a", b"b", b"c"]
     past: dict[int, dict[bytes, dict[bytes, bytes]]] = {}
     refused = reported = 0
@@ -365,7 +366,7 @@ def test_a_cleared_map_can_be_read_at_an_earlier_revision() -> None:
 def test_reading_an_old_revision_fails_if_its_history_is_dropped_between_two_steps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(history, "REWOUND_MAX", 1)
+    monkeypatch.setattr("coordlib.machine.rewind.REWOUND_MAX", 1)
     driver, session = ready(history_changes_max=4)
     for number in range(4):
         driver.run(session, Maps.put.encode(M, b"%d" % number, b""))

@@ -10,8 +10,12 @@ from coordlib.api.encoding.codec import decode_value, encode_key
 from coordlib.api.maps.eventual import EventualMap
 from coordlib.api.maps.eventual_contents import ContentsLoader
 from coordlib.config.model import Tuning
-from coordlib.eventual.replica import Contents, Replica
-from coordlib.eventual.strategies import FOREVER_MS, STRATEGIES, Causal, CounterStrategy, Strategy
+from coordlib.eventual.contents import Contents
+from coordlib.eventual.replica import Replica
+from coordlib.eventual.strategies import STRATEGIES
+from coordlib.eventual.strategies.base import FOREVER_MS, Strategy
+from coordlib.eventual.strategies.causal import Causal
+from coordlib.eventual.strategies.counter import CounterStrategy
 from coordlib.node.etcd_log.eventual import rows_of
 from coordlib.node.etcd_log.keyring import Keyring
 from coordlib.node.etcd_log.layout import CLUSTER, REPLICA, Archive

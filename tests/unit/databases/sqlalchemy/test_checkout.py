@@ -7,8 +7,8 @@ from contextlib import closing
 
 import pytest
 
+from coordlib.databases.sqlalchemy.borrowers import Borrower
 from coordlib.databases.sqlalchemy.pool import Checkout, _State
-from coordlib.databases.sqlalchemy.sharing import Borrower
 from coordlib.errors import UsageError
 from coordlib.sql.statements import Impact
 from tests.support.harnesses.registered_engine import Database

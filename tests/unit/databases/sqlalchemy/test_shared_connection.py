@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from coordlib.databases.sqlalchemy.sharing import Borrower, SharedConnection, _State
+from coordlib.databases.sqlalchemy.borrowers import Borrower
+from coordlib.databases.sqlalchemy.sharing import SharedConnection, _State
 from coordlib.errors import UsageError
 from coordlib.sql.statements import PLAIN_READ, Impact, Statement
 from tests.support.harnesses.registered_engine import Database

@@ -15,7 +15,8 @@ from coordlib.errors import ClusterClosed
 from coordlib.eventual.clock import time_of
 from coordlib.eventual.log import KeyChange, Place
 from coordlib.eventual.replica import Usage
-from coordlib.eventual.strategies import LastWriterWins, Stamp
+from coordlib.eventual.strategies.base import Stamp
+from coordlib.eventual.strategies.last_writer_wins import LastWriterWins
 from coordlib.node.actions import SaveStates, Source
 from coordlib.node.gossip.client import CONNECT_MS, SILENT_MS, ClientGossip
 from coordlib.node.gossip.exchange import BATCH_MS, ROUND_MS

@@ -9,7 +9,7 @@ import pytest
 
 from coordlib.config.model import Timing, Tuning
 from coordlib.errors import CommitTimeout
-from coordlib.eventual.strategies import LastWriterWins
+from coordlib.eventual.strategies.last_writer_wins import LastWriterWins
 from coordlib.node.gossip.client import AVOID_MS, CUT_OFF_MS, SILENT_MS
 from coordlib.node.gossip.exchange import ROUND_MS
 from coordlib.node.gossip.saving import SAVE_MS

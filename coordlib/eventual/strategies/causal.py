@@ -1,0 +1,144 @@
+"""The strategies "keep-all", "set", "max" and "min", which track the writes that each state has seen."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, TypeAlias
+
+from coordlib import cbor
+from coordlib.eventual.strategies.base import Stamp, Strategy
+from coordlib.eventual.strategies.tables import decode_tables
+
+__all__ = ["Causal", "sort_key"]
+
+_Seen: TypeAlias = dict[int, int]  # run -> time of its latest write
+_Values: TypeAlias = dict[tuple[int, int], bytes]  # (run, time) of a write -> its value
+
+# The column types of the two tables in an encoded state: (run, time) for `seen`, and (run, time, value) for `values`.
+_CAUSAL_TABLES: Final = ((int, int), (int, int, bytes))
+
+
+class Causal(Strategy):
+    """
+    A merge strategy that detects concurrent writes. It implements "keep-all", "set", "max" and "min".
+
+    A state has two parts. `values` holds each current value under the stamp of its write. `seen` holds, for each
+    writer, the time of its latest write that this state reflects, even if the value has since been removed.
+
+    When a value is missing from one side of a merge, that side has either not seen the write or has removed the value.
+    It has removed the value if its `seen` time for that writer has reached the time of the write. So no record of each
+    removed value is needed, and a removal never affects a write that it has not seen.
+
+    Source: Bieniusa et al. 2012, "An optimized conflict-free replicated set".
+
+    Args:
+        choose: A function that picks the winner among concurrent values, or None to keep all of them.
+    """
+
+    def __init__(self, name: str, choose: Callable[[Iterable[bytes]], bytes] | None = None) -> None:
+        self.name = name
+        self._choose = choose
+
+    @property
+    def keeps_all(self) -> bool:
+        return self._choose is None
+
+    def merge(self, a: bytes, b: bytes) -> bytes:
+        if a == b or not b:
+            return a
+        seen, values = _decode(a)
+        other_seen, other_values = _decode(b)
+        merged = _not_removed(values, other_seen, other_values) | _not_removed(other_values, seen, values)
+        for run, time in other_seen.items():
+            seen[run] = max(time, seen.get(run, 0))
+        return _encode(seen, merged)
+
+    def is_live(self, state: bytes) -> bool:
+        _, values = _decode(state)
+        return bool(values)
+
+    def time(self, state: bytes) -> int:
+        seen, _ = _decode(state)
+        return max(seen.values(), default=0)
+
+    def drop(self, state: bytes) -> bytes:
+        seen, _ = _decode(state)
+        return _encode(seen, {})
+
+    def put(self, state: bytes, new: Sequence[bytes], stamp: Stamp) -> bytes:
+        """
+        Return `state` with its values replaced by `new`.
+
+        The "max" and "min" strategies return `state` unchanged if an existing value wins.
+        """
+        seen, values = _decode(state)
+        if self._choose is not None:
+            winner = self._choose([*new, *values.values()])
+            if winner in values.values():
+                return state
+        # Each value needs a time of its own, so they take consecutive times, of which the lowest is the stamp's.
+        last_time = stamp.time + len(new) - 1
+        new_values = {(stamp.run, last_time - offset): value for offset, value in enumerate(new)}
+        seen[stamp.run] = last_time
+        return _encode(seen, new_values)
+
+    def add(self, state: bytes, value: bytes, stamp: Stamp) -> bytes:
+        """Return `state` with `value` added to the existing values."""
+        seen, values = _decode(self.discard(state, value))
+        seen[stamp.run] = stamp.time
+        values[stamp.run, stamp.time] = value
+        return _encode(seen, values)
+
+    def discard(self, state: bytes, value: bytes) -> bytes:
+        """Return `state` with `value` removed, if it is present."""
+        seen, values = _decode(state)
+        return _encode(seen, {write: old for write, old in values.items() if old != value})
+
+    def values(self, state: bytes) -> list[bytes]:
+        """
+        Return the distinct values in `state` in sorted order.
+
+        The "max" and "min" strategies return only the winner.
+        """
+        _, values = _decode(state)
+        distinct = sorted(set(values.values()))
+        if self._choose is not None and distinct:
+            return [self._choose(distinct)]
+        return distinct
+
+
+def _not_removed(values: _Values, other_seen: _Seen, other_values: _Values) -> _Values:
+    """Return the `values` that the other side of a merge has not removed: it still has them, or has never seen them."""
+    return {
+        (run, time): value
+        for (run, time), value in values.items()
+        if (run, time) in other_values or time > other_seen.get(run, 0)
+    }
+
+
+def _encode(seen: _Seen, values: _Values) -> bytes:
+    seen_rows = [[run, time] for run, time in sorted(seen.items())]
+    value_rows = [[run, time, value] for (run, time), value in sorted(values.items())]
+    return cbor.encode_interruptibly([seen_rows, value_rows])
+
+
+def _decode(state: bytes) -> tuple[_Seen, _Values]:
+    if not state:
+        return {}, {}
+    seen, rows = decode_tables(state, _CAUSAL_TABLES)
+    return dict(seen), {(run, time): value for run, time, value in rows}
+
+
+def sort_key(value: bytes) -> tuple[int, Any, bytes]:
+    """
+    Return the sort key by which "max" and "min" compare encoded values.
+
+    Numbers come before strings, and strings before all other values. Ties are broken by the encoding, so that every
+    replica chooses the same winner.
+    """
+    decoded = cbor.decode_untrusted(value)
+    if type(decoded) in (int, float):
+        return 1, decoded, value
+    if type(decoded) is str:
+        return 2, decoded, value
+    return 3, 0, value
