@@ -19,7 +19,7 @@ class Contents:
         "id",
         "live_bytes",
         "strategy",
-        "timed",
+        "timer_times_ms",
         "was_awaited",
         "watchers",
     )
@@ -33,7 +33,7 @@ class Contents:
         self.live_bytes = 0
         self.deleted_bytes = 0
         # For each key that has a timer in `Replica._timers`, the time of the valid one. Its other timers are ignored.
-        self.timed: dict[bytes, int] = {}
+        self.timer_times_ms: dict[bytes, int] = {}
         self.watchers: tuple[Watcher, ...] = ()
         self.was_awaited = False  # whether this process has already waited for the map's keys to be downloaded
 

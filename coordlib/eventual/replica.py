@@ -6,30 +6,14 @@ its changes with other replicas. The replica numbers its changes consecutively. 
 after the last number that it has received, and merges them. Only the latest change of each key is kept, so a replica
 that was offline receives each key once.
 
-The terms are:
-
-* A map's *strategy* is its rule for merging concurrent writes, such as last-writer-wins (see `strategies`).
-* The *state* of a key is a byte string that holds its value and what is needed to merge it, including the *stamp* (the
-  time and the run) of its latest write. A key is *live* if its state holds a value.
-* A *tombstone* is the state of a deleted or expired key. It keeps an older write that arrives late from bringing the
-  key back, and is *forgotten* after a few days. If tombstones use too much memory, those of expired keys are forgotten
-  sooner (see `forget_expired`).
-* The *horizon* is a time before which tombstones may have been forgotten. `coordlib.node.gossip.horizon` advances it.
-* A replica *resyncs* if it was out of touch for so long that it may have missed a deletion whose tombstone is
-  forgotten. It merges everything that a peer has, and then deletes its old keys that the peer did not send (see
-  `sweep`).
-* A *run* is one lifetime of a process, identified by a random number.
-* A *member* is a server of the cluster, and has all maps. A *client* has only those that it has opened, and exchanges
-  changes with one member.
-
-A signal handler can interrupt a write at any point, and can raise or write in turn. So the maps' `entries` are the only
-source of truth. The log, the timers and the totals are *indexes*, which are rebuilt after such an interruption.
+The *state* of a key is a byte string that holds its value, together with what the map's strategy needs to merge it (see
+`strategies`). A key is *live* if its state holds a value. The state of a deleted or expired key is a *tombstone*.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
 from itertools import takewhile
@@ -42,7 +26,7 @@ from coordlib.eventual.contents import Contents
 from coordlib.eventual.log import ChangeLog, KeyChange, Place, Row, name_of
 from coordlib.eventual.strategies import STRATEGIES, strategy_number
 from coordlib.eventual.strategies.base import FOREVER_MS, Stamp, Strategy
-from coordlib.eventual.watcher import Watcher, do_nothing
+from coordlib.eventual.watcher import Watcher
 from coordlib.quotas import Quotas, exceeded
 
 __all__ = ["OPEN_MAPS_MAX", "Changes", "KeyChange", "NumberedState", "Replica", "Usage"]
@@ -54,7 +38,7 @@ MERGED_SIZE_BYTES_MAX: Final = 4 << 20  # for the result of a merge, because a l
 TIME_MAX: Final = 1 << 62  # for a received stamp, so that later stamps for its key still fit into 64 bits
 ROWS_MAX: Final = 500  # rows examined per call, so that neither writers nor the receiver are blocked for long
 SKIPPED_ROWS_MAX: Final = 65_536  # rows of other maps skipped per call, which takes a few milliseconds
-EXPIRED_SHARE: Final = 16  # `forget_expired` acts once tombstones use more than 1/16 of the memory limit
+TOMBSTONE_SHARE_DIVISOR: Final = 16  # `forget_expired` acts once tombstones use over 1/16 of the memory limit
 
 
 _ABSENT: Final = (b"", 0)  # the state and change number of a key that has no entry
@@ -78,32 +62,15 @@ class Changes(NamedTuple):
     is_complete: bool  # there are no changes after `up_to`
 
 
-def _size_of(key: bytes, state: bytes) -> int:
-    return len(key) + len(state) + ENTRY_OVERHEAD_BYTES
-
-
-def _with_all_strategies(name: bytes) -> list[bytes]:
-    """Return the map ids for `name`, one for each strategy."""
-    return [bytes([number]) + name for number in STRATEGIES]
-
-
-def _rows_of(maps: Iterable[Contents]) -> list[Row]:
-    """Return a row for each key of `maps`, in the order of their last changes, without using the log."""
-    rows = []
-    for contents in maps:
-        rows += [Row(number, contents.id, key, None) for key, (_, number) in contents.entries.items()]
-    return sorted(rows)
-
-
 class Replica:
     """
     The local copy of all eventual maps. Any thread may write to it, and reads go directly to each map's `Contents`.
 
-    The methods are grouped as follows: the application's writes, the exchange with other replicas and with the disk,
-    expiry and forgetting, the storage of states that all of these share, and watching.
+    A *member*, which is a server of the cluster, has all maps. A *client* has only those that it has opened, and
+    exchanges changes with one member.
 
     Args:
-        run: A number that identifies this run of the process.
+        run: A random number that identifies this *run*, which is one lifetime of the process.
         size_bytes_max: The memory limit for live keys. Including deletions, the replica may use twice this amount.
         lock: The lock that is held during each change. It must be reentrant, because a signal handler may write.
 
@@ -112,7 +79,8 @@ class Replica:
         download_replies: On a client, the number of replies that it has received while loading newly opened maps.
         has_news: Set by each write and each new map. The node thread clears it before it collects the changes.
         wake: Called when `has_news` becomes true.
-        horizon_ms: A time later than every tombstone that has been discarded. New keys get timestamps after this time.
+        horizon_ms: The time before which tombstones may have been forgotten (see `forget`). New keys get timestamps
+            after this time. `coordlib.node.gossip.horizon` advances it.
         log: The latest change of each key.
         written: The change number of the latest local write.
     """
@@ -165,13 +133,13 @@ class Replica:
         with self.lock:
             if id not in self.maps and len(self.maps) >= OPEN_MAPS_MAX:
                 raise exceeded("eventual_maps_max", OPEN_MAPS_MAX, len(self.maps) + 1)
-            return self._contents(id)
+            return self._get_or_create_map(id)
 
     def check_strategy(self, contents: Contents) -> None:
         """Raise UsageError if this map is empty but a map with the same name and a different strategy has data."""
         if contents.entries:
             return
-        for id in _with_all_strategies(name_of(contents.id)):
+        for id in _map_ids_for(name_of(contents.id)):
             other = self.maps.get(id)
             if id != contents.id and other is not None and other.entries:
                 raise UsageError(
@@ -179,7 +147,7 @@ class Replica:
                     f"{contents.strategy.name!r}: use the same everywhere, or another name"
                 )
 
-    def _signal_news(self) -> None:
+    def _announce_news(self) -> None:
         if not self.has_news:
             self.has_news = True
             self.wake()
@@ -205,26 +173,17 @@ class Replica:
             self._started_writes = write_number
             self._unfinished_writes += 1
             try:
-                self.written = self._put(contents, key, new, None)
+                self.written = self._log_and_store(contents, key, new, source=None)
             except BaseException:  # a signal handler can raise at any point, as with Ctrl-C
-                self._repair()
+                self._rebuild_despite_signals()
                 raise
             if self._started_writes != write_number:  # a signal handler wrote in the meantime
-                self._repair()
+                self._rebuild_despite_signals()
             self._unfinished_writes -= 1
-        self._signal_news()
+        self._announce_news()
         return old
 
-    def repair_interrupted_write(self) -> None:
-        """
-        Rebuild the replica's indexes if a write was interrupted.
-
-        A signal handler that closes the cluster releases the lock that the interrupted write holds, because the node
-        thread needs that lock to stop. It must call this first, or that thread would see a half-finished write.
-        """
-        with self.lock:
-            if self._unfinished_writes:
-                self._repair()
+    # -- memory limits ---------------------------------------------------------------------------------------
 
     def _check_room(self, contents: Contents, key: bytes, old: bytes, new: bytes) -> None:
         """Raise QuotaExceeded if replacing the state `old` with the live state `new` would exceed a limit."""
@@ -285,17 +244,18 @@ class Replica:
         """
         rows: list[KeyChange] = []
         up_to = since
+        room_bytes = size_bytes_max
         with self.lock:
-            candidates, end = self._rows(since, maps)
+            candidates, end = self._candidate_rows(since, maps)
             for examined, row in enumerate(candidates):
                 if examined == ROWS_MAX:
                     return Changes(rows, up_to, is_complete=False)
                 source = row.source
-                is_known = source is not None and seen.get(source.run, -1) >= source.number
-                if not is_known:
+                requester_has_it = source is not None and seen.get(source.run, -1) >= source.number
+                if not requester_has_it:
                     state, _ = self.maps[row.map].entries[row.key]
-                    size_bytes_max -= len(row.key) + len(state)
-                    is_full = size_bytes_max < 0 and rows
+                    room_bytes -= len(row.key) + len(state)
+                    is_full = room_bytes < 0 and rows
                     is_coming = source is not None and source.run in coming and row.number > coming[source.run]
                     if is_full or is_coming:
                         return Changes(rows, up_to, is_complete=False)
@@ -303,7 +263,7 @@ class Replica:
                 up_to = row.number
             return Changes(rows, end, is_complete=end == self.log.last)
 
-    def _rows(self, since: int, maps: Collection[bytes]) -> tuple[Iterable[Row], int]:
+    def _candidate_rows(self, since: int, maps: Collection[bytes]) -> tuple[Iterable[Row], int]:
         """
         Return the next rows of `maps` after the change number `since`, and the last change number that they cover.
 
@@ -324,62 +284,30 @@ class Replica:
         """Return the maps that have one of these names, whatever their strategy."""
         maps = []
         for name in names:
-            maps += [self.maps[id] for id in _with_all_strategies(name) if id in self.maps]
+            maps += [self.maps[id] for id in _map_ids_for(name) if id in self.maps]
         return maps
 
-    def unsaved(self, since: int, size_bytes_max: int) -> tuple[list[NumberedState], int, bool]:
-        """
-        Return the changes after `since` that need to be written to disk, up to about `size_bytes_max`.
-
-        The result consists of the (map, key, number, state) rows, the last change number that they cover, and a flag
-        that is True if no more changes remain.
-        """
-        rows: list[NumberedState] = []
-        up_to = since
-        with self.lock:
-            for row in self.log.after(since):
-                if size_bytes_max < 0:
-                    return rows, up_to, False
-                state, _ = self.maps[row.map].entries[row.key]
-                size_bytes_max -= _size_of(row.key, state)
-                rows.append((row.map, row.key, row.number, state))
-                up_to = row.number
-            return rows, self.log.last, True
-
-    def restore(self, rows: Iterable[NumberedState], past: Mapping[int, int]) -> None:
-        """
-        Load the rows that were saved to disk before a restart (see `unsaved`). Call this before any read or write.
-
-        Args:
-            past: Maps the id of each earlier run of this process to the number of the last change saved from that run.
-        """
-        for id, key, number, state in rows:
-            self.log.last = number - 1  # so that the change gets its original number
-            self._put(self._contents(id), key, state, None)
-        self._past_runs = dict(past)
-        self.log.last = max([self.log.last, *past.values()])
-
-    def merge(self, rows: Iterable[KeyChange], source: Place, *, is_everything: bool = False) -> int:
+    def merge(self, rows: Iterable[KeyChange], source: Place, *, is_resync: bool = False) -> int:
         """
         Merge changes from another replica, skipping malformed rows, and return the number of rows that were accepted.
 
         Args:
             source: The origin of the changes, which is recorded so that they are not sent back there.
-            is_everything: True during a resync. Each received key then gets a new change number even if its state does
-                not change, so that `sweep` can tell it from the keys that the sender does not have.
+            is_resync: True during a resync (see `sweep`). Each received key then gets a new change number even if its
+                state does not change, so that `sweep` can tell it from the keys that the sender does not have.
         """
         accepted = 0
         for id, key, state in rows:
             with self.lock, suppress(RemoteProtocolError):
-                contents = self._contents(id)
+                contents = self._get_or_create_map(id)
                 old, _ = contents.entries.get(key, _ABSENT)
                 new = contents.strategy.merge(old, state)
-                if new != old or is_everything:
+                if new != old or is_resync:
                     if contents.strategy.time(new) > TIME_MAX or len(new) > MERGED_SIZE_BYTES_MAX:
                         continue
                     # If merging has produced a state that the sender does not have, it must be sent back too.
                     origin = source if new == state else None
-                    self._put(contents, key, new, origin)
+                    self._log_and_store(contents, key, new, origin)
                 accepted += 1
         return accepted
 
@@ -398,20 +326,58 @@ class Replica:
         """
         Finish a resync by deleting the live keys that the peer did not send and that were written before `before_ms`.
 
+        A replica *resyncs* if it was out of touch for so long that it may have missed a deletion whose tombstone has
+        since been forgotten. It merges everything that a peer has, and then calls this method.
+
         Args:
             up_to: The last change number before the resync. Every key that the peer sent has a higher number by now.
             before_ms: The peer's horizon. If the peer lacks an older key, it is taken to have forgotten its deletion.
         """
         with self.lock:
-            old = list(takewhile(lambda row: row.number <= up_to, self.log.after(0)))
-            for row in old:
+            not_sent = list(takewhile(lambda row: row.number <= up_to, self.log.after(0)))
+            for row in not_sent:
                 contents = self.maps[row.map]
                 state, _ = contents.entries[row.key]
                 strategy = contents.strategy
                 if strategy.is_live(state) and milliseconds_of(strategy.time(state)) < before_ms:
-                    self._put(contents, row.key, strategy.drop(state), None)
+                    self._log_and_store(contents, row.key, strategy.tombstone_of(state), source=None)
 
-    # -- expiry and forgetting ---------------------------------------------------------------------------------
+    # -- saving to disk --------------------------------------------------------------------------------------
+
+    def unsaved(self, since: int, size_bytes_max: int) -> tuple[list[NumberedState], int, bool]:
+        """
+        Return the changes after `since` that need to be written to disk, up to about `size_bytes_max`.
+
+        The result consists of the (map, key, number, state) rows, the last change number that they cover, and a flag
+        that is True if no more changes remain.
+        """
+        rows: list[NumberedState] = []
+        up_to = since
+        room_bytes = size_bytes_max
+        with self.lock:
+            for row in self.log.after(since):
+                if room_bytes < 0:
+                    return rows, up_to, False
+                state, _ = self.maps[row.map].entries[row.key]
+                room_bytes -= _size_of(row.key, state)
+                rows.append((row.map, row.key, row.number, state))
+                up_to = row.number
+            return rows, self.log.last, True
+
+    def restore(self, rows: Iterable[NumberedState], past: Mapping[int, int]) -> None:
+        """
+        Load the rows that were saved to disk before a restart (see `unsaved`). Call this before any read or write.
+
+        Args:
+            past: Maps the id of each earlier run of this process to the number of the last change saved from that run.
+        """
+        for id, key, number, state in rows:
+            self.log.last = number - 1  # so that the change gets its original number
+            self._log_and_store(self._get_or_create_map(id), key, state, source=None)
+        self._past_runs = dict(past)
+        self.log.last = max([self.log.last, *past.values()])
+
+    # -- expiry ----------------------------------------------------------------------------------------------
 
     @property
     def next_ms(self) -> int | None:
@@ -429,16 +395,16 @@ class Replica:
             for _ in range(ROWS_MAX):
                 if not self._timers or self._timers[0][0] > now_ms:
                     return
-                at_ms, id, key, timed_number = heapq.heappop(self._timers)
+                at_ms, id, key, number_when_set = heapq.heappop(self._timers)
                 contents = self.maps[id]
-                if contents.timed.get(key) != at_ms:
+                if contents.timer_times_ms.get(key) != at_ms:
                     continue  # this timer was superseded by an earlier one
-                del contents.timed[key]
+                del contents.timer_times_ms[key]
                 state, number = contents.entries.get(key, _ABSENT)
                 # If the key has changed since the timer was set, its new value has its own time to live, or none.
-                is_unchanged = number == timed_number
-                if is_unchanged or self._check_expiry(contents, key, state, number):
-                    self._store(contents, key, contents.strategy.drop(state), number)
+                is_unchanged = number == number_when_set
+                if is_unchanged or self._is_expired_else_set_timer(contents, key, state, number):
+                    self._store(contents, key, contents.strategy.tombstone_of(state), number)
 
     def remaining_ms(self, contents: Contents, state: bytes) -> int | None:
         """Return the time until a value expires, or None if it has no time to live."""
@@ -446,7 +412,7 @@ class Replica:
         end_ms = _expiry_ms(contents.strategy, state, now_ms)
         return None if end_ms is None else max(0, end_ms - now_ms)
 
-    def _check_expiry(self, contents: Contents, key: bytes, state: bytes, number: int) -> bool:
+    def _is_expired_else_set_timer(self, contents: Contents, key: bytes, state: bytes, number: int) -> bool:
         """Return True if the value in `state` has expired. Otherwise, set a timer for it if it has a time to live."""
         now_ms = self.clock.now_ms()
         end_ms = _expiry_ms(contents.strategy, state, now_ms)
@@ -455,17 +421,20 @@ class Replica:
         if end_ms <= now_ms:
             return True
         at_ms = self.clock.monotonic(end_ms)  # monotonic, so that it survives a correction of the clock
-        timer_ms = contents.timed.get(key)
+        timer_ms = contents.timer_times_ms.get(key)
         if timer_ms is None or at_ms < timer_ms:
-            contents.timed[key] = at_ms
+            contents.timer_times_ms[key] = at_ms
             heapq.heappush(self._timers, (at_ms, contents.id, key, number))
         return False
+
+    # -- forgetting tombstones -------------------------------------------------------------------------------
 
     def forget(self, up_to: int) -> list[tuple[bytes, bytes]]:
         """
         Discard a batch of tombstones for keys that were deleted at or before the change number `up_to`.
 
-        Return the (map, key) pair of each discarded tombstone.
+        A tombstone keeps an older write that arrives late from bringing its key back, so it is only forgotten after a
+        few days. Return the (map, key) pair of each discarded tombstone.
         """
         forgotten: list[tuple[bytes, bytes]] = []
         tombstones = self._tombstones
@@ -480,9 +449,9 @@ class Replica:
                     # The stamp is not before the horizon, so it came from a clock that was ahead. A write to a
                     # forgotten key is only sure to be later than the horizon, and could lose to this tombstone on
                     # another replica. So keep the tombstone, and treat it as a new change.
-                    self._put(contents, key, state, None)
+                    self._log_and_store(contents, key, state, source=None)
                     continue
-                self._forget(contents, key)
+                self._forget_key(contents, key)
                 forgotten.append((id, key))
         return forgotten
 
@@ -498,24 +467,24 @@ class Replica:
         now_ms = self.clock.now_ms()
         with self.lock:
             for _ in range(min(len(expiring), ROWS_MAX)):
-                if self.deleted_bytes <= self._size_bytes_max // EXPIRED_SHARE:
+                if self.deleted_bytes <= self._size_bytes_max // TOMBSTONE_SHARE_DIVISOR:
                     break
-                (id, key), last_ms = next(iter(expiring.items()))
-                if last_ms < now_ms:
-                    self._forget(self.maps[id], key)
+                (id, key), live_until_ms = next(iter(expiring.items()))
+                if live_until_ms < now_ms:
+                    self._forget_key(self.maps[id], key)
                     forgotten.append((id, key))
                 else:
                     expiring.move_to_end((id, key))  # not yet due, so let the tombstones behind it be examined
         return forgotten
 
-    def _forget(self, contents: Contents, key: bytes) -> None:
+    def _forget_key(self, contents: Contents, key: bytes) -> None:
         state, number = contents.entries.pop(key)
         self.log.drop(number)
         self._subtract_from_totals(contents, key, state)
 
-    # -- states ------------------------------------------------------------------------------------------------
+    # -- storing states --------------------------------------------------------------------------------------
 
-    def _contents(self, id: bytes) -> Contents:
+    def _get_or_create_map(self, id: bytes) -> Contents:
         """Return the map with this id, creating it if necessary. Raise `RemoteProtocolError` if the id is invalid."""
         contents = self.maps.get(id)
         if contents is None:
@@ -523,17 +492,21 @@ class Replica:
                 raise RemoteProtocolError("a map with an unknown strategy: is this node older than the others?")
             contents = Contents(id)
             self.maps[id] = contents
-            self._signal_news()
+            self._announce_news()
         return contents
 
-    def _put(self, contents: Contents, key: bytes, new: bytes, source: Place | None) -> int:
-        """Store a new state for `key`, log the change, and return its change number."""
+    def _log_and_store(self, contents: Contents, key: bytes, new: bytes, source: Place | None) -> int:
+        """
+        Store a new state for `key`, log the change, and return its change number.
+
+        `source` is the place in another replica's log that the state came from, or None if it arose here.
+        """
         _, old_number = contents.entries.get(key, _ABSENT)
         if old_number:
             self.log.drop(old_number)
         number = self.log.append(contents.id, key, source)
-        if self._check_expiry(contents, key, new, number):
-            new = contents.strategy.drop(new)
+        if self._is_expired_else_set_timer(contents, key, new, number):
+            new = contents.strategy.tombstone_of(new)
         self._store(contents, key, new, number)
         return number
 
@@ -565,8 +538,8 @@ class Replica:
         contents.deleted_bytes += size
         self.deleted_bytes += size
         self._tombstones[contents.id, key] = last_number
-        if (last_ms := contents.strategy.last_ms(state)) < FOREVER_MS:
-            self._expiring_tombstones[contents.id, key] = last_ms
+        if (live_until_ms := contents.strategy.live_until_ms(state)) < FOREVER_MS:
+            self._expiring_tombstones[contents.id, key] = live_until_ms
         return False
 
     def _subtract_from_totals(self, contents: Contents, key: bytes, state: bytes) -> bool:
@@ -582,7 +555,23 @@ class Replica:
         self._expiring_tombstones.pop((contents.id, key), None)
         return False
 
-    def _repair(self) -> None:
+    # -- repair after a signal -------------------------------------------------------------------------------
+
+    # A signal handler can interrupt a write at any point, and can raise or write in turn. So the maps' `entries` are
+    # the only source of truth. The log, the timers and the totals are *indexes*, which are rebuilt afterwards.
+
+    def repair_interrupted_write(self) -> None:
+        """
+        Rebuild the replica's indexes if a write was interrupted.
+
+        A signal handler that closes the cluster releases the lock that the interrupted write holds, because the node
+        thread needs that lock to stop. It must call this first, or that thread would see a half-finished write.
+        """
+        with self.lock:
+            if self._unfinished_writes:
+                self._rebuild_despite_signals()
+
+    def _rebuild_despite_signals(self) -> None:
         """
         Rebuild the log, timers and totals after an interrupted write.
 
@@ -615,9 +604,9 @@ class Replica:
             if not is_live:
                 continue
             counts[id] += 1
-            if self._check_expiry(contents, key, state, number):
+            if self._is_expired_else_set_timer(contents, key, state, number):
                 # The value has already expired. A timer for time 0 makes the next call of `expire` remove it.
-                contents.timed[key] = 0
+                contents.timer_times_ms[key] = 0
                 heapq.heappush(self._timers, (0, id, key, number))
         last = max(self.log.last, last)
         self.written = last  # the interrupted write may not have recorded its own number
@@ -637,7 +626,7 @@ class Replica:
         self.live_bytes = 0
         self.deleted_bytes = 0
         for contents in self.maps.values():
-            contents.timed = {}
+            contents.timer_times_ms = {}
             contents.live_bytes = 0
             contents.deleted_bytes = 0
 
@@ -652,21 +641,12 @@ class Replica:
         """Unregister `watcher`, and wake any consumer that is waiting on it."""
         with self.lock:
             contents.watchers = tuple(other for other in contents.watchers if other is not watcher)
-            wake, watcher.wake = watcher.wake, do_nothing
-            wake()
+            watcher.wake_consumer()
 
-    def take(self, watcher: Watcher, wake: Callable[[], object]) -> None:
-        """
-        Move the changed keys to `watcher.taken`.
-
-        If there are none, arrange for `wake` to be called on the next change.
-        """
+    def collect_changes(self, watcher: Watcher, wake: Callable[[], object]) -> None:
+        """Move the changed keys to `watcher.ready`. If there are none, call `wake` on the next change."""
         with self.lock:
-            if watcher.before and not watcher.taken:
-                taken = deque(watcher.before.items())
-                # One statement without calls, so that Ctrl-C cannot separate the two assignments.
-                watcher.taken, watcher.before = taken, {}
-            watcher.wake = do_nothing if watcher.taken else wake
+            watcher.collect(wake)
 
 
 def _expiry_ms(strategy: Strategy, state: bytes, now_ms: int) -> int | None:
@@ -684,7 +664,7 @@ def _size_of(key: bytes, state: bytes) -> int:
     return len(key) + len(state) + ENTRY_OVERHEAD_BYTES
 
 
-def _with_all_strategies(name: bytes) -> list[bytes]:
+def _map_ids_for(name: bytes) -> list[bytes]:
     """Return the map ids for `name`, one for each strategy."""
     return [bytes([number]) + name for number in STRATEGIES]
 

@@ -20,21 +20,19 @@ class IdBlock(Sequence[int]):
     same ids in the same order.
     """
 
-    __slots__ = ("_base", "_mask", "_shift", "_ticks")
+    __slots__ = ("_sequence_mask", "_ticks", "_worker_bits", "_worker_part")
 
     def __init__(self, ticks: range, sequence_bits: int, worker_bits: int, worker: int) -> None:
         self._ticks = ticks
-        # `_id` shifts a tick's unit by `_shift` to make room for the worker number, which `_base` holds in its final
-        # position. `_mask` selects the sequence number.
-        self._shift = worker_bits
-        self._mask = (1 << sequence_bits) - 1
-        self._base = worker << sequence_bits
+        self._worker_bits = worker_bits
+        self._sequence_mask = (1 << sequence_bits) - 1
+        self._worker_part = worker << sequence_bits
 
-    def _id(self, tick: int) -> int:
+    def _id_of(self, tick: int) -> int:
         """Return the id for `tick`, by inserting the worker number between its unit and its sequence number."""
-        sequence = tick & self._mask
+        sequence = tick & self._sequence_mask
         unit_part = tick ^ sequence
-        return (unit_part << self._shift) | self._base | sequence
+        return (unit_part << self._worker_bits) | self._worker_part | sequence
 
     def __len__(self) -> int:
         return len(self._ticks)
@@ -47,26 +45,26 @@ class IdBlock(Sequence[int]):
         if isinstance(index, slice):
             part = IdBlock.__new__(IdBlock)
             part._ticks = self._ticks[index]
-            part._shift = self._shift
-            part._mask = self._mask
-            part._base = self._base
+            part._worker_bits = self._worker_bits
+            part._sequence_mask = self._sequence_mask
+            part._worker_part = self._worker_part
             return part
-        return self._id(self._ticks[index])
+        return self._id_of(self._ticks[index])
 
     def __iter__(self) -> Iterator[int]:
-        return map(self._id, self._ticks)
+        return map(self._id_of, self._ticks)
 
     def __contains__(self, value: object) -> bool:
         if not isinstance(value, int):
             return False
-        sequence = value & self._mask
-        unit_part = (value >> self._shift) & ~self._mask
+        sequence = value & self._sequence_mask
+        unit_part = (value >> self._worker_bits) & ~self._sequence_mask
         tick = unit_part | sequence
-        return tick in self._ticks and self._id(tick) == value
+        return tick in self._ticks and self._id_of(tick) == value
 
     def _key(self) -> tuple[object, ...]:
         """Return the value by which blocks are compared and hashed. All empty blocks are equal."""
-        return (self._ticks, self._shift, self._mask, self._base) if self._ticks else ()
+        return (self._ticks, self._worker_bits, self._sequence_mask, self._worker_part) if self._ticks else ()
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, IdBlock) and self._key() == other._key()

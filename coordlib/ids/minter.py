@@ -5,16 +5,9 @@ An id consists of a time *unit*, a sequence number and a worker number. The clus
 which is a range of units in which only this process may use a certain worker number. `coordlib.api.id_windows` obtains
 the windows, passes them to the minter, and *renews* a window by having the cluster extend it before it ends.
 
-The minter counts in *ticks*, which are `unit << sequence_bits | sequence`, so each tick stands for one id. It reserves
-ticks in ascending order, so ids never repeat. It skips ahead to keep up with *id time*, which is the time that the
-cluster sent with the window, advanced by the local clock. If the sequence numbers of a unit run out, it can *borrow*:
-it starts on the next unit early.
-
-For speed, `mint` takes its ids from a *chunk*, which is an iterator over the ids of up to 256 reserved ticks. Advancing
-the iterator is a single call into C that no other thread can interrupt, so `mint` needs no lock and no id is taken
-twice. Only creating the next chunk needs the lock. A call that starts after another has returned uses the same chunk or
-a later one, and therefore gets a larger id. On interpreters without a global lock, each id is taken under the minter's
-lock.
+The minter counts in *ticks*. A tick is an id without its worker number: with 12 sequence bits, tick 4096 is the first
+id of unit 1. Ticks are reserved in ascending order, so ids never repeat. For speed, `mint` takes its ids from a
+*chunk*, which is an iterator over the ids of up to 256 reserved ticks.
 
 ::
 
@@ -36,6 +29,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from operator import length_hint
 from typing import Final, Literal, TypeVar, TypeVarTuple, Unpack
 
@@ -49,7 +43,7 @@ __all__ = ["Minter", "MinterInfo", "NeedsWait", "NeedsWindow", "local_clock_ns"]
 
 # The number of ids in a chunk. Creating a chunk takes a microsecond, which is negligible per id. Chunks must stay short
 # because mint_many() builds a list of the unused ids to give them back. Sizes from 64 to 1024 measured equally fast.
-_CHUNK: Final = 256
+_CHUNK_SIZE: Final = 256
 # A time before any clock reading. A chunk with this deadline is checked before its next use.
 _LONG_AGO: Final = -(1 << 127)
 # Renew a window after a quarter of it has passed, so that a failed renewal can be retried long before the window ends.
@@ -112,81 +106,39 @@ class MinterInfo:
     waits: int
 
 
-def _interpreter_needs_lock() -> bool:
-    """Return True if this interpreter runs threads in parallel, so that a shared iterator needs a lock."""
-    if sys.implementation.name != "cpython":
-        return True
-    is_gil_enabled = getattr(sys, "_is_gil_enabled", lambda: True)  # which exists since Python 3.13
-    return not is_gil_enabled()
+class _StopReason(Enum):
+    """Why a minter has stopped minting."""
+
+    AWAITS_WINDOW = auto()  # after `restart`, or in a forked child with `on_forked`. The next `install` ends this.
+    REVOKED = auto()
+    FORKED = auto()  # this is a forked child that may not mint
+
+    def error(self) -> Exception:
+        """Return the error with which an attempt to mint fails."""
+        if self is _StopReason.AWAITS_WINDOW:
+            return NeedsWindow("none")
+        if self is _StopReason.REVOKED:
+            return ClusterClosed(
+                "this id generator was closed together with its cluster: start the cluster again to use it"
+            )
+        return ForkedError(
+            "this generator of ids belongs to the parent process, which continues to mint with the "
+            "same worker number. Use cluster.ids(), which gives each process its own number"
+        )
 
 
-_Publish = Callable[[Iterator[int], int], None]
-"""A function that gives `mint` a chunk, and the time on the fast clock until which it may take ids from that chunk."""
-
-
-def _make_unlocked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
-    """
-    Return lock-free `mint` and `publish` functions, for interpreters on which a call into C is atomic.
-
-    `mint` takes the next id from the chunk, and `publish` replaces the chunk and its deadline. They are closures, so
-    that `mint` does not have to look up any attribute.
-    """
-    fast_clock_ns = minter._fast_clock_ns
-    refill = minter._refill
-    chunk = _EMPTY
-    deadline_ns = _LONG_AGO
-
-    def mint() -> int:
-        if fast_clock_ns() < deadline_ns:
-            for number in chunk:  # the fastest way to take the next element, if there is one
-                return number
-        while True:
-            refill()
-            # Do not check the time again, or a slow thread might never get an id. We loop because other threads may
-            # have emptied the chunk.
-            for number in chunk:
-                return number
-
-    def publish(new: Iterator[int], new_deadline_ns: int) -> None:
-        nonlocal chunk, deadline_ns
-        chunk = new
-        deadline_ns = new_deadline_ns
-
-    return mint, publish
-
-
-def _make_locked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
-    """Return `mint` and `publish` functions that use the minter's lock, for interpreters with parallel threads."""
-    fast_clock_ns = minter._fast_clock_ns
-    refill = minter._refill
-    chunk = _EMPTY
-    deadline_ns = _LONG_AGO
-
-    def mint() -> int:
-        with minter._lock:
-            if fast_clock_ns() < deadline_ns:
-                for number in chunk:
-                    return number
-        while True:
-            refill()
-            with minter._lock:
-                for number in chunk:
-                    return number
-
-    def publish(new: Iterator[int], new_deadline_ns: int) -> None:
-        nonlocal chunk, deadline_ns
-        chunk = new
-        deadline_ns = new_deadline_ns
-
-    return mint, publish
+# A minter that has stopped for one of these reasons ignores `install`.
+_STOPPED_UNTIL_RESTART: Final = (_StopReason.REVOKED, _StopReason.FORKED)
 
 
 class Minter:
     """
     A thread-safe source of ids for one process, which mints from the time windows that it is given.
 
-    The timestamp inside the ids starts at the time that the cluster granted, and advances with the local clock. The ids
-    of one minter are strictly increasing: if one call returns before another starts, its ids are smaller.
+    The timestamps in the ids follow *id time*, which is the time that the cluster sent with the window, advanced by the
+    local clock. If the sequence numbers of a unit run out, the minter can *borrow*: it starts on the next unit early.
+
+    The ids of one minter are strictly increasing: if one call returns before another starts, its ids are smaller.
 
     Args:
         layout: The bit layout of the ids.
@@ -254,12 +206,9 @@ class Minter:
 
         # Reentrant, so that _run_locked can detect a signal handler that interrupts a call in the same thread.
         self._lock = threading.RLock()
-        self._is_in_step = False  # whether _run_locked is running a function, which is called a step
-        self._renewal_due = False  # set by a step, so that _run_locked calls on_renewal_due after unlocking
-        self._stop_error: Callable[[], Exception] | None = None  # if set, nothing is minted, and this creates the error
-        # Whether install() is ignored, as it is after revoke() and in a forked child without on_forked. Otherwise, the
-        # next window clears _stop_error.
-        self._ignores_windows = False
+        self._is_in_step = False  # whether _run_locked is running its `step` function
+        self._is_renewal_due = False  # set by a step, so that _run_locked calls on_renewal_due after unlocking
+        self._stop_reason: _StopReason | None = None  # nothing is minted while this is set
 
         # The window. The worker is None until the first one is installed.
         self._worker: int | None = None
@@ -269,7 +218,7 @@ class Minter:
         self._base_unit = 0
         self._base_ns = 0
         # The latest readings of clock_ns and fast_clock_ns.
-        self._latest_ns = _LONG_AGO
+        self._latest_clock_ns = _LONG_AGO
         self._latest_fast_ns = _LONG_AGO
         self._renew_at_unit: int | None = None  # None if no renewal is scheduled, as after one has been requested
         # Invariant: no tick at or above _next_tick was ever reserved. The rest of _chunk ends at _next_tick and belongs
@@ -287,6 +236,19 @@ class Minter:
         make_mint = _make_locked_mint if lock_every_call else _make_unlocked_mint
         self.mint, self._publish = make_mint(self)
         fork.register(self, is_kept=False)
+
+    def info(self) -> MinterInfo:
+        """Return a consistent snapshot of the window and the counters."""
+        with self._lock:
+            return MinterInfo(
+                worker=self._worker,
+                from_unit=self._from_unit,
+                until_unit=self._until_unit,
+                now_unit=0 if self._worker is None else self._unit_at(self._clock_ns()),
+                borrowed=self._borrowed,
+                regressions=self._regressions,
+                waits=self._waits,
+            )
 
     # -- windows ---------------------------------------------------------------------------------------------
 
@@ -308,10 +270,10 @@ class Minter:
         self._run_locked(self._install, worker, from_unit, min(until_unit, layout.units_max), now_unit)
 
     def _install(self, worker: int, from_unit: int, until_unit: int, now_unit: int) -> None:
-        if self._ignores_windows:
+        if self._stop_reason in _STOPPED_UNTIL_RESTART:
             return
-        self._stop_error = None
-        self._return_chunk()
+        self._stop_reason = None
+        self._unreserve_chunk()
         if worker != self._worker:
             # Within a unit, a smaller worker number could produce smaller ids, so skip to the next unit.
             self._next_tick = self._first_unused_unit() << self._sequence_bits
@@ -319,7 +281,9 @@ class Minter:
         self._worker = worker
         self._from_unit = from_unit
         self._until_unit = until_unit
-        self._set_time(max(now_unit, from_unit), self._clock_ns())
+        start_unit = max(now_unit, from_unit)
+        self._set_id_time(start_unit, self._clock_ns())
+        self._note_window_change(start_unit)
 
     def extend(self, until_unit: int, now_unit: int) -> None:
         """
@@ -335,21 +299,26 @@ class Minter:
         self._run_locked(self._extend, until_unit, now_unit)
 
     def _extend(self, until_unit: int, now_unit: int) -> None:
-        if self._stop_error is not None:
+        if self._stop_reason is not None:
             return
         if self._worker is None:
             raise UsageError("there is no window to extend: call install() first")
         self._until_unit = max(self._until_unit, min(until_unit, self.layout.units_max))
         clock_ns = self._clock_ns()
-        estimate = self._unit_at(clock_ns)
-        tolerance = self._ahead_units_max // _TOLERANCE_DIVISOR
-        if estimate - tolerance <= now_unit <= estimate:
-            self._set_time(self._base_unit, self._base_ns)  # close enough, so keep the minter's own time
-        else:
+        own_unit = self._unit_at(clock_ns)
+        tolerance_units = self._ahead_units_max // _TOLERANCE_DIVISOR
+        is_close_enough = own_unit - tolerance_units <= now_unit <= own_unit
+        if not is_close_enough:
             # Jump forward to the cluster's time, or move back towards it by no more than the tolerance.
-            self._set_time(max(now_unit, estimate - tolerance, self._from_unit), clock_ns)
-        # `_set_time` counts from the base unit, which may be long past, so schedule the renewal from the present.
-        self._schedule_renewal(self._unit_at(clock_ns))
+            self._set_id_time(max(now_unit, own_unit - tolerance_units, self._from_unit), clock_ns)
+        self._note_window_change(self._unit_at(clock_ns))
+
+    def _note_window_change(self, now_unit: int) -> None:
+        """Schedule the next renewal, and make the next mint check its chunk against the time."""
+        self._latest_clock_ns = _LONG_AGO
+        remaining_units = max(0, self._until_unit - now_unit)
+        self._renew_at_unit = now_unit + remaining_units // _RENEWAL_DIVISOR
+        self._publish(self._chunk, _LONG_AGO)
 
     def retry_renewal(self, after_ms: int = 0) -> None:
         """
@@ -360,9 +329,11 @@ class Minter:
         self._run_locked(self._retry_renewal, after_ms // self.layout.unit_ms)
 
     def _retry_renewal(self, after_units: int) -> None:
-        if self._stop_error is None and self._worker is not None:
+        if self._stop_reason is None and self._worker is not None:
             self._renew_at_unit = self._unit_at(self._clock_ns()) + after_units
             self._publish(self._chunk, _LONG_AGO)  # makes the next mint check whether the renewal is due
+
+    # -- stopping and restarting ---------------------------------------------------------------------------
 
     def revoke(self) -> int:
         """
@@ -374,22 +345,16 @@ class Minter:
             The first unit of the window that will never be used, so that the rest of the window can be given back. This
             is at least `from_unit`, or 0 if there was no window.
         """
-        # Bypass _run_locked. If this call interrupts a mint, that mint checks _stop_error before it returns an id.
+        # Bypass _run_locked. If this call interrupts a mint, that mint checks _stop_reason before it returns an id.
         with self._lock:
-            if not self._ignores_windows:
-                self._ignores_windows = True
-                self._stop(
-                    lambda: ClusterClosed(
-                        "this id generator was closed together with its cluster: start the cluster again to use it"
-                    )
-                )
+            if self._stop_reason not in _STOPPED_UNTIL_RESTART:
+                self._stop_minting(_StopReason.REVOKED)
             return self._first_unused_unit()
 
     def restart(self) -> None:
         """Undo `revoke`, so that minting resumes as soon as a new window is installed."""
         with self._lock:
-            self._stop(lambda: NeedsWindow("none"))
-            self._ignores_windows = False
+            self._stop_minting(_StopReason.AWAITS_WINDOW)
         fork.register(self, is_kept=False)
 
     def after_fork_in_child(self) -> None:
@@ -402,8 +367,8 @@ class Minter:
         # A thread of the parent may have held the old lock.
         self._lock = threading.RLock()
         self._is_in_step = False
-        if self._on_forked is not None and not self._ignores_windows:
-            self._stop(lambda: NeedsWindow("none"))
+        if self._on_forked is not None and self._stop_reason not in _STOPPED_UNTIL_RESTART:
+            self._stop_minting(_StopReason.AWAITS_WINDOW)
             # Start counting again. If the date was once wrong, the parent's ticks may be ahead of any window that the
             # child can get, and the child could then not mint at all.
             self._next_tick = 0
@@ -411,32 +376,13 @@ class Minter:
             self._until_unit = 0
             fork.register(self, is_kept=False)  # for the children of this child
             self._on_forked()
-            return
-        self._ignores_windows = True
-        self._stop(
-            lambda: ForkedError(
-                "this generator of ids belongs to the parent process, which continues to mint with the "
-                "same worker number. Use cluster.ids(), which gives each process its own number"
-            )
-        )
+        else:
+            self._stop_minting(_StopReason.FORKED)
 
-    def _stop(self, error: Callable[[], Exception]) -> None:
-        """Take the chunk away from `mint`, and make each attempt to mint fail with an exception from `error`."""
-        self._stop_error = error
-        self._return_chunk()
-
-    def info(self) -> MinterInfo:
-        """Return a consistent snapshot of the window and the counters."""
-        with self._lock:
-            return MinterInfo(
-                worker=self._worker,
-                from_unit=self._from_unit,
-                until_unit=self._until_unit,
-                now_unit=0 if self._worker is None else self._unit_at(self._clock_ns()),
-                borrowed=self._borrowed,
-                regressions=self._regressions,
-                waits=self._waits,
-            )
+    def _stop_minting(self, reason: _StopReason) -> None:
+        """Make each attempt to mint fail, and take the chunk away from `mint`."""
+        self._stop_reason = reason
+        self._unreserve_chunk()
 
     # -- minting ---------------------------------------------------------------------------------------------
 
@@ -459,10 +405,10 @@ class Minter:
                 f"{count!r}: call it several times"
             )
         while True:
-            outcome = self._run_locked(self._take_block, count)
+            outcome = self._run_locked(self._reserve_block, count)
             if not isinstance(outcome, Exception):
                 return outcome
-            self._handle_need(outcome)
+            self._remedy_or_raise(outcome)
 
     def _refill(self) -> None:
         """
@@ -473,13 +419,13 @@ class Minter:
         """
         outcome = self._run_locked(self._next_chunk)
         if outcome is not None:
-            self._handle_need(outcome)
+            self._remedy_or_raise(outcome)
 
-    def _handle_need(self, need: Exception) -> None:
-        """Let `on_exhausted` obtain a window or wait, so that the caller can retry. Otherwise, raise `need`."""
-        if self._on_exhausted is None or not isinstance(need, NeedsWindow | NeedsWait):
-            raise need
-        self._on_exhausted(need)
+    def _remedy_or_raise(self, problem: Exception) -> None:
+        """Let `on_exhausted` obtain a window or wait, so that the caller can retry. Otherwise, raise `problem`."""
+        if self._on_exhausted is None or not isinstance(problem, NeedsWindow | NeedsWait):
+            raise problem
+        self._on_exhausted(problem)
 
     def _run_locked(self, step: Callable[[Unpack[_Arguments]], _T], *arguments: *_Arguments) -> _T:
         """
@@ -502,9 +448,9 @@ class Minter:
                 outcome = step(*arguments)
             finally:
                 self._is_in_step = False
-            if not self._renewal_due:
+            if not self._is_renewal_due:
                 return outcome
-            self._renewal_due = False
+            self._is_renewal_due = False
         if self._on_renewal_due is not None:
             self._on_renewal_due()
         return outcome
@@ -513,129 +459,118 @@ class Minter:
         """Give `mint` a chunk that it may use now, or return an exception that explains why there is none."""
         # Read the fast clock first, so that a pause between the two readings expires the chunk early rather than late.
         self._latest_fast_ns = self._fast_clock_ns()
-        now = self._now()
-        if isinstance(now, Exception):
-            return now
-        if self._chunk_unit >= now and length_hint(self._chunk):
+        stop_reason = self._stop_reason
+        if stop_reason is not None:
+            return stop_reason.error()
+        if self._worker is None:
+            return NeedsWindow("none")
+        now_unit = self._observe_time()
+        if self._chunk_unit >= now_unit and length_hint(self._chunk):
             # The chunk is still usable: either another thread has just created it, or id time was adjusted.
-            self._publish(self._chunk, self._deadline_ns())
+            self._publish(self._chunk, self._chunk_deadline_ns())
             return None
         self._drop_chunk()
-        bits = self._sequence_bits
-        first = max(self._next_tick, now << bits)
-        unit = first >> bits
-        problem = self._check_unit(unit, now)
+        sequence_bits = self._sequence_bits
+        first_tick = max(self._next_tick, now_unit << sequence_bits)
+        unit = first_tick >> sequence_bits
+        problem = self._obstacle_to_unit(unit, now_unit)
         if problem is not None:
             return problem
-        end = min(first + _CHUNK, (unit + 1) << bits)  # a chunk stays within one unit
+        next_unit_tick = (unit + 1) << sequence_bits
+        end_tick = min(first_tick + _CHUNK_SIZE, next_unit_tick)  # a chunk stays within one unit
         # Reserve first, so that an interruption loses these ticks instead of letting them be reserved twice.
-        self._reserve(first, end, now)
-        assert self._worker is not None
-        first_sequence = first & ((1 << bits) - 1)
+        self._reserve(first_tick, end_tick, now_unit)
+        first_sequence = first_tick & ((1 << sequence_bits) - 1)
         first_id = self.layout.compose(unit, first_sequence, self._worker)
         stride = self.layout.workers if self.layout.worker_is_lowest else 1  # the difference between consecutive ids
         self._chunk_unit = unit
-        self._chunk = iter(range(first_id, first_id + (end - first) * stride, stride))
-        self._publish(self._chunk, self._deadline_ns())
+        end_id = first_id + (end_tick - first_tick) * stride
+        self._chunk = iter(range(first_id, end_id, stride))
+        self._publish(self._chunk, self._chunk_deadline_ns())
         # A signal handler may have interrupted this method, and called revoke() or forked.
-        if self._stop_error is not None:
-            self._return_chunk()
-            return self._stop_error()
+        if self._stop_reason is not None:
+            self._unreserve_chunk()
+            return self._stop_reason.error()
         return None
 
-    def _take_block(self, count: int) -> Sequence[int] | Exception:
+    def _reserve_block(self, count: int) -> Sequence[int] | Exception:
         """
         Reserve `count` consecutive ticks and return their ids, or return an exception that explains why not.
 
         This method avoids function calls, such as `max`, because their cost is noticeable even for a thousand ids.
         """
-        now = self._now()
-        if isinstance(now, Exception):
-            return now
-        # Take the chunk away from `mint`, which would otherwise return smaller ids after the block.
-        if self._chunk is not _EMPTY:
-            if self._chunk_unit >= now:
-                # The chunk's ids are still current, so let the block start with the unused ones.
-                self._return_chunk()
-            else:
-                self._drop_chunk()
-        bits = self._sequence_bits
-        first = now << bits
-        if first < self._next_tick:
-            first = self._next_tick
-        if not self._borrows:
-            # The block must lie within one unit. If it does not fit into the rest of this one, it begins with the next.
-            next_unit_tick = ((first >> bits) + 1) << bits
-            if first + count > next_unit_tick:
-                first = next_unit_tick
-        end = first + count
-        last_tick = end - 1 if count else first
-        last_unit = last_tick >> bits
-        if last_unit > now or last_unit >= self._until_unit:
-            problem = self._check_unit(last_unit, now)
-            if problem is not None:
-                return problem
-        self._reserve(first, end, now)
-        layout = self.layout
-        worker = self._worker
-        assert worker is not None
-        if layout.worker_is_lowest:
-            shift = layout.worker_bits
-            block: Sequence[int] = range(first << shift | worker, end << shift | worker, 1 << shift)
-        else:
-            block = IdBlock(range(first, end), bits, layout.worker_bits, worker)
-        # A signal handler may have interrupted this method, and called revoke() or forked.
-        if self._stop_error is not None:
-            return self._stop_error()
-        return block
-
-    # -- bookkeeping, always under the lock ------------------------------------------------------------------
-
-    def _now(self) -> int | Exception:
-        """
-        Return the current time unit, or an exception that explains why nothing can be minted.
-
-        As a side effect, count backward clock steps and flag a renewal when one is due.
-        """
-        if self._stop_error is not None:
-            return self._stop_error()
+        stop_reason = self._stop_reason
+        if stop_reason is not None:
+            return stop_reason.error()
         if self._worker is None:
             return NeedsWindow("none")
-        clock_ns = self._clock_ns()
-        if clock_ns < self._latest_ns:
-            self._regressions += 1
-        self._latest_ns = clock_ns
-        now = self._base_unit + (clock_ns - self._base_ns) // self._unit_ns
-        if self._renew_at_unit is not None and now >= self._renew_at_unit:
-            self._renew_at_unit = None
-            self._renewal_due = True
-        return now
+        now_unit = self._observe_time()
+        # Take the chunk away from `mint`, which would otherwise return smaller ids after the block.
+        if self._chunk is not _EMPTY:
+            if self._chunk_unit >= now_unit:
+                # The chunk's ids are still current, so let the block start with the unused ones.
+                self._unreserve_chunk()
+            else:
+                self._drop_chunk()
+        sequence_bits = self._sequence_bits
+        first_tick = now_unit << sequence_bits
+        if first_tick < self._next_tick:
+            first_tick = self._next_tick
+        if not self._borrows:
+            # The block must lie within one unit. If it does not fit into the rest of this one, it begins with the next.
+            first_unit = first_tick >> sequence_bits
+            next_unit_tick = (first_unit + 1) << sequence_bits
+            if first_tick + count > next_unit_tick:
+                first_tick = next_unit_tick
+        end_tick = first_tick + count
+        last_tick = end_tick - 1 if count else first_tick
+        last_unit = last_tick >> sequence_bits
+        if last_unit > now_unit or last_unit >= self._until_unit:
+            problem = self._obstacle_to_unit(last_unit, now_unit)
+            if problem is not None:
+                return problem
+        self._reserve(first_tick, end_tick, now_unit)
+        layout = self.layout
+        worker = self._worker
+        if layout.worker_is_lowest:
+            worker_bits = layout.worker_bits
+            first_id = (first_tick << worker_bits) | worker
+            end_id = (end_tick << worker_bits) | worker
+            block: Sequence[int] = range(first_id, end_id, 1 << worker_bits)
+        else:
+            block = IdBlock(range(first_tick, end_tick), sequence_bits, layout.worker_bits, worker)
+        # A signal handler may have interrupted this method, and called revoke() or forked.
+        if self._stop_reason is not None:
+            return self._stop_reason.error()
+        return block
 
-    def _check_unit(self, unit: int, now: int) -> Exception | None:
-        """Return an exception that explains why ids of `unit` cannot be minted at time `now`, or None if they can."""
-        until = self._until_unit
-        if unit >= until:
-            if until == self.layout.units_max:
+    # -- reserving ticks, always under the lock ------------------------------------------------------------
+
+    def _obstacle_to_unit(self, unit: int, now_unit: int) -> Exception | None:
+        """Return an exception that explains why ids of `unit` cannot be minted yet or at all, or None if they can."""
+        until_unit = self._until_unit
+        if unit >= until_unit:
+            if until_unit == self.layout.units_max:
                 return IdOverflow(
                     f"the layout {self.layout.name!r} has no ids left: it ends at {self.layout.expires_at}. "
                     "Use a generator with another name and a later epoch"
                 )
-            return NeedsWindow("ended" if now >= until else "used")
-        if unit - now > self._ahead_units_max:
+            return NeedsWindow("ended" if now_unit >= until_unit else "used")
+        if unit - now_unit > self._ahead_units_max:
             self._waits += 1
             allowed_at_ns = self._start_ns(unit - self._ahead_units_max)
-            return NeedsWait((allowed_at_ns - self._latest_ns) / 1e9)
+            return NeedsWait((allowed_at_ns - self._latest_clock_ns) / 1e9)
         return None
 
-    def _reserve(self, first: int, end: int, now: int) -> None:
-        """Reserve the ticks [first, end), and count the units after `now` that they are the first to use."""
-        last_unit = (end - 1) >> self._sequence_bits
-        if last_unit > now:
-            previous_unit = (first - 1) >> self._sequence_bits
-            self._borrowed += max(0, last_unit - max(now, previous_unit))
-        self._next_tick = end
+    def _reserve(self, first_tick: int, end_tick: int, now_unit: int) -> None:
+        """Reserve the ticks [first_tick, end_tick), and count the future units that they are the first to use."""
+        last_unit = (end_tick - 1) >> self._sequence_bits
+        if last_unit > now_unit:
+            previous_unit = (first_tick - 1) >> self._sequence_bits
+            self._borrowed += max(0, last_unit - max(now_unit, previous_unit))
+        self._next_tick = end_tick
 
-    def _return_chunk(self) -> None:
+    def _unreserve_chunk(self) -> None:
         """
         Give the unused ids of the current chunk back, so that they can be reserved again.
 
@@ -659,6 +594,20 @@ class Minter:
         """Return the first unit in which no tick has been reserved."""
         return -(-self._next_tick >> self._sequence_bits)  # a shift that rounds up
 
+    # -- id time, always under the lock --------------------------------------------------------------------
+
+    def _observe_time(self) -> int:
+        """Return the current unit of id time. Also count a backward step of the clock, and flag a due renewal."""
+        clock_ns = self._clock_ns()
+        if clock_ns < self._latest_clock_ns:
+            self._regressions += 1
+        self._latest_clock_ns = clock_ns
+        now_unit = self._base_unit + (clock_ns - self._base_ns) // self._unit_ns
+        if self._renew_at_unit is not None and now_unit >= self._renew_at_unit:
+            self._renew_at_unit = None
+            self._is_renewal_due = True
+        return now_unit
+
     def _unit_at(self, clock_ns: int) -> int:
         """Return the unit of id time at a given reading of `clock_ns`."""
         return self._base_unit + (clock_ns - self._base_ns) // self._unit_ns
@@ -667,21 +616,16 @@ class Minter:
         """Return the reading of `clock_ns` at which `unit` begins."""
         return self._base_ns + (unit - self._base_unit) * self._unit_ns
 
-    def _deadline_ns(self) -> int:
-        """Return the `fast_clock_ns` time at which the currently reserved ids expire, because their time unit ends."""
-        return self._latest_fast_ns + self._start_ns(self._chunk_unit + 1) - self._latest_ns
+    def _chunk_deadline_ns(self) -> int:
+        """Return the reading of `fast_clock_ns` at which the chunk expires, because its unit ends."""
+        # The two clocks have different origins, so measure the remaining time on one and add it to the other.
+        remaining_ns = self._start_ns(self._chunk_unit + 1) - self._latest_clock_ns
+        return self._latest_fast_ns + remaining_ns
 
-    def _set_time(self, base_unit: int, base_ns: int) -> None:
+    def _set_id_time(self, base_unit: int, base_ns: int) -> None:
         """Set id time, such that `base_unit` begins when `clock_ns` reads `base_ns`."""
         self._base_unit = base_unit
         self._base_ns = base_ns
-        self._latest_ns = _LONG_AGO
-        self._schedule_renewal(base_unit)
-        # The next mint checks the chunk against the new time.
-        self._publish(self._chunk, _LONG_AGO)
-
-    def _schedule_renewal(self, now: int) -> None:
-        self._renew_at_unit = now + max(0, self._until_unit - now) // _RENEWAL_DIVISOR
 
 
 # -- the two implementations of `Minter.mint` ------------------------------------------------------------------
@@ -702,6 +646,10 @@ _Publish = Callable[[Iterator[int], int], None]
 def _make_unlocked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
     """
     Return lock-free `mint` and `publish` functions, for interpreters on which a call into C is atomic.
+
+    Advancing the chunk is a single call into C that no other thread can interrupt, so no id is taken twice. Only
+    creating the next chunk needs the lock. A call that starts after another has returned uses the same chunk or a later
+    one, and therefore gets a larger id.
 
     `mint` takes the next id from the chunk, and `publish` replaces the chunk and its deadline. They are closures, so
     that `mint` does not have to look up any attribute.

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from coordlib.machine.history import History
 from coordlib.machine.kind import Context
 from coordlib.machine.map_histories import MapHistories
-from coordlib.machine.rewind import Rewind
+from coordlib.machine.rewind import Rewind, RewindStatus
 from coordlib.machine.table import BytesTable, TableView
 
 __all__ = ["MapCursor", "MapCursors"]
@@ -87,11 +87,11 @@ class MapCursors:
         cursor.used_ms = self._context.now_ms
         if cursor.rewind is None:
             return cursor.view
-        is_done = cursor.rewind.step()
-        if is_done is None:  # the history no longer has the changes that the rewind needs
+        status = cursor.rewind.step()
+        if status is RewindStatus.HISTORY_FREED:
             self._cursors.pop((name, revision)).close()
             self._histories.check_revision(name, revision)  # if this does not raise, the retry opens a new cursor
-        return cursor.rewind.table if is_done else None
+        return cursor.rewind.table if status is RewindStatus.COMPLETE else None
 
     def keep(self, name: bytes, revision: int) -> None:
         """Preserve the view that `as_of` has just returned, because the caller will ask for another page."""

@@ -1,10 +1,7 @@
 """
 The change history of a map, oldest first. It feeds watches and client-side copies, and serves reads at old revisions.
 
-The *revision* of a change is the log index of its command, so the changes of one command share a revision. A *record*
-is what a map stores for a key: a header, followed by the value. Each change refers to the record that it wrote and the
-record that it replaced. These objects are shared with the map's table and with the key's other changes, so no value is
-copied. A change has two times: the *date* is the wall-clock time, and the *elapsed time* never jumps or goes backwards.
+The *revision* of a change is the log index of its command, so the changes of one command share a revision.
 
 An old change leaves in two steps. First it is *dropped* from the replicated state, at the same log entry on every
 member. It may then stay in this member's *overflow*, where a slow watch can still read it, until it is *freed* from
@@ -12,12 +9,6 @@ memory. `MapHistories` decides when each step happens. Two revisions in `History
 
     freed │ overflow: for queries only │ replicated: also for commands and snapshots
        `oldest`                   `compacted`
-
-Changes have consecutive *serial numbers*, which are local to each member. Each change holds the number of the previous
-change to its key, so the versions of a key can be listed without a search.
-
-`History` is the main class. `Rewind` uses it to rebuild an earlier state of the map, and `HistoryView` writes it to a
-snapshot.
 """
 
 from __future__ import annotations
@@ -47,12 +38,15 @@ ChangeFields: TypeAlias = tuple[int, int, bytes, bytes | None, bytes | None, int
 """
 One change to a map, whose fields are named by the constants below.
 
+A *record* is what a map stores for a key: a header, followed by the value. A change shares its two records with the
+map's table and with the key's other changes, so no value is copied.
+
 This is not a `NamedTuple`, because the garbage collector stops tracking only plain tuples. A history can hold millions
 of changes, and every full collection would pause the member to visit them all.
 """
 
 REVISION: Final = 0
-DATE_MS: Final = 1
+DATE_MS: Final = 1  # the wall-clock time
 KEY: Final = 2
 NEW_RECORD: Final = 3  # None if the key was deleted
 OLD_RECORD: Final = 4  # None if the key was absent
@@ -63,7 +57,6 @@ ELAPSED_MS: Final = 6  # the cluster's elapsed time, from which the age of the c
 CHANGE_OVERHEAD_BYTES: Final = 2 * ENTRY_OVERHEAD_BYTES
 
 _NO_CHANGE: Final = -1  # in place of a serial number, and lower than any real one
-_NOT_CALLED: Final = -1  # see `History._sorted_count`
 _FREED: Final[ChangeFields] = (0, 0, b"", None, None, _NO_CHANGE, 0)  # takes the place of a change that has been freed
 LOOKAHEAD: Final = 1000  # changes that `History.versions` scans forwards; takes about 0.05 ms
 DROPS_MAX: Final = 512  # changes dropped by one command; takes about 0.2 ms
@@ -80,49 +73,12 @@ def _size_of(change: ChangeFields) -> int:
     return CHANGE_OVERHEAD_BYTES + len(change[KEY]) + len(change[OLD_RECORD] or b"")
 
 
-class _SortedKeys:
-    """
-    An index that finds the newest change in a range of keys, without visiting each key in the range.
-
-    The sorted keys are divided into blocks, and the highest serial number in each block is computed in advance.
-
-    Args:
-        last: The serial number of each key's last change.
-    """
-
-    _BLOCK: Final = 64  # keys
-
-    def __init__(self, keys: set[bytes], last: dict[bytes, int]) -> None:
-        self._keys = sorted(keys)
-        self._numbers = [last[key] for key in self._keys]
-        self._block_maxima = [max(self._numbers[at : at + self._BLOCK]) for at in range(0, len(keys), self._BLOCK)]
-
-    def newest(self, start: bytes, stop: bytes | None) -> int:
-        """Return the number of the newest change with start <= key < stop, or `_NO_CHANGE` if there is none."""
-        begin = bisect_left(self._keys, start)
-        end = len(self._keys) if stop is None else bisect_left(self._keys, stop)
-        # The blocks from `first_block` up to `end_block` lie entirely within the range.
-        first_block = begin // self._BLOCK + 1
-        end_block = end // self._BLOCK
-        if first_block >= end_block:
-            return max(self._numbers[begin:end], default=_NO_CHANGE)
-        edges = self._numbers[begin : first_block * self._BLOCK] + self._numbers[end_block * self._BLOCK : end]
-        return max(edges + self._block_maxima[first_block:end_block])
-
-
-_NO_KEYS: Final = _SortedKeys(set(), {})
-
-
 class History:
     """
     The changes made to one map after the revision `compacted`.
 
-    The methods fall into these groups:
-
-    * `add` appends a change, `drop` and `drop_due` move old changes to the overflow, and `free` discards them.
-    * `since` serves watches, `versions` lists the past of one key, and `has_changed` checks a transaction's range for
-      conflicts. `first_after`, `take` and `end` let a `Rewind` read by serial number.
-    * `view`, `from_header` and `load` write and read snapshots.
+    Changes have consecutive *serial numbers*, which are local to each member. Each change holds the number of the
+    previous change to its key, so the versions of a key can be listed without a search.
 
     Args:
         compacted: The revision up to which changes may have been dropped. All later changes are still replicated.
@@ -144,8 +100,9 @@ class History:
         "_last_numbers",
         "_overflow_start",
         "_replicated_start",
-        "_sorted",
         "_sorted_count",
+        "_sorted_keys",
+        "_was_scanned",
         "age_ms_max",
         "changes_max",
         "compacted",
@@ -169,10 +126,10 @@ class History:
         self._replicated_start = 0
         self._base_number = 0  # the serial number of the first slot in the list
         self._last_numbers: dict[bytes, int] = {}  # the serial number of each key's last change
-        # A cache for `has_changed`: the sorted keys of the newest `_sorted_count` changes. The count is `_NOT_CALLED`
-        # if that method has not been called since the last change.
-        self._sorted = _NO_KEYS
-        self._sorted_count = _NOT_CALLED
+        # What `has_changed` remembers between calls. Each new change resets it.
+        self._was_scanned = False  # whether it has been called since the last change
+        self._sorted_keys = _NO_KEYS  # the keys of the newest `_sorted_count` changes
+        self._sorted_count = 0
 
     def configure(self, changes_max: int, age_ms_max: int) -> None:
         """Set the retention limits. Changes that exceed the new limits are dropped later, not by this call."""
@@ -197,158 +154,26 @@ class History:
         """The elapsed time of the oldest change that has not been freed, which must exist."""
         return self._changes[self._overflow_start][ELAPSED_MS]
 
+    # --- adding, dropping and freeing changes ------------------------------------------------------------
+
     def add(
         self, revision: int, date_ms: int, elapsed_ms: int, key: bytes, new: bytes | None, old: bytes | None
     ) -> int:
         """Append a change to the history, and return its size in bytes."""
         changes = self._changes
-        last = self._last_numbers
+        last_numbers = self._last_numbers
         number = self._base_number + len(changes)
-        change = (revision, date_ms, key, new, old, last.get(key, _NO_CHANGE), elapsed_ms)
+        change = (revision, date_ms, key, new, old, last_numbers.get(key, _NO_CHANGE), elapsed_ms)
         changes.append(change)
-        last[key] = number
+        last_numbers[key] = number
         self.count += 1
-        if self._sorted_count != _NOT_CALLED:  # the cache of `has_changed` is now out of date
-            self._sorted = _NO_KEYS
-            self._sorted_count = _NOT_CALLED
+        if self._was_scanned:  # what `has_changed` remembers is now out of date
+            self._was_scanned = False
+            self._sorted_keys = _NO_KEYS
+            self._sorted_count = 0
         size = _size_of(change)
         self.size_bytes += size
         return size
-
-    def drop(self, count: int) -> int:
-        """Move the `count` oldest replicated changes to the overflow, and return their total size in bytes."""
-        dropped = self._changes[self._replicated_start : self._replicated_start + count]
-        if dropped:
-            self.compacted = dropped[-1][REVISION]
-        size = sum(map(_size_of, dropped))
-        self._replicated_start += len(dropped)
-        self.count -= len(dropped)
-        self.size_bytes -= size
-        self.overflow_bytes += size
-        return size
-
-    def count_covering(self, size_bytes: int) -> int:
-        """Return how many of the oldest replicated changes add up to at least `size_bytes`, or else `count`."""
-        for count in range(self.count):
-            if size_bytes <= 0:
-                return count
-            size_bytes -= _size_of(self._changes[self._replicated_start + count])
-        return self.count
-
-    def free(self, keep_bytes: int = 0) -> None:
-        """
-        Free the oldest changes in the overflow, until at most `keep_bytes` remain.
-
-        The overflow's changes of one revision are freed together, so less than `keep_bytes` may remain.
-        """
-        changes = self._changes
-        for position in range(self._overflow_start, self._replicated_start):
-            change = changes[position]
-            revision = change[REVISION]
-            key = change[KEY]
-            # `oldest` is the revision that was freed last, so a change with a higher one begins a new revision.
-            if self.overflow_bytes <= keep_bytes and revision > self.oldest:
-                break
-            if self._last_numbers[key] == self._base_number + position:
-                del self._last_numbers[key]
-            changes[position] = _FREED
-            self._overflow_start += 1
-            self.overflow_bytes -= _size_of(change)
-            self.oldest = revision
-        # Removing the empty slots moves the whole list, so wait until they make up most of it.
-        if self._overflow_start > len(changes) // 2:
-            del changes[: self._overflow_start]
-            self._base_number += self._overflow_start
-            self._replicated_start -= self._overflow_start
-            self._overflow_start = 0
-
-    def since(self, revision: int, start: bytes, stop: bytes | None) -> Iterator[ChangeFields]:
-        """
-        Yield the changes made after `revision` to keys with start <= key < stop, oldest first.
-
-        If `stop` is None, the range has no upper bound.
-        """
-        if revision >= self.revision:
-            return
-        if stop == start + b"\0":
-            # The range holds only the key `start`, whose last change shows whether there is anything to find.
-            number = self._last_numbers.get(start, _NO_CHANGE)
-            if number == _NO_CHANGE or self._changes[number - self._base_number][REVISION] <= revision:
-                return
-        changes = self._changes
-        for position in range(self.first_after(revision) - self._base_number, len(changes)):
-            change = changes[position]
-            key = change[KEY]
-            if start <= key and (stop is None or key < stop):
-                yield change
-
-    def has_changed(self, revision: int, start: bytes, stop: bytes | None) -> bool:
-        """
-        Return True if any key with start <= key < stop has changed after `revision`, which is at least `compacted`.
-
-        The first call since the map last changed simply scans the changes. But a transaction may check thousands of
-        ranges, so the second call sorts the changed keys, and later calls search those by bisection.
-        """
-        if self._sorted_count == _NOT_CALLED:
-            self._sorted_count = 0
-            return next(self.since(revision, start, stop), None) is not None
-        first = self.first_after(revision)
-        if self.end - first > self._sorted_count:
-            # The sorted keys do not reach back to `revision`. Each call may ask about a slightly older one, so cover at
-            # least twice as many changes as before, to avoid sorting again every time.
-            self._sorted_count = min(self.count, max(self.end - first, 2 * self._sorted_count))
-            keys = {change[KEY] for change in self._changes[-self._sorted_count :]}
-            self._sorted = _SortedKeys(keys, self._last_numbers)
-        return self._sorted.newest(start, stop) >= first
-
-    def first_after(self, revision: int) -> int:
-        """Return the serial number of the first change after `revision`, for use with `take`."""
-        return self._base_number + bisect_right(self._changes, revision, self._overflow_start, key=_revision_of)
-
-    def take(self, first: int, end: int) -> list[ChangeFields] | None:
-        """Return the changes numbered from `first` up to but excluding `end`, or None if any of them was freed."""
-        position = first - self._base_number
-        if position < self._overflow_start:
-            return None
-        return self._changes[position : end - self._base_number]
-
-    @property
-    def end(self) -> int:
-        """The serial number that the next change will be given."""
-        return self._base_number + len(self._changes)
-
-    def versions(
-        self, key: bytes, present: bytes | None, at: int | None = None
-    ) -> Iterator[tuple[int | None, int | None, bytes | None]]:
-        """
-        Yield (revision, date in ms, record) for each version of `key`, newest first.
-
-        The record is None if the key was absent. The last item is the key's state before the retained history begins,
-        and has None as its revision and date.
-
-        Args:
-            present: The key's current record in the map.
-            at: If given, omit versions that are newer than this revision.
-        """
-        record = present  # the key's record after the change with the serial number `number`
-        number = self._last_numbers.get(key, _NO_CHANGE)
-        first_number = self._base_number + self._overflow_start
-        if at is not None:
-            # Walking back from the key's last change is slow if it has changed often since `at`. So first look a short
-            # way ahead for its first change after `at`. If there is one, the walk can start just before that change.
-            begin = self.first_after(at) - self._base_number
-            for change in self._changes[begin : begin + LOOKAHEAD]:
-                if change[KEY] == key:
-                    record = change[OLD_RECORD]
-                    number = change[PREVIOUS]
-                    break
-        while number >= first_number:  # until the previous change has been freed, or there is none
-            change = self._changes[number - self._base_number]
-            record = change[OLD_RECORD]
-            number = change[PREVIOUS]
-            if at is None or change[REVISION] <= at:
-                yield change[REVISION], change[DATE_MS], change[NEW_RECORD]
-        yield None, None, record
 
     def due_ms(self) -> int | None:
         """
@@ -371,13 +196,153 @@ class History:
         too_many = self.count - self.changes_max
         return self.drop(min(DROPS_MAX, max(too_old, too_many)))
 
+    def drop(self, count: int) -> int:
+        """Move the `count` oldest replicated changes to the overflow, and return their total size in bytes."""
+        dropped = self._changes[self._replicated_start : self._replicated_start + count]
+        if dropped:
+            self.compacted = dropped[-1][REVISION]
+        size = sum(map(_size_of, dropped))
+        self._replicated_start += len(dropped)
+        self.count -= len(dropped)
+        self.size_bytes -= size
+        self.overflow_bytes += size
+        return size
+
     def count_after(self, revision: int) -> int:
         """Return the number of replicated changes that are newer than `revision`."""
         return len(self._changes) - bisect_right(self._changes, revision, self._replicated_start, key=_revision_of)
 
+    def count_covering(self, size_bytes: int) -> int:
+        """Return how many of the oldest replicated changes add up to at least `size_bytes`, or else `count`."""
+        for count in range(self.count):
+            if size_bytes <= 0:
+                return count
+            size_bytes -= _size_of(self._changes[self._replicated_start + count])
+        return self.count
+
+    def free(self, keep_bytes: int = 0) -> None:
+        """
+        Free the oldest changes in the overflow, until at most `keep_bytes` remain.
+
+        The overflow's changes of one revision are freed together, so less than `keep_bytes` may remain.
+        """
+        changes = self._changes
+        for position in range(self._overflow_start, self._replicated_start):
+            change = changes[position]
+            revision = change[REVISION]
+            key = change[KEY]
+            begins_revision = revision > self.oldest  # `oldest` is the revision of the change that was freed last
+            if self.overflow_bytes <= keep_bytes and begins_revision:
+                break
+            if self._last_numbers[key] == self._base_number + position:
+                del self._last_numbers[key]
+            changes[position] = _FREED
+            self._overflow_start += 1
+            self.overflow_bytes -= _size_of(change)
+            self.oldest = revision
+        # Removing the empty slots moves the whole list, so wait until they make up most of it.
+        if self._overflow_start > len(changes) // 2:
+            del changes[: self._overflow_start]
+            self._base_number += self._overflow_start
+            self._replicated_start -= self._overflow_start
+            self._overflow_start = 0
+
     def parts(self) -> list[list[ChangeFields]]:
         """Split the changes of a discarded history into small lists, so that freeing them causes no long pause."""
         return [self._changes[first : first + DROPS_MAX] for first in range(0, len(self._changes), DROPS_MAX)]
+
+    # --- reading by revision -----------------------------------------------------------------------------
+
+    def since(self, revision: int, start: bytes, stop: bytes | None) -> Iterator[ChangeFields]:
+        """
+        Yield the changes made after `revision` to keys with start <= key < stop, oldest first.
+
+        If `stop` is None, the range has no upper bound.
+        """
+        if revision >= self.revision:
+            return
+        if stop == start + b"\0":
+            # The range holds only the key `start`, whose last change shows whether there is anything to find.
+            number = self._last_numbers.get(start, _NO_CHANGE)
+            if number == _NO_CHANGE or self._changes[number - self._base_number][REVISION] <= revision:
+                return
+        changes = self._changes
+        for position in range(self.first_number_after(revision) - self._base_number, len(changes)):
+            change = changes[position]
+            key = change[KEY]
+            if start <= key and (stop is None or key < stop):
+                yield change
+
+    def has_changed(self, revision: int, start: bytes, stop: bytes | None) -> bool:
+        """
+        Return True if any key with start <= key < stop has changed after `revision`, which is at least `compacted`.
+
+        The first call since the map last changed simply scans the changes. But a transaction may check thousands of
+        ranges, so the second call sorts the changed keys, and later calls search those by bisection.
+        """
+        if not self._was_scanned:
+            self._was_scanned = True
+            return next(self.since(revision, start, stop), None) is not None
+        first_number = self.first_number_after(revision)
+        later_count = self.next_number - first_number
+        if later_count > self._sorted_count:
+            # The sorted keys do not reach back to `revision`. Each call may ask about a slightly older one, so cover at
+            # least twice as many changes as before, to avoid sorting again every time.
+            self._sorted_count = min(self.count, max(later_count, 2 * self._sorted_count))
+            keys = {change[KEY] for change in self._changes[-self._sorted_count :]}
+            self._sorted_keys = _SortedKeys(keys, self._last_numbers)
+        return self._sorted_keys.newest(start, stop) >= first_number
+
+    def versions(
+        self, key: bytes, present: bytes | None, at: int | None = None
+    ) -> Iterator[tuple[int | None, int | None, bytes | None]]:
+        """
+        Yield (revision, date in ms, record) for each version of `key`, newest first.
+
+        The record is None if the key was absent. The last item is the key's state before the retained history begins,
+        and has None as its revision and date.
+
+        Args:
+            present: The key's current record in the map.
+            at: If given, omit versions that are newer than this revision.
+        """
+        record = present  # the key's record after the change with the serial number `number`
+        number = self._last_numbers.get(key, _NO_CHANGE)
+        first_number = self._base_number + self._overflow_start
+        if at is not None:
+            # Walking back from the key's last change is slow if it has changed often since `at`. So first look a short
+            # way ahead for its first change after `at`. If there is one, the walk can start just before that change.
+            begin = self.first_number_after(at) - self._base_number
+            for change in self._changes[begin : begin + LOOKAHEAD]:
+                if change[KEY] == key:
+                    record = change[OLD_RECORD]
+                    number = change[PREVIOUS]
+                    break
+        while number >= first_number:  # until the previous change has been freed, or there is none
+            change = self._changes[number - self._base_number]
+            record = change[OLD_RECORD]
+            number = change[PREVIOUS]
+            if at is None or change[REVISION] <= at:
+                yield change[REVISION], change[DATE_MS], change[NEW_RECORD]
+        yield None, None, record
+
+    # --- reading by serial number ------------------------------------------------------------------------
+
+    def first_number_after(self, revision: int) -> int:
+        """Return the serial number of the first change after `revision`."""
+        return self._base_number + bisect_right(self._changes, revision, self._overflow_start, key=_revision_of)
+
+    def numbered(self, first: int, end: int) -> list[ChangeFields] | None:
+        """Return the changes numbered from `first` up to but excluding `end`, or None if any of them was freed."""
+        position = first - self._base_number
+        if position < self._overflow_start:
+            return None
+        return self._changes[position : end - self._base_number]
+
+    @property
+    def next_number(self) -> int:
+        """The serial number that the next change will be given."""
+        return self._base_number + len(self._changes)
 
     # --- in snapshots: a header, then the changes without their new records -------------------------------
 
@@ -411,12 +376,10 @@ class History:
             )
         self.add(revision, date_ms, elapsed_ms, key, new=present, old=old)
 
-    def check_invariants(self, table: dict[bytes, bytes]) -> None:
-        """
-        Verify that the history is consistent with itself and with `table`, the map's current content.
+    # --- for tests ---------------------------------------------------------------------------------------
 
-        Used by tests.
-        """
+    def check_invariants(self, table: dict[bytes, bytes]) -> None:
+        """Verify that the history is consistent with itself and with `table`, the map's current content."""
         changes = self._changes[self._overflow_start :]
         records: dict[bytes, bytes | None] = {}
         last: dict[bytes, int] = {}

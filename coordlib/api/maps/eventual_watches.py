@@ -2,7 +2,8 @@
 Watches of eventual maps, which follow this process's replica and not the cluster.
 
 A watch registers a `Watcher` with the replica, which records each changed key and its previous state in
-`watcher.before`. `Replica.take` moves these pairs to `watcher.taken`, from which the inherited iteration reads them.
+`watcher.pending`. `Replica.collect_changes` moves these pairs to `watcher.ready`, from which the inherited iteration
+reads them.
 """
 
 from __future__ import annotations
@@ -122,16 +123,16 @@ class _ReplicaWatchBase(WatchBase[K, V]):
 
     @property
     def _found(self) -> deque[Any]:
-        return self._watcher.taken
+        return self._watcher.ready
 
     def _has_unfetched_changes(self) -> bool:
-        return bool(self._watcher.before)
+        return bool(self._watcher.pending)
 
     def _track_reported_key(self, change: Change[K, V]) -> None:
         """Do nothing, because watches of eventual maps never reload and need not track the keys they reported."""
 
     def _wait_gen(self) -> OpGen[None]:
-        """Wait until `watcher.taken` has a change, or the watch is closed."""
+        """Wait until `watcher.ready` has a change, or the watch is closed."""
         node = self._node
         replica = self._replica
         watcher = self._watcher
@@ -143,18 +144,18 @@ class _ReplicaWatchBase(WatchBase[K, V]):
                 request.reply = b""
                 wake_all([request])
 
-            replica.take(watcher, wake)
-            if watcher.taken:
+            replica.collect_changes(watcher, wake)
+            if watcher.ready:
                 wake()
 
-        while not watcher.taken and not self._is_closed:
+        while not watcher.ready and not self._is_closed:
             if replica_of(node) is not replica:
                 raise ForkedError(
                     "this watch was started before a fork or a restart and no longer receives changes: start a new one"
                 )
             with suppress(NoQuorum):  # this is how a `Join` times out, so it only means that nothing has changed yet
                 yield Join(wake_on_change, node.clock() + CLOSE_CHECK_MS)
-            replica.take(watcher, wake=lambda: None)  # collect the changes, and unregister the finished step's `wake`
+            replica.collect_changes(watcher, wake=lambda: None)  # this also unregisters the finished step's `wake`
 
     def _to_item(self, found: Any) -> Change[K, V]:
         key_data, old_state = found

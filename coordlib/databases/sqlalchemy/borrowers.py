@@ -62,7 +62,7 @@ class Borrower:
         history: The impact of all its statements, including those that it has committed or rolled back.
         options: The execution options that configure its database transactions, such as the isolation level.
         connection: A pooled connection that it does not share, if it has one.
-        local: Its unfinished database transaction on the shared connection, if it has one.
+        apparent: The unfinished database transaction that it believes it has on the shared connection, if any.
         lock_count: The number of session-level advisory locks that it has requested and not released.
         locked_table: A table whose rows coordlib has locked on its own connection, until that commits or rolls back.
             It is "" if there is none, and is only used in error messages.
@@ -77,7 +77,7 @@ class Borrower:
     history: Impact = Impact.NONE
     options: dict[str, Any] = field(default_factory=dict)
     connection: PoolProxiedConnection | None = None
-    local: ApparentTransaction | None = None
+    apparent: ApparentTransaction | None = None
     lock_count: int = 0
     locked_table: str = ""
     streams: list[ref[Any]] = field(default_factory=list)
@@ -132,20 +132,6 @@ class Borrower:
         if connection is None:
             return Borrower(options=self.options)
         return Borrower(history=self.history, options=self.options, connection=connection, lock_count=self.lock_count)
-
-
-@dataclass
-class ApparentTransaction:
-    """
-    The database transaction that a borrower believes it has, from its first statement to its commit or rollback.
-
-    Attributes:
-        implicit_locks: The tables in which coordlib has locked rows for it. See `SharedConnection.note_implicit_lock`.
-    """
-
-    driver_commit: DriverCommit
-    freshness: Freshness = Freshness.CURRENT
-    implicit_locks: set[str] = field(default_factory=set)
 
 
 class DriverCommit(Enum):

@@ -401,9 +401,11 @@ class Checkout:
             # Borrowers take turns, each from a statement to its commit or rollback. This begins our turn, or refuses
             # the statement if another borrower has unfinished work.
             if self._implicitly_locked_table is None:
-                shared.before(self._borrower, statement)
+                shared.before_statement(self._borrower, statement)
             else:
-                shared.before(self._borrower, statement._replace(impact=statement.impact & ~Impact.LOCKS_ROWS))
+                shared.before_statement(
+                    self._borrower, statement._replace(impact=statement.impact & ~Impact.LOCKS_ROWS)
+                )
                 shared.note_implicit_lock(self._borrower, self._implicitly_locked_table)
             for setting in statement.settings:
                 self.setting_names |= {setting.name}
@@ -552,11 +554,11 @@ class Checkout:
                     shared.rollback(borrower)
             finally:
                 borrower.impact = Impact.NONE
-                borrower.local = None  # the record of the database transaction that has just ended
+                borrower.apparent = None  # the record of the database transaction that has just ended
             if borrower.history & Impact.UNOBSERVED and shared.failure is None and not borrower.is_enlisted:
                 # The application has the driver's connection and can use it without notice, so begin its next turn now.
                 with suppress(UsageError):  # a refusal is kept as the branch's failure
-                    shared.before(borrower, DRIVER_ACCESS)
+                    shared.before_statement(borrower, DRIVER_ACCESS)
 
     # -- closing
 

@@ -14,21 +14,8 @@ rollback affects only that borrower's work. Another borrower can begin a turn on
 but plain reads. Even a lock rules that out, because the database does not enforce a lock against its own connection. So
 does a call of a stored function, which may have changed the connection's settings.
 
-The database cannot isolate borrowers from each other either. So a borrower that has read is *overtaken* when another
-commits changes, and must not continue if its isolation level would have protected those reads.
-
-A refusal also *fails* the branch, which means that it can no longer commit. An application that catches the error would
-otherwise commit only part of its work.
-
-Other terms:
-
-* The *impact* of statements is a set of flags for what they do or may do, such as `WRITES`. `UNOBSERVED` means that the
-  application has obtained the driver's own connection, on which it can run statements that coordlib does not see.
-* The *enlisted session* is the one that `Transaction.enlist` returns. coordlib commits it on the application's behalf.
-* A *tenant* is the customer whose data a connection shows. Applications select one with settings such as the search
-  path or the role, so one borrower must not inherit the settings of another.
-* A *local* setting ends with the database transaction, and a *session* setting lasts as long as the connection.
-* An *implicit lock* is a row lock that coordlib takes before a read, for the option `locked_tables`.
+The *enlisted session* is the one that `Transaction.enlist` returns. coordlib commits it on the application's behalf.
+The module `borrowers` has the record that is kept of each borrower, including the `impact` of its statements.
 """
 
 from __future__ import annotations
@@ -156,16 +143,19 @@ class SharedConnection:
     """
     The pooled connection of a branch, which all sessions of the transaction use in turn.
 
-    A borrower joins with `admit`, calls `before` ahead of each statement, and ends its turn with `commit` or
-    `rollback`. At the end of the transaction, the branch calls `before_vote` and then `release`. Both `fail` and
-    `refuse` prevent the commit: `fail` records an error that has already occurred, and `refuse` creates one for a use
-    that is not allowed.
+    A borrower joins with `admit`, calls `before_statement` ahead of each statement, and ends its turn with `commit` or
+    `rollback`. At the end of the transaction, the branch calls `before_vote` and then `release`.
+
+    A branch that has *failed* can no longer commit. `fail` records an error that has already occurred, and `refuse`
+    creates one for a use that is not allowed. A refusal fails the branch because an application that catches the error
+    would otherwise commit only part of its work.
 
     Callers must hold `lock()` around every method that can use the database.
 
     Args:
         savepoint_on: Returns a `Savepoint` for a DB-API connection.
-        begin: Begins the database branch on the connection of a `Savepoint`, given its first statement, and returns it.
+        begin_branch: Begins the database branch on the connection of a `Savepoint`, given its first statement, and
+            returns it.
 
     Attributes:
         pooled: The connection, or None before the first checkout and after `release`.
@@ -180,7 +170,7 @@ class SharedConnection:
         engine: Engine,
         lock: Callable[[], AbstractContextManager[object]],
         savepoint_on: Callable[[Any], Savepoint],
-        begin: Callable[[Savepoint, Statement], Any],
+        begin_branch: Callable[[Savepoint, Statement], Any],
     ) -> None:
         self.pooled: PoolProxiedConnection | None = None
         self.failure: BaseException | None = None
@@ -188,7 +178,7 @@ class SharedConnection:
         self.lock = lock
         self._engine = engine
         self._savepoint_on = savepoint_on
-        self._begin = begin
+        self._begin_branch = begin_branch
 
         # The connection, and the branch on it.
         self._state = _State.EMPTY
@@ -200,10 +190,10 @@ class SharedConnection:
         self._borrowers: list[Borrower] = []
         self._lender: Borrower | None = None  # the borrower that brought the connection into the transaction
         self._holder: Borrower | None = None  # set only in the state HELD
-        self._error: Exception | None = None  # the error of the holder's latest statement
+        self._statement_error: Exception | None = None  # of the holder's latest statement
         self._is_keeping_settings = False  # see `keeping_settings`
-        self._tenant: object = None  # the database, search path and role that `_check_like_new` has read last
-        self._report: Callable[[RefusalReason, str], object] = lambda *_: None  # see `admit`
+        self._last_tenant: object = None  # the database, search path and role that `_check_null_pool` has read
+        self._report_refusal: Callable[[RefusalReason, str], object] = lambda *_: None  # see `admit`
 
     @property
     def is_idle(self) -> bool:
@@ -214,6 +204,8 @@ class SharedConnection:
     def has_unfinished_work(self) -> bool:
         return self._holder is not None and bool(self._holder.impact & UNFINISHED)
 
+    # -- failures
+
     def fail(self, error: BaseException) -> None:
         """Prevent the branch from committing. Only the first reason is kept."""
         if not self.failure:
@@ -222,7 +214,7 @@ class SharedConnection:
     def refuse(self, reason: RefusalReason, why: str) -> UsageError:
         """Prevent the branch from committing, and return the error to raise."""
         if self.failure is None:
-            self._report(reason, why)
+            self._report_refusal(reason, why)
         error = TransactionRefused(why, reason=reason)
         self.fail(error)
         return error
@@ -240,7 +232,7 @@ class SharedConnection:
         try:
             yield
         except UsageError as error:
-            self._report("cannot-join", str(error))
+            self._report_refusal("cannot-join", str(error))
             self.fail(error)
             raise as_refusal("cannot-join", error) from error.__cause__
         except BaseException as error:
@@ -259,19 +251,20 @@ class SharedConnection:
         Let `borrower` use the connection, and pass the reason for any refusal from now on to `report`.
 
         An application can set up each connection in a listener for the pool's `checkout` event, for example to select a
-        tenant. Return True if the caller still has to run those listeners on the shared connection for this borrower.
+        *tenant*: the customer whose data the connection shows, through settings such as the search path or the role.
+        Return True if the caller still has to run those listeners on the shared connection for this borrower.
 
         Args:
             check_out: Takes a connection from the engine's pool.
         """
         is_first = self._state is _State.EMPTY
         pool = self._engine.pool
-        self._report = report
+        self._report_refusal = report
         with self._failing_on_error():
             if isinstance(pool, NullPool):
-                self._check_like_new(borrower, check_out)
+                self._check_null_pool(borrower, check_out)
             if borrower.connection is not None:
-                self._take_over(borrower, borrower.connection)
+                self._take_connection_from(borrower, borrower.connection)
                 # The listeners have run on the borrower's own connection, which only the first borrower keeps using.
                 needs_listeners = not is_first
             elif is_first:
@@ -285,7 +278,7 @@ class SharedConnection:
                     self.pooled.rollback()
                     needs_listeners = True
                 if isinstance(pool, NullPool) and pool.dispatch.checkout:
-                    # `_check_like_new` has to know which settings the listeners change, and only sees their statements
+                    # `_check_null_pool` has to know which settings the listeners change, and only sees their statements
                     # if they run again on the shared connection.
                     needs_listeners = True
             else:
@@ -293,7 +286,7 @@ class SharedConnection:
         self._borrowers = [*self._others(borrower), borrower]
         return needs_listeners
 
-    def _check_like_new(self, borrower: Borrower, check_out: Callable[[], PoolProxiedConnection]) -> None:
+    def _check_null_pool(self, borrower: Borrower, check_out: Callable[[], PoolProxiedConnection]) -> None:
         """
         Refuse `borrower` if the new connection that it expects from a `NullPool` could differ from this one.
 
@@ -311,14 +304,14 @@ class SharedConnection:
         own_connection: AbstractContextManager[PoolProxiedConnection]
         own_connection = closing(check_out()) if borrower.connection is None else nullcontext(borrower.connection)
         with own_connection as pooled:
-            earlier_tenant = self._tenant
-            self._tenant = self._savepoint_on(pooled.dbapi_connection).read_tenant()
-        if earlier_tenant not in (None, self._tenant):
+            earlier_tenant = self._last_tenant
+            self._last_tenant = self._savepoint_on(pooled.dbapi_connection).read_tenant()
+        if earlier_tenant not in (None, self._last_tenant):
             raise TransactionRefused(
                 _NOT_FRESH.format("cannot have another database, search path or role"), reason="connection-in-use"
             )
 
-    def _take_over(self, borrower: Borrower, connection: PoolProxiedConnection) -> None:
+    def _take_connection_from(self, borrower: Borrower, connection: PoolProxiedConnection) -> None:
         """
         Take away the connection that `borrower` checked out before the transaction, or refuse the borrower.
 
@@ -363,7 +356,7 @@ class SharedConnection:
     def is_held_by(self, borrower: Borrower) -> bool:
         return self._holder is borrower and self._branch is not None
 
-    def before(self, borrower: Borrower, statement: Statement) -> None:
+    def before_statement(self, borrower: Borrower, statement: Statement) -> None:
         """Make `borrower` the holder, so that it can run `statement`. Raise `UsageError` if that is unsafe."""
         with self._failing_on_error():
             if statement.impact & Impact.ENDS_TRANSACTION:
@@ -381,9 +374,9 @@ class SharedConnection:
                     )
                 borrower.note(Impact.SETS_LOCAL)  # the settings that it has kept belong to its new turn
             if not self.is_held_by(borrower):
-                self._hand_to(borrower, statement)
-            self._check_isolation(borrower, statement)
-            self._track_local_transaction(borrower, statement)
+                self._begin_turn(borrower, statement)
+            self._check_not_overtaken(borrower, statement)
+            self._track_transaction(borrower, statement)
             if statement.impact == Impact.READS | Impact.LOCKS_TABLE:
                 # This is a LOCK TABLE on its own. Check before the savepoint is set, because PostgreSQL's test for a
                 # snapshot always reports one inside a savepoint.
@@ -397,42 +390,86 @@ class SharedConnection:
         borrower.note(statement.impact)
         # A borrower that has ever obtained the driver's connection can use it unnoticed in any of its turns.
         self.history |= statement.impact | (borrower.history & Impact.UNOBSERVED)
-        self._error = None
+        self._statement_error = None
 
-    def _track_local_transaction(self, holder: Borrower, statement: Statement) -> None:
+    def _begin_turn(self, borrower: Borrower, statement: Statement) -> None:
+        """Begin the borrower's turn. First begin the branch, or end the previous holder's turn, if that is needed."""
+        if borrower.options or self._options:
+            self._configure_for(borrower)
+        if self._branch is None:
+            if self._savepoint.is_autocommit:
+                raise TransactionRefused(_AUTOCOMMIT, reason="isolation-level")
+            self._branch = self._begin_branch(self._savepoint, statement)
+        holder = self._holder
+        if holder is not None and holder.has_left:
+            self._end_abandoned_turn(holder)
+        elif holder is not None and holder is not borrower:
+            if self._statement_error or holder.impact & self._savepoint.EXCLUSIVE:
+                raise TransactionRefused(
+                    _OVERLAP.format("an open cursor or a failed statement"), reason="connection-in-use"
+                )
+            # The previous holder has only read, or `_check_overlap` would have refused the statement.
+            self._end_turn_keeping_work(holder)
+        self._state = _State.HELD
+        self._holder = borrower
+
+    def _configure_for(self, borrower: Borrower) -> None:
+        """Apply the options of the first borrower, and check that they are good enough for each later one."""
+        wanted = borrower.options
+        dialect = self._engine.dialect
+        if wanted.get("isolation_level", internals.isolation_level_of(self._engine)) == "AUTOCOMMIT":
+            raise TransactionRefused(_AUTOCOMMIT, reason="isolation-level")
+        can_reconfigure = self._branch is None and self._lender in (None, borrower)
+        if can_reconfigure and wanted != self._options:
+            internals.apply_options(dialect, self.pooled, wanted)
+            self._options = dict(wanted)
+        if not _options_suffice(self._options, wanted, dialect.default_isolation_level):
+            raise TransactionRefused(
+                "the sessions of a transaction share one connection, whose isolation level and access mode cannot "
+                "change after the first statement. Set them on the engine, or bind every session to one "
+                "engine.execution_options()",
+                reason="isolation-level",
+            )
+
+    def _track_transaction(self, holder: Borrower, statement: Statement) -> None:
         """Begin the holder's `ApparentTransaction` if it has none, or else advance its `DriverCommit`."""
-        local = holder.local
-        if local is None:
+        apparent = holder.apparent
+        if apparent is None:
             has_blocks = self._engine.dialect.driver in _DRIVERS_WITH_BLOCKS
             if has_blocks and statement is DRIVER_ACCESS:
-                holder.local = ApparentTransaction(DriverCommit.POSSIBLE)
+                holder.apparent = ApparentTransaction(DriverCommit.POSSIBLE)
             else:
-                holder.local = ApparentTransaction(DriverCommit.RULED_OUT)
-        elif local.driver_commit is DriverCommit.POSSIBLE:
+                holder.apparent = ApparentTransaction(DriverCommit.RULED_OUT)
+        elif apparent.driver_commit is DriverCommit.POSSIBLE:
             if statement is DRIVER_ACCESS or self._savepoint.is_in_driver_block:
                 return
             # On a connection of its own, this statement would begin a transaction that only `commit()` can commit.
-            local.driver_commit = DriverCommit.ASSUMED if self._may_lose_commit(holder) else DriverCommit.RULED_OUT
+            apparent.driver_commit = DriverCommit.ASSUMED if self._may_lose_commit(holder) else DriverCommit.RULED_OUT
 
     def note_implicit_lock(self, borrower: Borrower, table: str) -> None:
         """
-        Record that coordlib has locked rows of `table` before `borrower` reads them.
+        Record that coordlib has locked rows of `table` before `borrower` reads them, for the option `locked_tables`.
 
-        Unlike a lock that the application asks for, this does not keep other borrowers out. However, if several have
-        locked rows of the same table, only one of them can write.
+        Unlike a lock that the application asks for, this *implicit lock* does not keep other borrowers out. However, if
+        several have locked rows of the same table, only one of them can write.
         """
         self.history |= Impact.LOCKS_ROWS
-        if borrower.local is not None:
-            borrower.local.implicit_locks.add(table)
+        if borrower.apparent is not None:
+            borrower.apparent.implicit_locks.add(table)
 
-    def _check_isolation(self, borrower: Borrower, statement: Statement) -> None:
-        """Refuse `statement` if a connection of its own would have protected the borrower from another one's commit."""
-        local = borrower.local
-        if local is None or local.freshness is Freshness.CURRENT:
+    def _check_not_overtaken(self, borrower: Borrower, statement: Statement) -> None:
+        """
+        Refuse `statement` if a connection of its own would have protected the borrower from another one's commit.
+
+        The database cannot isolate borrowers from each other. So a borrower that has read is *overtaken* when another
+        commits changes, and must not continue if its isolation level or its locks would have protected those reads.
+        """
+        apparent = borrower.apparent
+        if apparent is None or apparent.freshness is Freshness.CURRENT:
             return
         # A query that applies an unknown function to a table could write, but rarely does, so it counts as a read.
         is_write = statement.impact & Impact.CHANGES and not statement.is_table_query
-        if is_write and local.freshness is Freshness.LOST_LOCK:
+        if is_write and apparent.freshness is Freshness.LOST_LOCK:
             raise TransactionRefused(_OVERTAKEN.format("if both write after locking a row"), reason="connection-in-use")
         if self._savepoint.has_repeatable_reads():
             raise TransactionRefused(_OVERTAKEN.format("at REPEATABLE READ or SERIALIZABLE"), reason="isolation-level")
@@ -453,71 +490,9 @@ class SharedConnection:
 
     def note_error(self, error: Exception) -> None:
         """Record that the holder's statement has failed."""
-        self._error = error
+        self._statement_error = error
         if sqlstate_of(error) == _SERIALIZATION_FAILURE:
             self.fail(error)  # the application's own retry would read from the same snapshot, and fail again
-
-    def _hand_to(self, borrower: Borrower, statement: Statement) -> None:
-        """Begin the borrower's turn. First begin the branch, or end the previous holder's turn, if that is needed."""
-        if borrower.options or self._options:
-            self._configure_for(borrower)
-        if self._branch is None:
-            if self._savepoint.is_autocommit:
-                raise TransactionRefused(_AUTOCOMMIT, reason="isolation-level")
-            self._branch = self._begin(self._savepoint, statement)
-        holder = self._holder
-        if holder is not None and holder.has_left:
-            self._discard_leftovers(holder)
-        elif holder is not None and holder is not borrower:
-            if self._error or holder.impact & self._savepoint.EXCLUSIVE:
-                raise TransactionRefused(
-                    _OVERLAP.format("an open cursor or a failed statement"), reason="connection-in-use"
-                )
-            # The previous holder has only read, or `_check_overlap` would have refused the statement.
-            self._move_savepoint(holder)
-        self._state = _State.HELD
-        self._holder = borrower
-
-    def _configure_for(self, borrower: Borrower) -> None:
-        """
-        Apply the options of the first borrower, and check that they are good enough for each later one.
-
-        A later borrower may ask for the same isolation level or a weaker one. The other options are flags such as
-        `postgresql_readonly`, which must match. A flag that is not given counts as false.
-        """
-        wanted = borrower.options
-        dialect = self._engine.dialect
-        if wanted.get("isolation_level", internals.isolation_level_of(self._engine)) == "AUTOCOMMIT":
-            raise TransactionRefused(_AUTOCOMMIT, reason="isolation-level")
-        can_reconfigure = self._branch is None and self._lender in (None, borrower)
-        if can_reconfigure and wanted != self._options:
-            internals.apply_options(dialect, self.pooled, wanted)
-            self._options = dict(wanted)
-        wanted_level = wanted.get("isolation_level", dialect.default_isolation_level)
-        actual_level = self._options.get("isolation_level", dialect.default_isolation_level)
-        is_too_weak = _ISOLATION_LEVELS.index(wanted_level) > _ISOLATION_LEVELS.index(actual_level)
-        other_names = {*wanted, *self._options} - {"isolation_level"}
-        if is_too_weak or any(bool(wanted.get(name)) != bool(self._options.get(name)) for name in other_names):
-            raise TransactionRefused(
-                "the sessions of a transaction share one connection, whose isolation level and access mode cannot "
-                "change after the first statement. Set them on the engine, or bind every session to one "
-                "engine.execution_options()",
-                reason="isolation-level",
-            )
-
-    def _has_written(self, holder: Borrower) -> bool:
-        """
-        Return True if the holder may have uncommitted writes. If it has none, also clear `CHANGES` from its `impact`.
-
-        If the text of its statements leaves that open, ask the server. After a failed statement, assume that it has
-        written.
-        """
-        if holder.impact & Impact.WRITES:
-            return True
-        if holder.impact & Impact.CHANGES and (self._error or self._savepoint.has_new_writes()):
-            return True
-        holder.impact &= ~Impact.CHANGES
-        return False
 
     # -- commits and rollbacks
 
@@ -527,11 +502,11 @@ class SharedConnection:
             return
         try:
             self.check_usable()
-            self._move_savepoint(borrower)
+            self._end_turn_keeping_work(borrower)
             if borrower.impact & Impact.CHANGES:
                 self._overtake_others(borrower)
         except Exception as error:
-            cause = self._error
+            cause = self._statement_error
             self.note_error(error)
             self.rollback(borrower)
             if sqlstate_of(error) != _IN_FAILED_TRANSACTION:
@@ -548,23 +523,24 @@ class SharedConnection:
 
     def _overtake_others(self, writer: Borrower) -> None:
         """Record that `writer` has committed changes in the middle of the other borrowers' database transactions."""
-        locked_tables = writer.local.implicit_locks if writer.local else set()
+        locked_tables = writer.apparent.implicit_locks if writer.apparent else set()
         for other in self._others(writer):
-            local = other.local
-            if local is None:
+            apparent = other.apparent
+            if apparent is None:
                 continue
-            if local.freshness is Freshness.CURRENT:
-                local.freshness = Freshness.OVERTAKEN
-            if not locked_tables.isdisjoint(local.implicit_locks):
-                local.freshness = Freshness.LOST_LOCK
+            if apparent.freshness is Freshness.CURRENT:
+                apparent.freshness = Freshness.OVERTAKEN
+            if not locked_tables.isdisjoint(apparent.implicit_locks):
+                apparent.freshness = Freshness.LOST_LOCK
 
     @contextmanager
     def keeping_settings(self) -> Iterator[None]:
         """
         Let the enlisted session's local settings outlast a commit in this block.
 
-        coordlib commits that session after each call of a hosted service. The application has not asked for that
-        commit, so it expects its settings to still be in effect in the next call.
+        A *local* setting, as from SET LOCAL, normally ends with the database transaction. But coordlib commits that
+        session after each call of a hosted service. The application has not asked for that commit, so it expects its
+        settings to still be in effect in the next call.
         """
         self._is_keeping_settings = True
         try:
@@ -572,8 +548,8 @@ class SharedConnection:
         finally:
             self._is_keeping_settings = False
 
-    def _move_savepoint(self, holder: Borrower) -> None:
-        """End the holder's turn, and keep its work."""
+    def _end_turn_keeping_work(self, holder: Borrower) -> None:
+        """End the holder's turn by moving the savepoint past its work."""
         keeps_settings = self._is_keeping_settings and holder.is_enlisted and bool(holder.impact & Impact.SETS_LOCAL)
         self._savepoint.commit(holder.impact, keeps_settings=keeps_settings)
         # CHANGES_UNDER_LOCK ends here, because the kept lock now precedes the savepoint, where no rollback can free it.
@@ -589,7 +565,7 @@ class SharedConnection:
         try:
             if borrower.is_enlisted:
                 refusal = self.refuse("discarded-work", DISCARDED)
-                refusal.__cause__ = self._error
+                refusal.__cause__ = self._statement_error
             elif self._may_lose_commit(borrower):
                 # If the application has really committed, the savepoint is gone and this raises. That error then
                 # becomes the branch's failure, instead of a refusal that claims that the work was discarded.
@@ -600,37 +576,51 @@ class SharedConnection:
             elif self._committed is _Committed.CHANGES:
                 # A read after a commit, such as `refresh()`, is usually the last statement and leaves nothing to undo.
                 # Sending its rollback together with the vote saves a round trip.
-                can_wait = borrower.impact == Impact.READS and not self._error
+                can_wait = borrower.impact == Impact.READS and not self._statement_error
                 self._savepoint.rollback(is_urgent=not can_wait)
             else:
-                self._end_turn_under_lock(borrower)
+                self._roll_back_under_kept_lock(borrower)
         except Exception as error:
             # Prefer the statement's error, which may be the cause: on MariaDB, a deadlock also removes the savepoint.
-            self.fail(self._error or error)
+            self.fail(self._statement_error or error)
         self._state = _State.IDLE
         self._holder = None
         if self._committed is _Committed.CHANGES_UNDER_LOCK:
             self._committed = _Committed.CHANGES
 
-    def _end_turn_under_lock(self, holder: Borrower) -> None:
+    def _roll_back_under_kept_lock(self, holder: Borrower) -> None:
         """
         Stand in for a rollback in the state CHANGES_UNDER_LOCK.
 
         Returning to the savepoint would free the advisory lock, which must last until the real commit. So the savepoint
         moves forward instead if there is nothing to undo, and otherwise the branch fails.
         """
-        needs_undoing = self._error or holder.impact & Impact.SETS_SESSION or self._has_written(holder)
+        needs_undoing = self._statement_error or holder.impact & Impact.SETS_SESSION or self._has_written(holder)
         if needs_undoing:
             self.refuse("unsupported", RELEASED_EARLY)
         else:
-            self._move_savepoint(holder)
+            self._end_turn_keeping_work(holder)
+
+    def _has_written(self, holder: Borrower) -> bool:
+        """
+        Return True if the holder may have uncommitted writes. If it has none, also clear `CHANGES` from its `impact`.
+
+        If the text of its statements leaves that open, ask the server. After a failed statement, assume that it has
+        written.
+        """
+        if holder.impact & Impact.WRITES:
+            return True
+        if holder.impact & Impact.CHANGES and (self._statement_error or self._savepoint.has_new_writes()):
+            return True
+        holder.impact &= ~Impact.CHANGES
+        return False
 
     def _may_lose_commit(self, holder: Borrower) -> bool:
         """Return True if a rollback could undo writes that the driver would have committed outside a transaction."""
-        local = holder.local
-        if local is None or local.driver_commit is DriverCommit.RULED_OUT:
+        apparent = holder.apparent
+        if apparent is None or apparent.driver_commit is DriverCommit.RULED_OUT:
             return False
-        if local.driver_commit is DriverCommit.ASSUMED:
+        if apparent.driver_commit is DriverCommit.ASSUMED:
             return True
         try:
             return bool(holder.impact & Impact.WRITES) or self._savepoint.has_new_writes()
@@ -644,10 +634,10 @@ class SharedConnection:
         if self._committed is _Committed.CHANGES:
             self._committed = _Committed.CHANGES_UNDER_LOCK
 
-    def _discard_leftovers(self, holder: Borrower) -> None:
+    def _end_abandoned_turn(self, holder: Borrower) -> None:
         """End the turn of a holder that has neither committed nor rolled back. Refuse if that would lose writes."""
         if self._has_written(holder):
-            raise TransactionRefused(UNCOMMITTED, reason="discarded-work") from self._error
+            raise TransactionRefused(UNCOMMITTED, reason="discarded-work") from self._statement_error
         self.rollback(holder)
 
     # -- the end of the branch
@@ -658,7 +648,7 @@ class SharedConnection:
             return
         try:
             if self._holder is not None:
-                self._discard_leftovers(self._holder)
+                self._end_abandoned_turn(self._holder)
             self._savepoint.before_vote()
         except Exception as error:
             self.fail(error)
@@ -691,3 +681,18 @@ def _check_overlap(statement: Statement, others: list[Borrower]) -> None:
     if statement.impact & Impact.SETS_SESSION or any(each.is_busy for each in others):
         work = "uncommitted changes, locks, settings or a savepoint, or has called a stored function"
         raise TransactionRefused(_OVERLAP.format(f"{work} or used the driver's connection"), reason="connection-in-use")
+
+
+def _options_suffice(actual: dict[str, Any], wanted: dict[str, Any], default_level: Any) -> bool:
+    """
+    Return True if a borrower that has asked for the `wanted` options can use a connection with the `actual` ones.
+
+    It may ask for the same isolation level or a weaker one. The other options are flags such as `postgresql_readonly`,
+    which must match. A flag that is not given counts as false.
+    """
+    wanted_strength = _ISOLATION_LEVELS.index(wanted.get("isolation_level", default_level))
+    actual_strength = _ISOLATION_LEVELS.index(actual.get("isolation_level", default_level))
+    if wanted_strength > actual_strength:
+        return False
+    flags = {*wanted, *actual} - {"isolation_level"}
+    return all(bool(wanted.get(flag)) == bool(actual.get(flag)) for flag in flags)

@@ -9,17 +9,12 @@ associative and idempotent, so replicas that have received the same states, in a
 with identical bytes. A state is *live* if it holds a value. Deleting a key leaves a *tombstone*, a state without a
 value, which keeps an older state from bringing the key back.
 
-========================  ===================================================================================
-last-writer-wins          the value with the latest stamp
-keep-all                  all concurrently written values, until the key is written again
-set                       a set of elements, in which an add wins over a concurrent remove
-max, min                  the greatest or smallest value
-counter                   a sum
-========================  ===================================================================================
+`base` defines the interface, and these modules implement it:
 
-Each write has a *stamp*, which consists of a time (see `clock`) and the writer's *run*, a random number that identifies
-one lifetime of a process. Each write gets a later time than any that its key had before, so it wins over everything
-that its writer has seen, regardless of clock skew.
+* `last_writer_wins` keeps the value that was written last.
+* `causal` has "keep-all", which keeps all concurrently written values until the key is written again; "set", in which
+  an add wins over a concurrent remove; and "max" and "min", which keep the greatest or the smallest value.
+* `counter` keeps a sum.
 """
 
 from __future__ import annotations

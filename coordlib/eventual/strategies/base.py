@@ -7,11 +7,18 @@ from typing import Final, NamedTuple
 __all__ = ["FOREVER_MS", "Stamp", "Strategy"]
 
 FOREVER_MS: Final = (1 << 62) - 1
-"""The result of `Strategy.last_ms` for a value that never expires."""
+"""The result of `Strategy.live_until_ms` for a value that never expires."""
 
 
 class Stamp(NamedTuple):
-    """The unique identifier of a write to a key: its hybrid clock time and the id of the writing process."""
+    """
+    The unique identifier of a write to a key.
+
+    Attributes:
+        time: Its hybrid clock time (see `clock`). This is later than any time that its key had before, so the write
+            wins over everything that its writer has seen, regardless of clock skew.
+        run: A random number that identifies one lifetime of the writing process.
+    """
 
     time: int
     run: int
@@ -24,14 +31,14 @@ class Strategy:
     A key that was never written has the state `b""`.
 
     There are two ways to make a tombstone. `remove` is for a deletion by the application, which is a new write with a
-    stamp. `drop` is for a value that a replica discards independently, as when it has expired, and needs no stamp.
+    stamp. `tombstone_of` is for a value that a replica discards independently, as when it has expired.
     """
 
     name: str
 
-    def merge(self, a: bytes, b: bytes) -> bytes:
+    def merge(self, local: bytes, received: bytes) -> bytes:
         """
-        Return a state that combines all writes and deletions in the local state `a` and the received state `b`.
+        Return a state that combines all writes and deletions in the `local` state and the `received` one.
 
         Raises:
             RemoteProtocolError: One of the arguments is not a valid state for this strategy.
@@ -50,7 +57,7 @@ class Strategy:
         """Return the value's time to live in ms, counted from when it was written, or 0 if it never expires."""
         return 0
 
-    def last_ms(self, state: bytes) -> int:
+    def live_until_ms(self, state: bytes) -> int:
         """
         Return the time until which this value, or a value that it replaced, may still be live on some replica.
 
@@ -59,7 +66,7 @@ class Strategy:
         """
         return FOREVER_MS
 
-    def drop(self, state: bytes) -> bytes:
+    def tombstone_of(self, state: bytes) -> bytes:
         """
         Return a tombstone for the values in `state`.
 
@@ -69,4 +76,4 @@ class Strategy:
 
     def remove(self, state: bytes, stamp: Stamp) -> bytes:
         """Return the state that results from deleting the key at `stamp`."""
-        return self.drop(state)
+        return self.tombstone_of(state)

@@ -43,11 +43,11 @@ class Causal(Strategy):
     def keeps_all(self) -> bool:
         return self._choose is None
 
-    def merge(self, a: bytes, b: bytes) -> bytes:
-        if a == b or not b:
-            return a
-        seen, values = _decode(a)
-        other_seen, other_values = _decode(b)
+    def merge(self, local: bytes, received: bytes) -> bytes:
+        if local == received or not received:
+            return local
+        seen, values = _decode(local)
+        other_seen, other_values = _decode(received)
         merged = _not_removed(values, other_seen, other_values) | _not_removed(other_values, seen, values)
         for run, time in other_seen.items():
             seen[run] = max(time, seen.get(run, 0))
@@ -61,7 +61,7 @@ class Causal(Strategy):
         seen, _ = _decode(state)
         return max(seen.values(), default=0)
 
-    def drop(self, state: bytes) -> bytes:
+    def tombstone_of(self, state: bytes) -> bytes:
         seen, _ = _decode(state)
         return _encode(seen, {})
 

@@ -43,11 +43,11 @@ class CounterStrategy(Strategy):
 
     name = "counter"
 
-    def merge(self, a: bytes, b: bytes) -> bytes:
-        if a == b or not b:
-            return a
-        counts = _decode_counts(a)
-        for writer, other in _decode_counts(b).items():
+    def merge(self, local: bytes, received: bytes) -> bytes:
+        if local == received or not received:
+            return local
+        counts = _decode_counts(local)
+        for writer, other in _decode_counts(received).items():
             tally = counts.setdefault(writer, _Tally())
             if other.time > tally.time:
                 tally.time = other.time
@@ -63,7 +63,7 @@ class CounterStrategy(Strategy):
     def time(self, state: bytes) -> int:
         return max((tally.time for tally in _decode_counts(state).values()), default=0)
 
-    def drop(self, state: bytes) -> bytes:
+    def tombstone_of(self, state: bytes) -> bytes:
         counts = _decode_counts(state)
         for tally in counts.values():
             tally.removed_time = tally.time

@@ -102,7 +102,7 @@ class StoredMaps:
             if isinstance(content, int):  # the time of a checkpoint, which covers everything merged so far
                 checkpoints.append((content, replica.log.last))
             else:
-                replica.merge(content, _ETCD, is_everything=is_full_reload)
+                replica.merge(content, _ETCD, is_resync=is_full_reload)
                 replica.has_news = True
                 self._gossip.reschedule()
 

@@ -328,7 +328,7 @@ class Gossip(ABC):
     def _merge(self, source: Source, reply: GossipReply) -> None:
         # In a resync, every key that the member sends gets a new change number, even if it is unchanged. The keys that
         # still have an old number at the end are therefore those that the member does not have.
-        merged = self.replica.merge(reply.changes, reply.since, is_everything=self._is_resyncing_from(source))
+        merged = self.replica.merge(reply.changes, reply.since, is_resync=self._is_resyncing_from(source))
         self.counters["changes_received"] += merged
         self.counters["changes_malformed"] += len(reply.changes) - merged
 

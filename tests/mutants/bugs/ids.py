@@ -82,8 +82,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.ids.minter:Minter._next_chunk",
-                "first = max(self._next_tick, now << bits)",
-                "first = _mutant_hit(now << bits)",
+                "first_tick = max(self._next_tick, now_unit << sequence_bits)",
+                "first_tick = _mutant_hit(now_unit << sequence_bits)",
             )
         ],
     ),

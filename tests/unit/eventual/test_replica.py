@@ -304,7 +304,7 @@ def test_a_watcher_that_is_removed_twice_is_woken_once() -> None:
     contents, watcher = replica.open("m", "last-writer-wins"), Watcher()
     wakes: list[None] = []
     replica.watch(contents, watcher)
-    replica.take(watcher, lambda: wakes.append(None))
+    replica.collect_changes(watcher, lambda: wakes.append(None))
     replica.unwatch(contents, watcher)
     replica.unwatch(contents, watcher)
     assert len(wakes) == 1

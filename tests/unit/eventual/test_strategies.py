@@ -199,7 +199,7 @@ def test_a_counter_grows_by_31_bytes_for_each_process_that_adds_to_it() -> None:
     for process in range(20):
         state = counter.add(state, 1, Stamp(2**56 + process, 2**62 + process))
     assert len(state) // 20 == 31
-    assert len(counter.drop(state)) >= len(state)
+    assert len(counter.tombstone_of(state)) >= len(state)
 
 
 @pytest.mark.parametrize("sign", [1, -1])

@@ -28,7 +28,7 @@ WINDOW = 100_000
 @pytest.fixture
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the minter reserve only a few ids at a time, so that it has to reserve more often."""
-    monkeypatch.setattr("coordlib.ids.minter._CHUNK", CHUNK)
+    monkeypatch.setattr("coordlib.ids.minter._CHUNK_SIZE", CHUNK)
 
 
 class RacingClock:

@@ -185,7 +185,7 @@ class EventualMaps(Service):
 
     def _must_retain(self, place: MapKey, state: bytes) -> bool:
         """Return whether the replicas must keep this entry. They may discard expiring keys when short of space."""
-        return bool(state) and not (self._is_short_of_space and _strategy(place).last_ms(state) < FOREVER_MS)
+        return bool(state) and not (self._is_short_of_space and _strategy(place).live_until_ms(state) < FOREVER_MS)
 
     def worker_ended(self, worker: Worker) -> None:
         self._written.pop(worker, None)

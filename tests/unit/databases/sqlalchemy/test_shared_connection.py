@@ -33,7 +33,7 @@ class Branch:
         return borrower
 
     def write(self, borrower: Borrower, body: str) -> None:
-        self.shared.before(borrower, Statement(Impact.READS | Impact.WRITES))
+        self.shared.before_statement(borrower, Statement(Impact.READS | Impact.WRITES))
         pooled: Any = self.shared.pooled
         pooled.dbapi_connection.execute("INSERT INTO note (body) VALUES (?)", [body])
 
@@ -89,7 +89,7 @@ def test_only_the_holder_can_end_its_turn(branch: Branch) -> None:
 
 def test_a_borrower_can_take_over_from_one_that_has_only_read(branch: Branch) -> None:
     reader, writer = branch.admit(), branch.admit()
-    branch.shared.before(reader, PLAIN_READ)
+    branch.shared.before_statement(reader, PLAIN_READ)
     branch.write(writer, "kept")
     assert branch.shared.is_held_by(writer)
     branch.shared.rollback(reader)
@@ -102,11 +102,11 @@ def test_taking_over_from_a_busy_holder_fails_the_branch(branch: Branch, work: I
     holder, other = branch.admit(), branch.admit()
     branch.write(holder, "acknowledged")
     branch.commit(holder)
-    branch.shared.before(holder, Statement(Impact.READS | work))
+    branch.shared.before_statement(holder, Statement(Impact.READS | work))
     with pytest.raises(UsageError, match="cannot overlap"):
-        branch.shared.before(other, PLAIN_READ)
+        branch.shared.before_statement(other, PLAIN_READ)
     with pytest.raises(UsageError, match="can no longer commit"):
-        branch.shared.before(holder, PLAIN_READ)
+        branch.shared.before_statement(holder, PLAIN_READ)
     assert len(branch.transaction.refusals) == 1
     assert branch.finish() == []
 
@@ -114,12 +114,12 @@ def test_taking_over_from_a_busy_holder_fails_the_branch(branch: Branch, work: I
 def test_a_lasting_setting_is_refused_while_another_borrower_is_open(branch: Branch) -> None:
     first, _ = branch.admit(), branch.admit()
     with pytest.raises(UsageError, match="cannot overlap"):
-        branch.shared.before(first, Statement(Impact.READS | Impact.SETS_SESSION))
+        branch.shared.before_statement(first, Statement(Impact.READS | Impact.SETS_SESSION))
 
 
 def reserve(branch: Branch) -> Borrower:
     enlisted = branch.admit(is_enlisted=True)
-    branch.shared.before(enlisted, Statement(Impact.READS | Impact.SETS_LOCAL))
+    branch.shared.before_statement(enlisted, Statement(Impact.READS | Impact.SETS_LOCAL))
     with branch.shared.keeping_settings():
         branch.commit(enlisted)
     assert branch.state is _State.RESERVED
@@ -130,20 +130,20 @@ def reserve(branch: Branch) -> Borrower:
 def test_no_other_borrower_inherits_the_settings_that_the_enlisted_session_has_kept(branch: Branch) -> None:
     reserve(branch)
     with pytest.raises(UsageError, match="local settings"):
-        branch.shared.before(branch.admit(), PLAIN_READ)
+        branch.shared.before_statement(branch.admit(), PLAIN_READ)
 
 
 def test_a_reservation_lasts_until_the_application_commits(branch: Branch) -> None:
     enlisted = reserve(branch)
-    branch.shared.before(enlisted, PLAIN_READ)
+    branch.shared.before_statement(enlisted, PLAIN_READ)
     with branch.shared.keeping_settings():
         branch.commit(enlisted)
     states = [branch.state]
-    branch.shared.before(enlisted, PLAIN_READ)
+    branch.shared.before_statement(enlisted, PLAIN_READ)
     states.append(branch.state)
     branch.commit(enlisted)
     assert [*states, branch.state] == [_State.RESERVED, _State.HELD, _State.IDLE]
-    branch.shared.before(branch.admit(), PLAIN_READ)
+    branch.shared.before_statement(branch.admit(), PLAIN_READ)
 
 
 @pytest.mark.parametrize("has_written", [False, True])
@@ -153,7 +153,7 @@ def test_a_rollback_that_would_free_a_kept_lock_fails_the_branch_if_it_has_somet
     borrower = branch.admit()
     branch.write(borrower, "protected")
     branch.commit(borrower)
-    branch.shared.before(borrower, PLAIN_READ)
+    branch.shared.before_statement(borrower, PLAIN_READ)
     branch.shared.note_kept_lock()
     if has_written:
         branch.write(borrower, "undone")

@@ -441,7 +441,7 @@ def test_a_new_deletion_is_remembered_while_the_clock_is_behind_the_horizon() ->
     """If the deletion were forgotten early, a member that had missed it could bring the key back."""
     node = Node("")
     node.receive_reply("a", "v", horizon_ms=HORIZON_MS)
-    node.replica.write(node.map, b"v", lambda state, _: LWW.drop(state))
+    node.replica.write(node.map, b"v", lambda state, _: LWW.tombstone_of(state))
     node.receive_query("a", has=2)
     node.run(MEMORY_MS // 2)
     node.receive_reply("b", "v", horizon_ms=HORIZON_MS)
