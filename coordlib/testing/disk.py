@@ -256,7 +256,7 @@ class SimulatedFileSystem:
         # What `repair` restores: the path, the buffered content and the durable content of each damaged file.
         self._before_damage: dict[_Inode, tuple[str, bytes, bytes]] = {}
 
-        # A stand-in for the SQLite file in which a member saves its eventual maps. `simulation.processes` fills it.
+        # A stand-in for the SQLite file in which a member saves its eventual maps. `MemberProcess` fills it.
         # It maps (map id, key) to (change number, state). The notes are the other data that is saved with the maps.
         self.maps: dict[tuple[bytes, bytes], tuple[int, bytes]] = {}
         self.map_notes = b""

@@ -27,7 +27,7 @@ from typing import Final
 
 from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.participants import LocalParticipant, Participant
-from coordlib.txn.service import RemoteParticipant
+from coordlib.txn.remote_participant import RemoteParticipant
 
 __all__ = ["REMEDIES", "CallHistory", "written_by"]
 

@@ -44,10 +44,9 @@ Source: Gray and Lamport, "Consensus on Transaction Commit".
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
-from typing import Final, NamedTuple, cast
+from typing import Final, cast
 
 from coordlib.errors import (
     AbortReason,
@@ -56,11 +55,9 @@ from coordlib.errors import (
     DefiniteError,
     HeuristicOutcome,
     LockLost,
-    PermissionDenied,
     ResourceNotTwoPhase,
     TransactionAborted,
     TransactionOutcomeUnknown,
-    TransactionRefused,
     UsageError,
     VoteMissing,
     invariant,
@@ -68,12 +65,21 @@ from coordlib.errors import (
 from coordlib.machine import commands
 from coordlib.machine.transaction_replies import TxDecision, TxStatus
 from coordlib.machine.transactions import NO_DEADLINE, Transactions
-from coordlib.operations.instruments import SUCCESS, Instruments, OperationName, Result, ignore_result
 from coordlib.operations.request import Do, OpGen, Pause, Request, Together
 from coordlib.operations.special_requests import Decision
-from coordlib.txn.aborts import TransactionFault, text_of_error
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.calls import written_by
+from coordlib.txn.commit_context import CommitContext, MeasuredRound, Unfinished
+from coordlib.txn.commit_errors import (
+    aborted_error,
+    describe_locks,
+    error_if_cannot_commit,
+    explain_logged_abort,
+    not_decided_error,
+    not_read_only_error,
+    unknown_outcome_error,
+    voted_no_error,
+)
 from coordlib.txn.gtid import text_of
 from coordlib.txn.locks import loss_of, pin_gen, unpin_request
 from coordlib.txn.outcomes import ALL_HIGHEST, ALL_OUTCOMES
@@ -85,15 +91,14 @@ from coordlib.txn.participants import (
     PrepareResult,
     check_all_can_prepare,
     finish_all_gen,
-    labels_of,
     note_failed_request,
     prepare_all_gen,
 )
-from coordlib.txn.service import RemoteParticipant
+from coordlib.txn.remote_participant import RemoteParticipant
 from coordlib.txn.transaction import CommitResult, State, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["CommitContext", "Counters", "Unfinished", "abort_gen", "commit_gen", "leave_to_recovery"]
+__all__ = ["abort_gen", "commit_gen", "leave_to_recovery"]
 
 GRACE_MS: Final = 2000
 """
@@ -105,105 +110,8 @@ It is the wait for the reply to DECIDE after the deadline, for the reply to RESO
 ABORT_MS: Final = 1000
 """How long an abort waits for the participants. A participant that misses the abort asks for the outcome later."""
 
-Counters = dict[str, int]
 
-# The phases that appear in metrics and traces, with the names that they have there. "apply" is the phase that sends
-# COMMIT. The fourth phase, "rollback", appears only in the counters.
-_MEASURED_PHASES: Final[dict[str, OperationName]] = {
-    "prepare": "transactions.prepare",
-    "decide": "transactions.decide",
-    "apply": "transactions.finish",
-}
-
-
-class Unfinished(NamedTuple):
-    """The work that is left for recovery when the initiator stops trying to finish a transaction."""
-
-    gtid: bytes
-    is_committed: bool | None  # None if the outcome is unknown and must be read from the log
-    participants: tuple[Participant, ...]  # the participants that have not finished yet
-    is_one_phase: bool = False  # if True, recovery must not ask the log, which never records a one-phase commit
-
-
-@dataclass(slots=True)
-class CommitContext:
-    """
-    The clock, counters and background queues that the commit protocol uses.
-
-    Attributes:
-        clock: Returns the process's monotonic time in milliseconds.
-        finish_later: Queues unfinished work for recovery. Must neither block nor raise.
-        forget: Queues the (gtid, bqual) pairs of finished branches, which are later reported to the cluster in a batch
-            so that it can stop tracking them. Must neither block nor raise.
-        counters: The counters by name. They are listed in docs/internals/transaction-protocol.md.
-        instruments: What measures the phases for metrics and traces.
-    """
-
-    clock: Callable[[], int]
-    finish_later: Callable[[Unfinished], None]
-    forget: Callable[[Sequence[tuple[bytes, bytes]]], None]
-    counters: Counters
-    instruments: Instruments = field(default_factory=Instruments)
-
-    def count(self, name: str, number: int = 1) -> None:
-        try:
-            self.counters[name] += number
-        except KeyError:
-            self.counters[name] = number
-
-
-class _Round:
-    """A context manager that counts its block as one round of the commit phase `phase`, and records its duration."""
-
-    def __init__(self, context: CommitContext, phase: str, participants: Sequence[Participant] = ()) -> None:
-        self._context = context
-        self._phase = phase
-        self._participants = participants
-        self._finish: Callable[[Result], None] = ignore_result
-
-    def __enter__(self) -> None:
-        self._began_ms = self._context.clock()
-        instruments = self._context.instruments
-        if instruments.is_enabled and self._phase in _MEASURED_PHASES:
-            self._finish = instruments.begin(_MEASURED_PHASES[self._phase], labels_of(self._participants))
-
-    def __exit__(self, *exception: object) -> None:
-        self._finish(SUCCESS)
-        self._context.count(f"{self._phase}_rounds")
-        self._context.count(f"{self._phase}_ms", self._context.clock() - self._began_ms)
-
-
-def _aborted(
-    tx: TransactionRecord, context: CommitContext, reason: AbortReason, why: str, cause: BaseException | None = None
-) -> TransactionAborted:
-    """Return the error that reports an abort to the application. This does not roll anything back."""
-    fault = tx.timeout_fault(why) if reason == "deadline" else TransactionFault(reason, why)
-    error = tx.error_for(fault, context.clock())
-    error.__cause__ = cause
-    return error
-
-
-def _not_read_only(label: str, action: str = "has written or locked data") -> UsageError:
-    """Return the error for a read-only transaction in which the participant `label` has written."""
-    return TransactionRefused(
-        f"the transaction was rolled back, because {label} {action} despite read_only=True. Remove the write or that "
-        "option",
-        reason="configuration",
-    )
-
-
-def _unknown(tx: TransactionRecord, why: str, cause: BaseException | None) -> TransactionOutcomeUnknown:
-    """Return the error for a transaction whose outcome this process could not determine."""
-    error = TransactionOutcomeUnknown(
-        f"transaction {text_of(tx.gtid)} has committed everywhere or nowhere, but it is not known which: {why}. "
-        "Read its data again before you repeat it",
-        gtid=tx.gtid,
-    )
-    error.__cause__ = cause
-    return error
-
-
-# --- commit -----------------------------------------------------------------------------------------------
+# -- choosing how to commit ----------------------------------------------------------------------------------
 
 
 def commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
@@ -264,7 +172,7 @@ def _count_failure(context: CommitContext, error: BaseException) -> None:
 
 def _commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
     """Choose the way to commit, and carry it out. If this raises before a rollback, `commit_gen` cleans up."""
-    refusal = _refusal(tx, context)
+    refusal = error_if_cannot_commit(tx, context)
     if refusal is not None:
         yield from abort_gen(tx, context)
         raise refusal
@@ -281,28 +189,11 @@ def _commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRe
         if isinstance(participant, LocalParticipant) and not participant.branch.resource.can_prepare:
             may_have_written = yield Do(participant.branch.has_written)
             if may_have_written:
-                raise _not_read_only(participant.label, "may have written (see Branch.has_written)")
+                raise not_read_only_error(participant.label, "may have written (see Branch.has_written)")
             return (yield from _commit_directly_gen(tx, participant, context))
     check_all_can_prepare(tx.participants)
     yield from _prepare_gen(tx, context)
     return (yield from _commit_prepared_gen(tx, context))
-
-
-def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None:
-    """Return the error to raise if the transaction is already unable to commit, or None if it may try."""
-    # A callee has answered without a vote, so it may have committed its work independently.
-    if tx.missing_vote_reason:
-        return VoteMissing.of(tx.missing_vote_reason, tx.gtid)
-    now_ms = context.clock()
-    if tx.has_timed_out:  # an earlier operation has failed because of the timeout
-        return tx.error_for(tx.note_expiry(), now_ms)
-    if now_ms >= tx.expires_ms:
-        # `tx.doomed` describes an earlier failure that rules out a commit. If there is one, report it as the cause.
-        fault = TransactionFault("deadline", tx.doomed) if tx.doomed else tx.note_expiry()
-        return tx.error_for(fault, now_ms)
-    if tx.doomed:
-        return _aborted(tx, context, "doomed", tx.doomed)
-    return None
 
 
 def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
@@ -331,7 +222,7 @@ def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> Op
                 if _is_preparing_disabled(error.__cause__):
                     # A branch only tries to prepare if it has written, so the transaction had to abort in any case.
                     # Report the view's error, because changing the database's configuration would not help.
-                    raise _aborted(tx, context, "doomed", why) from tx.request_error
+                    raise aborted_error(tx, context, "doomed", why) from tx.request_error
                 raise
             if not _prepared_branches(tx):
                 return (yield from _commit_state_gen(tx, context))
@@ -339,77 +230,10 @@ def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> Op
     if tx.state is State.PREPARING:  # the participants have voted, and those that were read-only have ended
         ended = [participant for participant in tx.participants if not participant.prepared]
     yield from abort_gen(tx, context, ended)
-    raise _aborted(tx, context, "doomed", why, tx.request_error)
+    raise aborted_error(tx, context, "doomed", why, tx.request_error)
 
 
-def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
-    """
-    Check that the transaction still holds its locks, just before it commits.
-
-    A lock must not pass to its next holder while a branch is unfinished, so it has to be pinned. In a sharded cluster,
-    each shard has its own log, and DECIDE pins only the locks of the shard that receives it. For those, `lock.shard` is
-    None. The locks on other shards are pinned here.
-
-    Raises:
-        TransactionAborted: A lock was lost or could not be pinned. All branches have been rolled back.
-    """
-    if not tx.locks:
-        return
-    error = None
-    branches = _prepared_branches(tx)
-    on_other_shards = [lock for lock in tx.locks if lock.shard is not None]
-    if branches and on_other_shards:
-        tx.has_pins = True
-        error = yield from pin_gen(tx.gtid, branches, on_other_shards, _reply_deadline_ms(tx, context))
-    if error is None:
-        error = loss_of(tx.locks)
-    if error is not None:
-        yield from abort_gen(tx, context)
-        if isinstance(error, LockLost):
-            raise _aborted(tx, context, "lock-lost", str(error), error)
-        why = f"the cluster did not confirm that {_describe_locks(tx)} is still held: {error}"
-        raise _aborted(tx, context, "no-quorum", why, error)
-
-
-def _prepared_branches(tx: TransactionRecord) -> list[BranchKey]:
-    return [key for participant in tx.participants for key in participant.prepared]
-
-
-def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
-    """Commit a transaction that has no prepared branches, by writing its replicated changes (if any) to the log."""
-    yield from _check_locks_gen(tx, context)
-    # Conditions protect the writes that may depend on what was read. If participants took part, they have all voted
-    # READ_ONLY, so the conditions matter only if the change has writes or guards of its own.
-    needs_entry = tx.change.has_effect if tx.participants else tx.change.is_needed
-    if not needs_entry:
-        context.count("read_only")
-        tx.become(State.COMMITTED)
-        tx.become(State.ENDED)
-        return CommitResult()
-    context.count("state_only")
-    context.count("log_entries")
-    tx.become(State.DECIDING)
-    # An empty gtid tells the log not to record the outcome, which no participant needs. But if calls were made, a
-    # duplicate of one may have prepared without our knowledge. That callee would send RESOLVE, which would record this
-    # committed transaction as aborted if the log did not know the gtid.
-    gtid = tx.gtid if tx.is_exported or tx.services else b""
-    step = Request(RequestKind.COMMAND, _decide_body(tx, gtid), _reply_deadline_ms(tx, context))
-    try:
-        with _Round(context, "decide"):
-            reply = yield step
-    except (DefiniteError, UsageError) as error:
-        tx.become(State.ABORTED)
-        raise _not_decided(tx, context, error) from error
-    except CoordError as error:
-        tx.become(State.UNKNOWN)
-        raise TransactionOutcomeUnknown(
-            f"the reply to the commit of transaction {text_of(tx.identify())} was lost: all of its changes take "
-            "effect, or none. Read the values again before you repeat it",
-            gtid=tx.gtid,
-        ) from error
-    result = _read_decision(tx, context, reply)
-    tx.become(State.ENDED)
-    return result
+# -- the three ways to commit --------------------------------------------------------------------------------
 
 
 def _commit_directly_gen(
@@ -437,81 +261,12 @@ def _commit_directly_gen(
         return CommitResult()
     if vote.is_uncertain:
         leave_to_recovery(tx, context)  # the branch may still hold its database locks
-        raise _unknown(tx, "its only participant did not confirm the commit", vote.error)
+        raise unknown_outcome_error(tx, "its only participant did not confirm the commit", vote.error)
     is_late = context.clock() >= tx.expires_ms
     tx.become(State.ABORTED)
     ended = () if participant.is_remote else tx.participants  # a local branch that fails has rolled back
     yield from _rollback_gen(tx, context, ended)
-    raise _voted_no(tx, context, participant, vote.error, is_late=is_late)
-
-
-def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
-    """
-    Ask all participants to prepare, in parallel.
-
-    Raises:
-        TransactionAborted: A participant could not prepare, or may have missed another one's writes. All were rolled
-            back.
-        UsageError: A participant has written in a read-only transaction. All were rolled back.
-    """
-    tx.become(State.PREPARING)
-    with _Round(context, "prepare", tx.participants):
-        votes = yield from prepare_all_gen(tx.participants, tx.expires_ms, context.clock)
-    errors = [vote.error for _, vote in votes if vote.error is not None]
-    if errors:
-        # If some work may have been committed, report that in preference to any other error. After an error such as a
-        # conflict, the caller would retry the transaction and do that work twice.
-        error = next(filter(_is_partial_commit, errors), errors[0])
-        yield from _abort_and_raise_gen(tx, context, votes, error)
-    if tx.is_read_only:
-        writer = next(filter(written_by, tx.participants), None)
-        if writer is not None:
-            yield from abort_gen(tx, context, ended=[voter for voter, vote in votes if not vote.prepared])
-            raise _not_read_only(writer.label)
-    # A call cannot see the uncommitted writes of another call or of this process. The votes show which databases each
-    # of them has used, so check now whether one may have missed such a write.
-    local = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
-    missed_write = tx.calls.explain_missed_write(local)
-    if missed_write:
-        yield from abort_gen(tx, context, ended=[voter for voter, vote in votes if not vote.prepared])
-        raise _aborted(tx, context, "doomed", missed_write)
-
-
-def _abort_and_raise_gen(
-    tx: TransactionRecord, context: CommitContext, votes: Sequence[tuple[Participant, PrepareResult]], error: Exception
-) -> OpGen[None]:
-    """Roll back because one of the `votes` is `error`, and raise the error that explains this to the application."""
-    context.count("votes_no")
-    ended = [voter for voter, vote in votes if not vote.prepared and not vote.is_uncertain]
-    # `prepare_all_gen` stops asking for a missing vote up to one retry interval before the deadline, so a failure in
-    # that interval counts as a timeout too.
-    is_late = context.clock() + RETRY_SECONDS * 1000 >= tx.expires_ms
-    yield from abort_gen(tx, context, ended)
-    refuser = next(voter for voter, vote in votes if vote.error is error)
-    if tx.is_read_only and _is_preparing_disabled(error):
-        raise _not_read_only(refuser.label)
-    raise _voted_no(tx, context, refuser, error, is_late=is_late)
-
-
-def _voted_no(
-    tx: TransactionRecord, context: CommitContext, voter: Participant, error: Exception, *, is_late: bool
-) -> TransactionAborted:
-    """Return the error for a participant that failed to prepare or commit. If `is_late`, report it as a timeout."""
-    why = text_of_error(error)
-    if not why.startswith(voter.label):  # otherwise the message already names the participant
-        problem = "did not vote in time" if is_late else "could not commit"
-        why = f"{voter.label} {problem}: {why}"
-    return _aborted(tx, context, "deadline" if is_late else "vote-no", why, error)
-
-
-def _is_preparing_disabled(error: BaseException | None) -> bool:
-    """Return True if a branch has voted NO because its database is not configured for two-phase commit."""
-    return isinstance(error, BranchFailed) and isinstance(error.for_caller, ConfigError)
-
-
-def _is_partial_commit(error: BaseException) -> bool:
-    """Return True if a branch has voted NO, but some of its work may have been committed all the same."""
-    return isinstance(error, BranchFailed) and isinstance(error.for_caller, HeuristicOutcome)
+    raise voted_no_error(tx, context, participant, vote.error, is_late=is_late)
 
 
 def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
@@ -530,12 +285,12 @@ def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen
     ]
     step = Decision(_decide_body(tx, tx.gtid), _reply_deadline_ms(tx, context), early_commits)
     try:
-        with _Round(context, "decide"):
+        with MeasuredRound(context, "decide"):
             reply = yield step
     except (DefiniteError, UsageError) as error:
         # DECIDE is not in the log and never will be. Abort is presumed, so it needs no entry.
         yield from abort_gen(tx, context)
-        raise _not_decided(tx, context, error) from error
+        raise not_decided_error(tx, context, error) from error
     except CoordError as error:
         # DECIDE may or may not be in the log.
         result = yield from _resolve_gen(tx, context, error)
@@ -549,37 +304,147 @@ def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen
     return result
 
 
-def _resolve_gen(tx: TransactionRecord, context: CommitContext, cause: CoordError) -> OpGen[CommitResult]:
-    """
-    Determine the outcome of a transaction after the reply to DECIDE was lost.
-
-    This sends RESOLVE, which aborts the transaction unless DECIDE was applied first.
-    """
-    context.count("resolved")
+def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
+    """Commit a transaction that has no prepared branches, by writing its replicated changes (if any) to the log."""
+    yield from _check_locks_gen(tx, context)
+    # Conditions protect the writes that may depend on what was read. If participants took part, they have all voted
+    # READ_ONLY, so the conditions matter only if the change has writes or guards of its own.
+    needs_entry = tx.change.has_effect if tx.participants else tx.change.is_needed
+    if not needs_entry:
+        context.count("read_only")
+        tx.become(State.COMMITTED)
+        tx.become(State.ENDED)
+        return CommitResult()
+    context.count("state_only")
     context.count("log_entries")
-    deadline_ms = context.clock() + GRACE_MS
+    tx.become(State.DECIDING)
+    # An empty gtid tells the log not to record the outcome, which no participant needs. But if calls were made, a
+    # duplicate of one may have prepared without our knowledge. That callee would send RESOLVE, which would record this
+    # committed transaction as aborted if the log did not know the gtid.
+    gtid = tx.gtid if tx.is_exported or tx.services else b""
+    step = Request(RequestKind.COMMAND, _decide_body(tx, gtid), _reply_deadline_ms(tx, context))
     try:
-        reply = yield Request(RequestKind.COMMAND, Transactions.resolve.encode(tx.gtid), deadline_ms, to=ALL_OUTCOMES)
+        with MeasuredRound(context, "decide"):
+            reply = yield step
+    except (DefiniteError, UsageError) as error:
+        tx.become(State.ABORTED)
+        raise not_decided_error(tx, context, error) from error
     except CoordError as error:
         tx.become(State.UNKNOWN)
-        leave_to_recovery(tx, context)
-        raise _unknown(tx, "the cluster did not answer in time", error) from cause
-    try:
-        return _read_decision(tx, context, reply)
-    except TransactionAborted as error:
-        yield from _rollback_gen(tx, context, ended=())
-        raise error from cause
+        raise TransactionOutcomeUnknown(
+            f"the reply to the commit of transaction {text_of(tx.identify())} was lost: all of its changes take "
+            "effect, or none. Read the values again before you repeat it",
+            gtid=tx.gtid,
+        ) from error
+    result = _read_decision(tx, context, reply)
+    tx.become(State.ENDED)
+    return result
 
 
-def _reply_deadline_ms(tx: TransactionRecord, context: CommitContext) -> int:
-    # Waiting beyond the deadline is safe, because a DECIDE that is applied too late aborts the transaction.
-    return max(tx.expires_ms, context.clock()) + GRACE_MS
+# -- voting --------------------------------------------------------------------------------------------------
+
+
+def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
+    """
+    Ask all participants to prepare, in parallel.
+
+    Raises:
+        TransactionAborted: A participant could not prepare, or may have missed another one's writes. All were rolled
+            back.
+        UsageError: A participant has written in a read-only transaction. All were rolled back.
+    """
+    tx.become(State.PREPARING)
+    with MeasuredRound(context, "prepare", tx.participants):
+        votes = yield from prepare_all_gen(tx.participants, tx.expires_ms, context.clock)
+    errors = [vote.error for _, vote in votes if vote.error is not None]
+    if errors:
+        # If some work may have been committed, report that in preference to any other error. After an error such as a
+        # conflict, the caller would retry the transaction and do that work twice.
+        error = next(filter(_is_partial_commit, errors), errors[0])
+        yield from _abort_and_raise_gen(tx, context, votes, error)
+    if tx.is_read_only:
+        writer = next(filter(written_by, tx.participants), None)
+        if writer is not None:
+            yield from abort_gen(tx, context, ended=[voter for voter, vote in votes if not vote.prepared])
+            raise not_read_only_error(writer.label)
+    # A call cannot see the uncommitted writes of another call or of this process. The votes show which databases each
+    # of them has used, so check now whether one may have missed such a write.
+    local = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
+    missed_write = tx.calls.explain_missed_write(local)
+    if missed_write:
+        yield from abort_gen(tx, context, ended=[voter for voter, vote in votes if not vote.prepared])
+        raise aborted_error(tx, context, "doomed", missed_write)
+
+
+def _abort_and_raise_gen(
+    tx: TransactionRecord, context: CommitContext, votes: Sequence[tuple[Participant, PrepareResult]], error: Exception
+) -> OpGen[None]:
+    """Roll back because one of the `votes` is `error`, and raise the error that explains this to the application."""
+    context.count("votes_no")
+    ended = [voter for voter, vote in votes if not vote.prepared and not vote.is_uncertain]
+    # `prepare_all_gen` stops asking for a missing vote up to one retry interval before the deadline, so a failure in
+    # that interval counts as a timeout too.
+    is_late = context.clock() + RETRY_SECONDS * 1000 >= tx.expires_ms
+    yield from abort_gen(tx, context, ended)
+    refuser = next(voter for voter, vote in votes if vote.error is error)
+    if tx.is_read_only and _is_preparing_disabled(error):
+        raise not_read_only_error(refuser.label)
+    raise voted_no_error(tx, context, refuser, error, is_late=is_late)
+
+
+def _is_preparing_disabled(error: BaseException | None) -> bool:
+    """Return True if a branch has voted NO because its database is not configured for two-phase commit."""
+    return isinstance(error, BranchFailed) and isinstance(error.for_caller, ConfigError)
+
+
+def _is_partial_commit(error: BaseException) -> bool:
+    """Return True if a branch has voted NO, but some of its work may have been committed all the same."""
+    return isinstance(error, BranchFailed) and isinstance(error.for_caller, HeuristicOutcome)
+
+
+def _prepared_branches(tx: TransactionRecord) -> list[BranchKey]:
+    return [key for participant in tx.participants for key in participant.prepared]
+
+
+# -- locks ---------------------------------------------------------------------------------------------------
+
+
+def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
+    """
+    Check that the transaction still holds its locks, just before it commits.
+
+    A lock must not pass to its next holder while a branch is unfinished, so it has to be pinned. In a sharded cluster,
+    each shard has its own log, and DECIDE pins only the locks of the shard that receives it. For those, `lock.shard` is
+    None. The locks on other shards are pinned here.
+
+    Raises:
+        TransactionAborted: A lock was lost or could not be pinned. All branches have been rolled back.
+    """
+    if not tx.locks:
+        return
+    error = None
+    branches = _prepared_branches(tx)
+    on_other_shards = [lock for lock in tx.locks if lock.shard is not None]
+    if branches and on_other_shards:
+        tx.has_pins = True
+        error = yield from pin_gen(tx.gtid, branches, on_other_shards, _reply_deadline_ms(tx, context))
+    if error is None:
+        error = loss_of(tx.locks)
+    if error is not None:
+        yield from abort_gen(tx, context)
+        if isinstance(error, LockLost):
+            raise aborted_error(tx, context, "lock-lost", str(error), error)
+        why = f"the cluster did not confirm that {describe_locks(tx)} is still held: {error}"
+        raise aborted_error(tx, context, "no-quorum", why, error)
 
 
 def _guards(tx: TransactionRecord) -> list[tuple[bytes, int]]:
     """Return the distinct (lock, token) pairs that DECIDE checks. Locks on other shards are pinned instead."""
     held = [lock.guard for lock in tx.locks if lock.guard is not None and lock.shard is None]
     return list(dict.fromkeys([*tx.change.guards, *held]))
+
+
+# -- the decision --------------------------------------------------------------------------------------------
 
 
 def _decide_body(tx: TransactionRecord, gtid: bytes) -> bytes:
@@ -596,25 +461,9 @@ def _decide_body(tx: TransactionRecord, gtid: bytes) -> bytes:
     )
 
 
-# The explanation for each reason that the log can give for an abort, other than a lost lock.
-_LOGGED_ABORTS: Final = {
-    "deadline": "the cluster did not record the decision in time",
-    "conflict": "a value was changed after the transaction had read it",
-    "quota": "the writes would exceed one of the cluster's limits",
-    "resolved": "the abort was recorded before the decision reached the cluster",
-}
-
-
-def _explain_logged_abort(tx: TransactionRecord, reason: str) -> str:
-    if reason == "lock-lost":
-        return str(loss_of(tx.locks) or f"{_describe_locks(tx)} was no longer held at the commit")
-    return _LOGGED_ABORTS.get(reason, "the cluster refused the decision")
-
-
-def _describe_locks(tx: TransactionRecord) -> str:
-    guards = [*tx.change.guards, *(lock.guard for lock in tx.locks if lock.guard is not None)]
-    names = sorted({name.decode(errors="backslashreplace") for name, _ in guards})
-    return f"lock {' or '.join(map(repr, names))}"
+def _reply_deadline_ms(tx: TransactionRecord, context: CommitContext) -> int:
+    # Waiting beyond the deadline is safe, because a DECIDE that is applied too late aborts the transaction.
+    return max(tx.expires_ms, context.clock()) + GRACE_MS
 
 
 def _read_decision(tx: TransactionRecord, context: CommitContext, reply: bytes) -> CommitResult:
@@ -635,28 +484,35 @@ def _read_decision(tx: TransactionRecord, context: CommitContext, reply: bytes) 
         # RESOLVE has aborted the transaction. After the deadline, the timeout is the more useful explanation.
         if reason == "resolved" and context.clock() >= tx.expires_ms:
             reason = "deadline"
-        raise _aborted(tx, context, reason, _explain_logged_abort(tx, reason))
+        raise aborted_error(tx, context, reason, explain_logged_abort(tx, reason))
     tx.become(State.UNKNOWN)
     leave_to_recovery(tx, context)  # this frees the application's connections
-    raise _unknown(tx, "it began so long ago that the log no longer keeps its outcome", None)
+    raise unknown_outcome_error(tx, "it began so long ago that the log no longer keeps its outcome", None)
 
 
-def _not_decided(tx: TransactionRecord, context: CommitContext, error: CoordError) -> CoordError:
-    """Return the error to raise when DECIDE has failed with `error`, and is certainly not in the log."""
-    # A transaction that exceeds a size limit or lacks a permission would fail again, so it is not reported as an abort,
-    # which the application might retry.
-    if isinstance(error, UsageError) and "limit" in error.details:
-        return TransactionRefused(
-            f"the transaction was rolled back, because {error}", reason="too-large", **error.details
-        )
-    if isinstance(error, PermissionDenied):
-        return PermissionDenied(f"the transaction was rolled back, because {error}", **error.details)
-    return _aborted(
-        tx, context, cast(AbortReason, error.code), f"the cluster did not accept the decision: {error}", error
-    )
+def _resolve_gen(tx: TransactionRecord, context: CommitContext, cause: CoordError) -> OpGen[CommitResult]:
+    """
+    Determine the outcome of a transaction after the reply to DECIDE was lost.
+
+    This sends RESOLVE, which aborts the transaction unless DECIDE was applied first.
+    """
+    context.count("resolved")
+    context.count("log_entries")
+    deadline_ms = context.clock() + GRACE_MS
+    try:
+        reply = yield Request(RequestKind.COMMAND, Transactions.resolve.encode(tx.gtid), deadline_ms, to=ALL_OUTCOMES)
+    except CoordError as error:
+        tx.become(State.UNKNOWN)
+        leave_to_recovery(tx, context)
+        raise unknown_outcome_error(tx, "the cluster did not answer in time", error) from cause
+    try:
+        return _read_decision(tx, context, reply)
+    except TransactionAborted as error:
+        yield from _rollback_gen(tx, context, ended=())
+        raise error from cause
 
 
-# --- after the decision -----------------------------------------------------------------------------------
+# -- sending the outcome to the participants -----------------------------------------------------------------
 
 
 def _finish_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
@@ -742,7 +598,7 @@ def _send_outcome_gen(
     Any branches that did not end as decided are appended to `heuristics`.
     """
     phase = "apply" if commit else "rollback"
-    with _Round(context, phase, participants):
+    with MeasuredRound(context, phase, participants):
         waiting, finished, ended_by_hand = yield from finish_all_gen(participants, commit, deadline_ms)
     heuristics += ended_by_hand
     if not finished:

@@ -42,7 +42,8 @@ from coordlib.txn.branches import Branch, BranchFailed, Finish, PreparedBranch, 
 from coordlib.txn.gtid import BranchName, with_evidence
 from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.txn.participants import FinishResult, PrepareResult
-from coordlib.txn.service import RemoteParticipant, ServiceReply
+from coordlib.txn.remote_participant import RemoteParticipant
+from coordlib.txn.service import ServiceReply
 from coordlib.wire.cose import MACKey
 from coordlib.wire.messages import RequestKind
 
@@ -242,7 +243,7 @@ class Listener(Branch[None]):
 
     The branch exists only in the callee's memory, but DECIDE lists it in the log like any other. Its bqual ends with
     the callee's session. Once that session has ended, any process may remove the branch from the log (see
-    `recovery.sweep_gen`).
+    `recovery_sweep`).
 
     The bqual also shows whether the callee holds locks. If it does, a further call in the same transaction could wait
     for those locks, which are only released after the outcome. `coordlib.txn.calls` checks for that.

@@ -3,7 +3,7 @@ The interface between the commit protocol and the participants of a transaction.
 
 A *participant* is anything that must commit or roll back with a transaction. It is either a *branch*, which is the
 transaction's work in one database of this process (`LocalParticipant`), or a service in another process, which has
-branches of its own (`coordlib.txn.service.RemoteParticipant`). A *bqual* is the name of a branch. `commit`,
+branches of its own (`coordlib.txn.remote_participant.RemoteParticipant`). A *bqual* is the name of a branch. `commit`,
 `service_branches` and `recovery` treat both kinds alike, mostly through `prepare_all_gen` and `finish_all_gen`.
 
 Two-phase commit first asks each participant to *prepare*, and its answer is its *vote*. The *decision*, an entry of the

@@ -44,23 +44,21 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import CBORError, decode_untrusted, encode
-from coordlib.errors import CallLost, CoordError, DefiniteError, RemoteProtocolError, TransactionAborted
-from coordlib.operations.request import Do, Failure, Request, StepResult
-from coordlib.operations.special_requests import EarlyCall, QueuedCall, ResumedCall
-from coordlib.txn.aborts import TransactionFault, abort_error, text_of_error
-from coordlib.txn.branches import BranchFailed, Finish
+from coordlib.errors import RemoteProtocolError
+from coordlib.operations.request import Request
+from coordlib.operations.special_requests import QueuedCall
+from coordlib.txn.aborts import text_of_error
 from coordlib.txn.gtid import GTID_SIZE
-from coordlib.txn.participants import BranchKey, FinishResult, PrepareResult
 from coordlib.wire.messages import RequestKind
 
 __all__ = [
     "EXECUTION_MIN",
     "ErrorReport",
-    "RemoteParticipant",
     "ServiceCall",
     "ServiceReply",
     "Status",
     "Verb",
+    "checked_rows",
     "decode_error_report",
     "decode_service_call",
     "decode_service_reply",
@@ -70,7 +68,7 @@ FORMAT: Final = 1
 EXECUTION_MIN: Final = 1 << 8
 """The lowest random branch number. The initiator's own numbers are all smaller."""
 
-_REPORT_DATABASES: Final = "databases"
+
 _TEXT_MAX: Final = 255  # characters in the name of a service or an operation
 _INT_MAX: Final = 1 << 62  # the numbers in a call must be below this
 _CALL_FIELD_TYPES: Final = [int, str, bytes, int, int, int, str, bytes, bool]  # in the order of `ServiceCall`
@@ -109,7 +107,6 @@ class Status(IntEnum):
 
 _VERBS: Final = tuple(Verb)
 _STATUSES: Final = tuple(Status)
-_FINISHES_BY_NAME: Final = {finish.value: finish for finish in Finish}
 
 
 class ServiceCall(NamedTuple):
@@ -173,15 +170,7 @@ class ErrorReport(NamedTuple):
         return ServiceReply(Status.RAISED, list(self))
 
 
-def _decode(body: bytes, sizes: tuple[int, ...], kind: str) -> list[Any]:
-    """Decode an array whose length is one of `sizes`, check its format number, and return its other items."""
-    try:
-        items = decode_untrusted(body)
-    except CBORError as error:
-        raise RemoteProtocolError(f"malformed {kind}: {error}") from error
-    if type(items) is not list or len(items) not in sizes or items[0] != FORMAT:
-        raise RemoteProtocolError(f"a {kind} has another format: use the same version of coordlib on all nodes")
-    return items[1:]
+# -- decoding ------------------------------------------------------------------------------------------------
 
 
 def decode_service_call(body: bytes) -> ServiceCall:
@@ -224,178 +213,26 @@ def decode_error_report(reply: ServiceReply) -> ErrorReport:
     Raises:
         RemoteProtocolError: The payload is malformed.
     """
-    (fields,) = _checked_rows([reply.payload], str, str, list, bytes)
+    (fields,) = checked_rows([reply.payload], str, str, list, bytes)
     report = ErrorReport(*fields)
     if not all(type(name) is str for name in report.class_names):
         raise RemoteProtocolError("malformed reply of a service")
     return report
 
 
-def _checked_rows(value: Any, *types: type) -> list[Any]:
+def _decode(body: bytes, sizes: tuple[int, ...], kind: str) -> list[Any]:
+    """Decode an array whose length is one of `sizes`, check its format number, and return its other items."""
+    try:
+        items = decode_untrusted(body)
+    except CBORError as error:
+        raise RemoteProtocolError(f"malformed {kind}: {error}") from error
+    if type(items) is not list or len(items) not in sizes or items[0] != FORMAT:
+        raise RemoteProtocolError(f"a {kind} has another format: use the same version of coordlib on all nodes")
+    return items[1:]
+
+
+def checked_rows(value: Any, *types: type) -> list[Any]:
     """Return `value` if it is a list of rows whose items have exactly these types, and raise an error if not."""
     if type(value) is not list or not all(type(row) is list and tuple(map(type, row)) == types for row in value):
         raise RemoteProtocolError("malformed reply of a service")
     return value
-
-
-class RemoteParticipant:
-    """
-    A transaction participant that represents a service in another process.
-
-    A transaction uses the same replica of the service from its first call until it ends.
-    """
-
-    is_remote = True
-
-    def __init__(
-        self, service: str, target: int, gtid: bytes, branch_number: int, deadline_ms: int, *, is_first: bool = False
-    ) -> None:
-        """
-        Create a participant for the replica of `service` whose session is `target`.
-
-        Args:
-            deadline_ms: The transaction's deadline in transaction time. In all other methods, `deadline_ms` is the time
-                on the local clock until which to wait for the reply.
-            is_first: True if the transaction has no other participants yet, so that the first call may queue.
-        """
-        self.label = f"service {service!r}"  # for errors
-        self.target = target  # session of the replica
-        self.prepared: tuple[BranchKey, ...] = ()
-        self.databases_read: Sequence[str] = ()  # known once it has voted
-        # The fields that all messages share.
-        self._call = ServiceCall(Verb.CALL, service, gtid, branch_number, deadline_ms=deadline_ms)
-        self._is_first = is_first
-        self._seq = 0  # of the last CALL, PREPARE or COMMIT_1P
-        self._early_commit: EarlyCall | None = None
-        self._was_asked_to_prepare = False
-        self._is_uncertain = False  # a reply was lost, or did not say whether the branch has ended
-
-    def __repr__(self) -> str:
-        return f"<{self.label} at session {self.target}>"
-
-    def _step(self, verb: Verb, deadline_ms: int, operation: str = "", payload: bytes = b"") -> Request:
-        # Before its very first call, a transaction holds nothing that other calls could be waiting for.
-        may_wait = self._is_first and verb is Verb.CALL and self._seq == 1
-        call = self._call._replace(verb=verb, seq=self._seq, operation=operation, payload=payload, may_wait=may_wait)
-        return call.request(self.target, deadline_ms)
-
-    def call(self, operation: str, payload: bytes, deadline_ms: int) -> Request:
-        """
-        Build the request for the next call to the service.
-
-        Calls are numbered consecutively, so the caller must wait for the reply before making another call.
-        """
-        self._seq += 1
-        return self._step(Verb.CALL, deadline_ms, operation, payload)
-
-    def call_again(self, operation: str, payload: bytes, deadline_ms: int) -> Request:
-        """
-        Build a request that repeats the last call after its reply was lost.
-
-        The service will not run the call twice.
-        """
-        return self._step(Verb.CALL, deadline_ms, operation, payload)
-
-    def conflict(self, reply: ServiceReply) -> TransactionAborted:
-        """Convert a CONFLICT reply to a `TransactionConflict` error."""
-        return abort_error(
-            self._call.gtid, TransactionFault("conflict", f"{self.label} had a conflict: {reply.payload}")
-        )
-
-    # -- the methods of `Participant`: each phase has one that builds the request, and one that reads the reply
-
-    def prepare(self, deadline_ms: int) -> Request | None:
-        return self._ask_for_vote(Verb.PREPARE, deadline_ms, _REPORT_DATABASES)
-
-    def read_vote(self, outcome: StepResult) -> PrepareResult:
-        return self._read_vote(outcome, Verb.PREPARE)
-
-    def commit_one_phase(self, deadline_ms: int) -> Request:
-        return self._ask_for_vote(Verb.COMMIT_1P, deadline_ms)
-
-    def _ask_for_vote(self, verb: Verb, deadline_ms: int, operation: str = "") -> Request:
-        if not self._was_asked_to_prepare:  # a repeated request keeps its number
-            self._seq += 1
-        self._was_asked_to_prepare = True
-        return self._step(verb, deadline_ms, operation)
-
-    def read_one_phase(self, outcome: StepResult) -> PrepareResult:
-        return self._read_vote(outcome, Verb.COMMIT_1P)
-
-    def _read_vote(self, outcome: StepResult, verb: Verb) -> PrepareResult:
-        """
-        Interpret the reply to `verb`, which is PREPARE or COMMIT_1P.
-
-        An error is marked `is_uncertain` if the service may have prepared or committed, or still needs the outcome.
-        """
-        try:
-            reply = self._reply(outcome)
-            self.databases_read = reply.databases_read
-            if reply.status == Status.VOTED:
-                rows = _checked_rows(reply.payload, str, str, bytes)
-                self.prepared = tuple((resource, node, bqual) for resource, node, bqual in rows)
-                return PrepareResult(self.prepared)
-        except DefiniteError as error:
-            # This message was certainly not delivered. After PREPARE, the service still has the work of its calls, so
-            # it must be sent ABORT. After COMMIT_1P, it can only have committed if an earlier attempt reached it.
-            return PrepareResult(error=error, is_uncertain=verb is Verb.PREPARE or self._is_uncertain)
-        except CoordError as error:
-            self._is_uncertain = True
-            return PrepareResult(error=error, is_uncertain=True, should_resend=isinstance(error, CallLost))
-        if reply.status == Status.READ_ONLY or (reply.status == Status.ENDED and verb is Verb.COMMIT_1P):
-            return PrepareResult()
-        if reply.status == Status.CONFLICT:
-            return PrepareResult(error=self.conflict(reply))
-        if reply.status == Status.NO:
-            return PrepareResult(error=BranchFailed(f"{self.label} refused: {reply.payload}"))
-        # After any other reply the service may have committed, and a later delivery failure does not rule that out.
-        self._is_uncertain = True
-        if reply.status == Status.BUSY:
-            late = BranchFailed(f"{self.label} did not vote in time")
-            return PrepareResult(error=late, is_uncertain=True, should_resend=True)
-        return PrepareResult(error=BranchFailed(f"{self.label} refused: {reply.payload}"), is_uncertain=True)
-
-    def commit_early(self, deadline_ms: int) -> EarlyCall:
-        """
-        Build a COMMIT to send along with the decision, which saves a round trip.
-
-        The leader passes it on only if the decision commits the transaction and lists the service's branches. The next
-        `finish` then waits for the reply to this message, and only sends another COMMIT if no reply can be expected.
-        """
-        _resource, _node, bqual = self.prepared[0]  # any will do: a decision lists all of them, or none
-        body = self._step(Verb.COMMIT, deadline_ms).body
-        self._early_commit = EarlyCall(body, deadline_ms, self.target, self._call.gtid, bqual)
-        return self._early_commit
-
-    def finish(self, commit: bool, deadline_ms: int) -> Request | Do:
-        early, self._early_commit = self._early_commit, None
-        if commit and early is not None:
-            return ResumedCall(early, deadline_ms)
-        return self._step(Verb.COMMIT if commit else Verb.ABORT, deadline_ms)
-
-    def read_finish(self, commit: bool, outcome: StepResult) -> FinishResult:
-        try:
-            reply = self._reply(outcome)
-            if reply.status not in (Status.ENDED, Status.PENDING):
-                # The service has restarted or is busy. It will ask for the outcome itself.
-                return FinishResult(is_done=False)
-            if type(reply.payload) is not list or len(reply.payload) != 2:
-                raise RemoteProtocolError("malformed reply of a service")
-            finished, heuristic_rows = reply.payload
-            if type(finished) is not list or not all(type(bqual) is bytes for bqual in finished):
-                raise RemoteProtocolError("malformed reply of a service")
-            rows = _checked_rows(heuristic_rows, bytes, str)
-            # A value that this version does not know counts as HAZARD, which means that the outcome is unproven.
-            heuristics = tuple((bqual, _FINISHES_BY_NAME.get(name, Finish.HAZARD)) for bqual, name in rows)
-        except CallLost:
-            return FinishResult(is_done=False)  # the connection broke, but the next attempt may take another route
-        except CoordError:
-            # A service that has not prepared rolls back when the transaction times out.
-            return FinishResult(is_done=not commit and not self._was_asked_to_prepare)
-        is_done = reply.status == Status.ENDED
-        return FinishResult(is_done, heuristics, tuple(finished))
-
-    def _reply(self, outcome: StepResult) -> ServiceReply:
-        if isinstance(outcome, Failure):
-            raise outcome.error
-        return decode_service_reply(outcome.value)

@@ -44,14 +44,14 @@ from coordlib.txn.participants import (
     note_failed_request,
     prepare_all_gen,
 )
-from coordlib.txn.recovery import (
+from coordlib.txn.recovery import warn_of_unclaimed_work
+from coordlib.txn.recovery_requests import (
     LoggedOutcome,
     Recovery,
     heuristic_gen,
     is_alive_gen,
     is_listening_gen,
     outcome_gen,
-    warn_of_unclaimed_work,
 )
 from coordlib.txn.service import (
     ErrorReport,

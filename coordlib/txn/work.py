@@ -22,8 +22,8 @@ from coordlib.txn.branches import Branch, Recoverable
 from coordlib.txn.calls import CallHistory
 from coordlib.txn.gtid import text_of
 from coordlib.txn.participants import Participant
+from coordlib.txn.remote_participant import RemoteParticipant
 from coordlib.txn.reservations import Reservations
-from coordlib.txn.service import RemoteParticipant
 
 __all__ = ["BRANCHES_MAX", "Stage", "Work", "warn_of_refusal"]
 

@@ -33,8 +33,9 @@ from coordlib.node.etcd_log.requests import (
 )
 from coordlib.node.member.disk import DiskAgent
 from coordlib.storage.memory import MemoryStorage
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.network import Network
-from coordlib.testing.simulation.processes import MemberProcess, cluster_keys
+from coordlib.testing.simulation.processes import cluster_keys
 from coordlib.testing.simulation.unencrypted import CLUSTER
 from coordlib.testing.simulation.violation import Violation
 

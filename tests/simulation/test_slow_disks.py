@@ -14,7 +14,8 @@ from coordlib.config.model import Timing, Tuning
 from coordlib.machine.machine import Machine
 from coordlib.operations.request import OpGen, Pause
 from coordlib.storage.segments import SEGMENT_SIZE
-from coordlib.testing.simulation.processes import ClientProcess, MemberProcess
+from coordlib.testing.simulation.client_process import ClientProcess
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.world import DiskProfile, NetworkProfile, World
 from tests.simulation.locks import acquire_gen
 from tests.support.harnesses.node import follower_of, leader_of, run, running

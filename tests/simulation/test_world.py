@@ -6,7 +6,7 @@ import pytest
 
 from coordlib.api.maps.base import _MapBase
 from coordlib.errors import StorageFailed
-from coordlib.testing.simulation.processes import MemberProcess
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 

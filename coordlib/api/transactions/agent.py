@@ -40,12 +40,14 @@ from coordlib.operations.pool import WorkerPool, join
 from coordlib.operations.request import FOREVER_MS, OpGen
 from coordlib.system.threads import DaemonThread
 from coordlib.txn.branches import Recoverable
-from coordlib.txn.commit import CommitContext, Unfinished
+from coordlib.txn.commit_context import CommitContext, Unfinished
 from coordlib.txn.frameworks import FrameworkResource
 from coordlib.txn.gtid import mint_ms_of, text_of
-from coordlib.txn.journal import JournalResource
+from coordlib.txn.journal_resource import JournalResource
 from coordlib.txn.participants import abandon_branches, needs_event_loop
-from coordlib.txn.recovery import InDoubt, complete_gen, process_name_of, recover_gen, sweep_gen
+from coordlib.txn.recovery import InDoubt, complete_gen, recover_gen
+from coordlib.txn.recovery_requests import process_name_of
+from coordlib.txn.recovery_sweep import sweep_gen
 from coordlib.txn.service_branches import ServiceBranches
 from coordlib.txn.service_record import ServiceBranch
 
@@ -72,7 +74,7 @@ class RecoveryAgent:
     """
     The background agent that finishes interrupted commits and recovers the transactions of dead processes.
 
-    It is thread-safe, and implements `coordlib.txn.recovery.Recovery`.
+    It is thread-safe, and implements `coordlib.txn.recovery_requests.Recovery`.
 
     Attributes:
         context: The clock, callbacks and counters with which commits in this process reach the agent.

@@ -19,7 +19,7 @@ from coordlib.api.base import Node
 from coordlib.errors import NoQuorum
 from coordlib.operations.request import OpGen, Pause
 from coordlib.txn.gtid import GtidMinter
-from coordlib.txn.recovery import Recovery, time_gen
+from coordlib.txn.recovery_requests import Recovery, time_gen
 
 __all__ = ["GtidSource"]
 

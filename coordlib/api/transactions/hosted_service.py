@@ -29,7 +29,7 @@ from coordlib.operations.pool import WorkerPool
 from coordlib.operations.tasks import wait_in_loop
 from coordlib.txn.aborts import quote_error
 from coordlib.txn.gtid import text_of
-from coordlib.txn.journal import JournalBranch, JournalResource
+from coordlib.txn.journal_resource import JournalBranch, JournalResource
 from coordlib.txn.service_record import ServiceBranch
 
 __all__ = ["HostedService"]

@@ -50,7 +50,8 @@ from coordlib.operations.request import Do, OpGen, Pause, SessionState, SessionV
 from coordlib.system import ownership, triggers
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.gtid import node_tag, text_of
-from coordlib.txn.journal import Handler, JournalResource, MemoryJournal, SqliteJournal
+from coordlib.txn.journal import MemoryJournal, SqliteJournal
+from coordlib.txn.journal_resource import Handler, JournalResource
 from coordlib.txn.service import (
     ErrorReport,
     ServiceCall,

@@ -37,10 +37,10 @@ from coordlib.operations.backoff import backoff
 from coordlib.operations.request import Interruption, OpGen, Pause, Request
 from coordlib.txn.aborts import TransactionFault
 from coordlib.txn.participants import check_all_can_prepare
+from coordlib.txn.remote_participant import RemoteParticipant
 from coordlib.txn.service import (
     EXECUTION_MIN,
     ErrorReport,
-    RemoteParticipant,
     ServiceCall,
     ServiceReply,
     Status,

@@ -36,7 +36,7 @@ from coordlib.operations.tasks import in_thread
 from coordlib.system.threads import DaemonThread
 from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import text_of
-from coordlib.txn.journal import JournalResource
+from coordlib.txn.journal_resource import JournalResource
 from coordlib.txn.participants import LocalParticipant, needs_event_loop
 from coordlib.txn.transaction import State, TransactionRecord
 from coordlib.txn.work import Work

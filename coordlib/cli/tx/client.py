@@ -31,7 +31,7 @@ from coordlib.txn.gtid import (
     postgresql_gid,
 )
 from coordlib.txn.outcomes import ALL_HIGHEST, ALL_LISTED, ALL_OUTCOMES, is_presumed_abort
-from coordlib.txn.recovery import IN_DOUBT
+from coordlib.txn.recovery_requests import IN_DOUBT
 
 # This command's own reason for an unknown outcome. The cluster never sends it. See `TxClient.state`.
 NO_RECORD: Final = "no-record"

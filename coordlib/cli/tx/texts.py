@@ -8,7 +8,7 @@ from typing import Final
 from coordlib.cli.tx.client import NO_RECORD, TxBranch, TxState
 from coordlib.machine.transaction_replies import HeuristicRow, TxStatus
 from coordlib.txn.branches import Finish
-from coordlib.txn.recovery import IN_DOUBT
+from coordlib.txn.recovery_requests import IN_DOUBT
 
 # The explanation of each reason for an abort that the log can record.
 ABORT_REASONS: Final = {

@@ -3,7 +3,8 @@ Deterministic simulation of whole clusters, running the production code on a sim
 
 * `application` has `Simulation`, which is what an application's tests use. `threads`, `loop` and `stdlib` make the
   application's threads, asyncio tasks and calls of the standard library run in simulated time.
-* `world` starts the members and clients that `processes` defines, and `network` provides their time and connections.
+* `world` starts the members (`member_process`) and clients (`client_process`), whose base class is in `processes`.
+  `network` provides their time and connections.
 * `surroundings` describes how the network, disks and clocks normally behave, and `faults` injects failures.
 * `choices` derives the random numbers from one seed, so that a run can be repeated exactly.
 """

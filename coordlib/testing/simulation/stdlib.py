@@ -31,10 +31,10 @@ from typing import Any, Final, NamedTuple, NoReturn, cast
 from coordlib.errors import UsageError
 from coordlib.node.loop import BaseDriver
 from coordlib.system import fork
+from coordlib.testing.simulation.lock import SimulatedLock
 from coordlib.testing.simulation.loop import SimulatedEventLoop
 from coordlib.testing.simulation.threads import (
     NotSimulated,
-    SimulatedLock,
     ThreadHost,
     ThreadScheduler,
     allocate_lock,
@@ -324,7 +324,7 @@ METHODS: Final[list[tuple[Any, str, Callable[..., Any]]]] = [
     (fork.PerProcess, "get", _simulated_per_process_get),
     (BaseDriver, "begin", _refused_driver),
 ]
-# Modules that keep the originals: the interpreter's own, and the two that implement the replacements with them.
+# Modules that keep the originals: the interpreter's own, and those that implement the replacements with them.
 UNTOUCHED: Final = frozenset(
     {
         "_thread",
@@ -334,6 +334,7 @@ UNTOUCHED: Final = frozenset(
         "importlib._bootstrap",
         "importlib._bootstrap_external",
         __name__,
+        "coordlib.testing.simulation.lock",
         "coordlib.testing.simulation.threads",
     }
 )

@@ -21,11 +21,14 @@ from typing import Any, Self
 
 from coordlib.errors import CoordError
 from coordlib.testing.disk import CrashNow
+from coordlib.testing.simulation.client_process import ClientProcess, application_on
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.network import Network
-from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process, application_on
 from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, NetworkProfile
 
-__all__ = ["ClockProfile", "DiskProfile", "NetworkProfile", "World"]
+__all__ = ["ClockProfile", "DiskProfile", "NetworkProfile", "Process", "World"]
+
+Process = MemberProcess | ClientProcess
 
 
 class World(Network):

@@ -37,7 +37,7 @@ from coordlib.databases.postgresql.resource import PostgreSQL, PostgreSQLBranch
 from coordlib.databases.sqlalchemy.resource import AsyncSQLAlchemy, SQLAlchemy
 from coordlib.databases.sqlite import SQLite
 from coordlib.errors import ConfigError, ResourceNotTwoPhase, TransactionAborted, UsageError
-from coordlib.txn.commit import Unfinished
+from coordlib.txn.commit_context import Unfinished
 from tests.support.databases import INSERT, AnyDatabase, Maria, Postgres
 from tests.support.interruption import Signal
 

@@ -62,7 +62,8 @@ from coordlib.operations.request import OpGen, Request
 from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
 from coordlib.txn import commit
 from coordlib.txn.branches import Finish, ResourceBusy
-from coordlib.txn.service import RemoteParticipant, Status, Verb, decode_service_call, decode_service_reply
+from coordlib.txn.remote_participant import RemoteParticipant
+from coordlib.txn.service import Status, Verb, decode_service_call, decode_service_reply
 from coordlib.txn.transaction import TransactionRecord
 from coordlib.wire.messages import RequestKind
 from tests.support.crash_points.application import shares

@@ -14,7 +14,7 @@ MUTANTS = (
         "tests/unit/api/test_transaction_agent.py::test_a_member_removes_the_listener_of_a_dead_callee_without_any_resource",
         [
             Edit(
-                "coordlib.txn.recovery:_sweep_branch_gen",
+                "coordlib.txn.recovery_sweep:_sweep_branch_gen",
                 "if is_listening:",
                 "if is_listening and not _mutant_hit():",
             )
@@ -26,7 +26,7 @@ MUTANTS = (
         _OVER_HTTP,
         [
             Edit(
-                "coordlib.txn.recovery:sweep_gen",
+                "coordlib.txn.recovery_sweep:sweep_gen",
                 "{**resources, LISTENERS.name: LISTENERS}",
                 "_mutant_hit({**resources})",
             )
@@ -36,7 +36,13 @@ MUTANTS = (
         "callee-is-unpinned-before-the-decision",
         "the lock of a dead callee goes to the next waiter although its transaction can still commit",
         "tests/simulation/test_transactions.py::test_the_lock_of_a_dead_callee_stays_held_until_the_decision",
-        [Edit("coordlib.txn.recovery:_can_unpin_listener_gen", "outcome.is_committed is not None", "_mutant_hit()")],
+        [
+            Edit(
+                "coordlib.txn.recovery_sweep:_can_unpin_listener_gen",
+                "outcome.is_committed is not None",
+                "_mutant_hit()",
+            )
+        ],
     ),
     Mutant(
         "recovery-commits-a-duplicate-request",
@@ -70,7 +76,7 @@ MUTANTS = (
         unit_test("txn/test_recovery.py", "test_a_branch_that_cannot_be_finished_does_not_block_the_others"),
         [
             Edit(
-                "coordlib.txn.recovery:outcome_gen",
+                "coordlib.txn.recovery_requests:outcome_gen",
                 "    note = ",
                 "    if status == TxStatus.COMMITTED:\n        status = _mutant_hit(TxStatus.ABORTED)\n    note = ",
             )
@@ -82,7 +88,7 @@ MUTANTS = (
         unit_test("txn/test_recovery.py", "test_an_outcome_before_the_horizon_is_never_presumed"),
         [
             Edit(
-                "coordlib.txn.recovery:outcome_gen",
+                "coordlib.txn.recovery_requests:outcome_gen",
                 "    note = ",
                 "    if status == TxStatus.UNKNOWN:\n        status = _mutant_hit(TxStatus.ABORTED)\n    note = ",
             )

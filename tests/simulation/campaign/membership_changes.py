@@ -16,7 +16,8 @@ from coordlib.machine.members import VOTER
 from coordlib.node.membership import Membership
 from coordlib.operations.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
-from coordlib.testing.simulation.processes import MemberProcess, RunningOperation
+from coordlib.testing.simulation.client_process import RunningOperation
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from tests.simulation.checks.marks import Marks

@@ -25,9 +25,9 @@ from coordlib.api.maps.base import _MapBase
 from coordlib.errors import QuotaExceeded
 from coordlib.node.client.session import RESEND_MS
 from coordlib.operations.request import SessionState
+from coordlib.testing.simulation.client_process import ClientProcess, RunningOperation
 from coordlib.testing.simulation.faults.injector import FaultInjector
 from coordlib.testing.simulation.faults.kinds import MINORITY_KINDS, Fault
-from coordlib.testing.simulation.processes import ClientProcess, RunningOperation
 from coordlib.testing.simulation.surroundings import DiskProfile, NetworkProfile
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World

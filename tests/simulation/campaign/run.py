@@ -31,11 +31,12 @@ from coordlib.errors import CoordError, InvariantViolation, Overloaded, QuotaExc
 from coordlib.machine.members import MemberRegistry
 from coordlib.operations.request import Pause, Request
 from coordlib.testing.simulation.choices import Choices
+from coordlib.testing.simulation.client_process import ClientProcess
 from coordlib.testing.simulation.faults.injector import FaultInjector
 from coordlib.testing.simulation.faults.kinds import SPOILING_KINDS, Fault
-from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.violation import Violation
-from coordlib.testing.simulation.world import World
+from coordlib.testing.simulation.world import Process, World
 from coordlib.wire.messages import RequestKind
 from tests.simulation.campaign import workloads
 from tests.simulation.campaign.etcd_faults import EtcdFaultInjector

@@ -27,14 +27,14 @@ from coordlib.node.member.leadership import RETRY_MS, STALLS_MS
 from coordlib.node.network.links import Links
 from coordlib.sharding import SHARDS_MAX, group_of
 from coordlib.testing.simulation.application import SimulatedDriver
+from coordlib.testing.simulation.client_process import ClientProcess
 from coordlib.testing.simulation.faults.injector import FaultInjector
 from coordlib.testing.simulation.faults.kinds import SPOILING_KINDS, Fault
 from coordlib.testing.simulation.network import Network
-from coordlib.testing.simulation.processes import ClientProcess, Process
 from coordlib.testing.simulation.stdlib import Standard
 from coordlib.testing.simulation.threads import ThreadScheduler
 from coordlib.testing.simulation.violation import Violation
-from coordlib.testing.simulation.world import World
+from coordlib.testing.simulation.world import Process, World
 from tests.simulation.campaign.membership_changes import Operator
 from tests.simulation.campaign.plan import FORMING_MS, Plan
 from tests.simulation.campaign.report import FAULTS_MIN, OPERATIONS_MIN, Report

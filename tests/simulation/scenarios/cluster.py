@@ -23,8 +23,10 @@ from coordlib.node.client.kernel import ClientKernel
 from coordlib.node.network.links import Links
 from coordlib.storage.base import DiskIdentity
 from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
+from coordlib.testing.simulation.client_process import ClientProcess
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.network import Network
-from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, SimulatedProcess
+from coordlib.testing.simulation.processes import SimulatedProcess
 from coordlib.testing.simulation.unencrypted import CLUSTER
 from coordlib.testing.simulation.violation import Violation
 from coordlib.wire.channel import ChannelIdentity

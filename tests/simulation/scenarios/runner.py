@@ -19,7 +19,8 @@ from coordlib.machine import commands
 from coordlib.machine.members import MemberRegistry
 from coordlib.storage.records import SEGMENT_HEADER_SIZE
 from coordlib.testing.disk import SimulatedFileSystem
-from coordlib.testing.simulation.processes import ImpatientNode, RunningOperation
+from coordlib.testing.simulation.client_process import RunningOperation
+from coordlib.testing.simulation.partial_nodes import ImpatientNode
 from tests.simulation.locks import attempt_gen
 from tests.simulation.scenarios.assertions import Assertions, entries_text
 from tests.simulation.scenarios.cluster import ScriptedCluster, ScriptedDisk, ScriptedMember, ScriptedNode

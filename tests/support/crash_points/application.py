@@ -31,7 +31,7 @@ from coordlib.api.transactions import agent
 from coordlib.databases import PostgreSQL
 from coordlib.databases.postgresql.resource import PostgreSQLBranch
 from coordlib.node.network.links import Links
-from coordlib.txn import commit, journal
+from coordlib.txn import commit, journal_resource
 from tests.faults.rig.workloads.bank import Vault
 
 __all__ = ["CRASHES", "PAUSES", "shares"]
@@ -108,9 +108,9 @@ CRASHES: Final[dict[str, Callable[[], None]]] = {
     "after-prepare": lambda: _crash_before(commit, "_commit_prepared_gen"),
     "after-decide": lambda: _crash_before(commit, "_finish_gen"),
     "host-called": lambda: _crash_before(_Vault, "before_booking"),
-    "host-prepared": lambda: _crash_after(journal.JournalBranch, "prepare"),
+    "host-prepared": lambda: _crash_after(journal_resource.JournalBranch, "prepare"),
     "host-before-commit": lambda: _crash_before(Vault, "commit"),
-    "host-finished": lambda: _crash_after(journal.JournalResource, "deliver_outcome"),
+    "host-finished": lambda: _crash_after(journal_resource.JournalResource, "deliver_outcome"),
 }
 
 

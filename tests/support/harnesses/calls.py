@@ -7,7 +7,7 @@ from collections import Counter
 from coordlib.errors import CallLost, CallTimeout
 from coordlib.node.actions import InboundCall
 from coordlib.operations.request import Request
-from coordlib.testing.simulation.processes import ClientProcess
+from coordlib.testing.simulation.client_process import ClientProcess
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import CallStatus, RequestKind
 from tests.support.harnesses.node import start_all

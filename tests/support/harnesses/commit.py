@@ -20,10 +20,11 @@ from coordlib.machine.transaction_replies import TxStatus
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import Do, Failure, OpGen, Pause, Request, Step, StepResult, Success, Together
 from coordlib.txn.branches import Branch, BranchFailed, Finish, PreparedBranch, Recoverable, Vote
-from coordlib.txn.commit import CommitContext, Unfinished
+from coordlib.txn.commit_context import CommitContext, Unfinished
 from coordlib.txn.gtid import join_gtid, node_tag
 from coordlib.txn.participants import LocalParticipant
-from coordlib.txn.recovery import complete_gen, recover_gen, sweep_gen
+from coordlib.txn.recovery import complete_gen, recover_gen
+from coordlib.txn.recovery_sweep import sweep_gen
 from coordlib.txn.transaction import CommitResult, StateChange, TransactionRecord
 from coordlib.wire.messages import RequestKind
 from tests.support.harnesses.machine import MachineDriver

@@ -14,8 +14,9 @@ from coordlib.node.member.kernel import MemberKernel
 from coordlib.operations.request import OpGen
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity
 from coordlib.storage.memory import MemoryEvents
-from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
-from coordlib.testing.simulation.world import World
+from coordlib.testing.simulation.client_process import ClientProcess
+from coordlib.testing.simulation.member_process import MemberProcess
+from coordlib.testing.simulation.world import Process, World
 from coordlib.wire.messages import RequestKind
 from tests.support.replicas import new_replica
 

@@ -8,7 +8,7 @@ from coordlib.machine.limits import Limits
 from coordlib.machine.stream_events import StoredEvent
 from coordlib.machine.streams import ANY, Streams
 from coordlib.storage.base import EventStorage
-from coordlib.testing.simulation.processes import MemberProcess
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.wire.messages import RequestKind
 from tests.support.harnesses.machine import MachineDriver
 from tests.support.harnesses.node import ask

@@ -20,7 +20,7 @@ from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.ids.minter import NeedsWait
 from coordlib.machine.ids import IdWindows
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request
-from coordlib.testing.simulation.processes import ImpatientNode
+from coordlib.testing.simulation.partial_nodes import ImpatientNode
 from coordlib.wire.messages import RequestKind
 from tests.support.forking import in_child
 from tests.support.harnesses.ids import needs_fork

@@ -35,7 +35,8 @@ from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.process.restore import skip_ahead
 from coordlib.operations.request import OpGen, Request
-from coordlib.testing.simulation.processes import WALL_MS, ImpatientNode
+from coordlib.testing.simulation.partial_nodes import ImpatientNode
+from coordlib.testing.simulation.processes import WALL_MS
 from coordlib.txn.transaction import TransactionRecord
 from coordlib.wire.messages import RequestKind
 from tests.support.harnesses.machine import MachineDriver, restore, snapshot

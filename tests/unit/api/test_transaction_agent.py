@@ -24,10 +24,11 @@ from coordlib.node.loop import monotonic_ms
 from coordlib.operations.instruments import Instruments
 from coordlib.operations.request import FOREVER_MS, Do, OpGen, Request
 from coordlib.txn.branches import Finish, PreparedBranch, Recoverable
-from coordlib.txn.commit import Unfinished
+from coordlib.txn.commit_context import Unfinished
 from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.gtid import BranchName, join_gtid, mint_ms_of, node_tag, resource_tag
-from coordlib.txn.journal import Handler, JournalRecord, JournalResource, MemoryJournal, SqliteJournal
+from coordlib.txn.journal import JournalRecord, MemoryJournal, SqliteJournal
+from coordlib.txn.journal_resource import Handler, JournalResource
 from coordlib.txn.participants import FinishResult, Participant
 from coordlib.wire.messages import RequestKind
 from tests.support.clusters import SECRET
@@ -167,7 +168,7 @@ def test_a_sweep_tries_a_database_that_hangs_only_once(log: DecisionLog, monkeyp
             super().finish(branch, commit)
             raise TimeoutError
 
-    monkeypatch.setattr("coordlib.txn.recovery.HANG_MS", 0)
+    monkeypatch.setattr("coordlib.txn.recovery_sweep.HANG_MS", 0)
     log.commit(("orders", bqual("orders", 1)), ("orders", bqual("orders", 2)))
     log.sweep(store := Hanging("orders"))
     assert len(store.finish_calls) == 1

@@ -33,7 +33,7 @@ from coordlib.machine.maps import Maps
 from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import Do, OpGen, Request
-from coordlib.testing.simulation.processes import ImpatientNode
+from coordlib.testing.simulation.partial_nodes import ImpatientNode
 from tests.support.harnesses.machine import ready, restore, snapshot
 
 T = TypeVar("T")

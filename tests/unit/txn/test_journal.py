@@ -15,15 +15,8 @@ import pytest
 
 from coordlib.errors import StorageCorrupt, StorageFailed
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, PreparedBranch, Vote
-from coordlib.txn.journal import (
-    BranchBusy,
-    JournalBranch,
-    JournalRecord,
-    JournalResource,
-    JournalState,
-    MemoryJournal,
-    SqliteJournal,
-)
+from coordlib.txn.journal import JournalRecord, JournalState, MemoryJournal, SqliteJournal
+from coordlib.txn.journal_resource import BranchBusy, JournalBranch, JournalResource
 
 GTID, BQUAL = b"g" * 16, b"bbbbbbbb\0"
 RECORD = JournalRecord("inventory", GTID, BQUAL, 5000, JournalState.PREPARED, b"redo")

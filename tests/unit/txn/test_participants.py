@@ -7,7 +7,8 @@ import pytest
 from coordlib.operations.request import Success, Together
 from coordlib.txn.exports import Callee, CalleeVote
 from coordlib.txn.participants import PrepareResult, prepare_all_gen
-from coordlib.txn.service import RemoteParticipant, ServiceReply, Status
+from coordlib.txn.remote_participant import RemoteParticipant
+from coordlib.txn.service import ServiceReply, Status
 
 GTID = b"g" * 16
 

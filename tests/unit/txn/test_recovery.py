@@ -12,13 +12,18 @@ from coordlib.machine.transaction_replies import TxStatus
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import Success
 from coordlib.txn.branches import BranchHeuristic, Finish, PreparedBranch
-from coordlib.txn.commit import Unfinished, commit_gen
+from coordlib.txn.commit import commit_gen
+from coordlib.txn.commit_context import Unfinished
 from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.gtid import BranchName, mint_ms_of
-from coordlib.txn.journal import JournalBranch, JournalResource, MemoryJournal
+from coordlib.txn.journal import MemoryJournal
+from coordlib.txn.journal_resource import JournalBranch, JournalResource
 from coordlib.txn.participants import FinishResult, finished_branches
-from coordlib.txn.recovery import complete_gen, process_name_of, recover_gen, sweep_gen
-from coordlib.txn.service import EXECUTION_MIN, RemoteParticipant, ServiceReply, Status
+from coordlib.txn.recovery import complete_gen, recover_gen
+from coordlib.txn.recovery_requests import process_name_of
+from coordlib.txn.recovery_sweep import sweep_gen
+from coordlib.txn.remote_participant import RemoteParticipant
+from coordlib.txn.service import EXECUTION_MIN, ServiceReply, Status
 from coordlib.txn.transaction import State
 from tests.support.harnesses.commit import Choices, CommitWorld, ModelBranch, ModelResource
 

@@ -10,9 +10,9 @@ from coordlib.cbor import encode
 from coordlib.errors import RemoteProtocolError
 from coordlib.operations.request import Success
 from coordlib.txn.participants import FinishResult
+from coordlib.txn.remote_participant import RemoteParticipant
 from coordlib.txn.service import (
     FORMAT,
-    RemoteParticipant,
     ServiceCall,
     ServiceReply,
     Status,

@@ -24,11 +24,12 @@ from coordlib.operations.request import Do, Failure, OpGen, Request, Step, Succe
 from coordlib.txn.branches import Finish
 from coordlib.txn.commit import commit_gen
 from coordlib.txn.gtid import join_gtid, node_tag
-from coordlib.txn.journal import JournalBranch, JournalResource, JournalState, MemoryJournal
+from coordlib.txn.journal import JournalState, MemoryJournal
+from coordlib.txn.journal_resource import JournalBranch, JournalResource
 from coordlib.txn.recovery import recover_gen
+from coordlib.txn.remote_participant import RemoteParticipant
 from coordlib.txn.service import (
     EXECUTION_MIN,
-    RemoteParticipant,
     ServiceCall,
     ServiceReply,
     Status,

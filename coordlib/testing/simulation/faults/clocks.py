@@ -15,8 +15,7 @@ from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.faults.kinds import Fault
 from coordlib.testing.simulation.faults.restarts import Restarter
 from coordlib.testing.simulation.faults.timeline import FaultTimeline
-from coordlib.testing.simulation.processes import Process
-from coordlib.testing.simulation.world import World
+from coordlib.testing.simulation.world import Process, World
 
 __all__ = ["ClockFaults"]
 

@@ -24,7 +24,7 @@ from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.faults.kinds import Fault
 from coordlib.testing.simulation.faults.restarts import Restarter
 from coordlib.testing.simulation.faults.timeline import FaultTimeline
-from coordlib.testing.simulation.processes import MemberProcess
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.world import World
 
 __all__ = ["DiskFaults"]

@@ -19,8 +19,8 @@ from coordlib.testing.simulation.faults.network import NetworkFaults
 from coordlib.testing.simulation.faults.processes import ProcessFaults
 from coordlib.testing.simulation.faults.restarts import Restarter
 from coordlib.testing.simulation.faults.timeline import FaultTimeline
-from coordlib.testing.simulation.processes import MemberProcess, Process
-from coordlib.testing.simulation.world import World
+from coordlib.testing.simulation.member_process import MemberProcess
+from coordlib.testing.simulation.world import Process, World
 
 __all__ = ["FaultInjector"]
 

@@ -22,8 +22,8 @@ from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.faults.kinds import Fault
 from coordlib.testing.simulation.faults.restarts import Restarter
 from coordlib.testing.simulation.faults.timeline import FaultTimeline
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.network import KEEPALIVE_MS, Pair
-from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.world import World
 
 __all__ = ["NetworkFaults"]

@@ -18,9 +18,10 @@ from typing import Final
 from coordlib.errors import DefiniteError, IndeterminateError
 from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
-from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
+from coordlib.testing.simulation.client_process import ClientProcess
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.violation import Violation
-from coordlib.testing.simulation.world import World
+from coordlib.testing.simulation.world import Process, World
 from tests.simulation.campaign.workloads.administration import Administration
 from tests.simulation.campaign.workloads.atomic_counters import AtomicCounters
 from tests.simulation.campaign.workloads.bank import Bank

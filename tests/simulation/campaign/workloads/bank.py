@@ -34,7 +34,7 @@ from coordlib.machine import commands
 from coordlib.machine.maps import Maps
 from coordlib.operations.request import OpGen, Request
 from coordlib.testing.simulation.choices import RandomStream
-from coordlib.testing.simulation.processes import ClientProcess
+from coordlib.testing.simulation.client_process import ClientProcess
 from coordlib.wire.messages import RequestKind
 from tests.simulation.campaign.workloads.bank_process import (
     MAP,

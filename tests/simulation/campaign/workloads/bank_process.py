@@ -32,11 +32,14 @@ from coordlib.node.actions import InboundCall
 from coordlib.operations.request import Do, OpGen, Pause, Request, Together
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.txn.branches import Recoverable
-from coordlib.txn.commit import CommitContext, Unfinished, abort_gen, commit_gen
+from coordlib.txn.commit import abort_gen, commit_gen
+from coordlib.txn.commit_context import CommitContext, Unfinished
 from coordlib.txn.gtid import GtidMinter, node_tag
-from coordlib.txn.journal import JournalBranch, JournalResource
-from coordlib.txn.recovery import InDoubt, complete_gen, recover_gen, sweep_gen
-from coordlib.txn.service import RemoteParticipant, ServiceCall, Status, Verb, decode_service_call, decode_service_reply
+from coordlib.txn.journal_resource import JournalBranch, JournalResource
+from coordlib.txn.recovery import InDoubt, complete_gen, recover_gen
+from coordlib.txn.recovery_sweep import sweep_gen
+from coordlib.txn.remote_participant import RemoteParticipant
+from coordlib.txn.service import ServiceCall, Status, Verb, decode_service_call, decode_service_reply
 from coordlib.txn.service_branches import ServiceBranches
 from coordlib.txn.service_record import BranchState, ServiceBranch
 from coordlib.txn.transaction import StateChange, TransactionRecord

@@ -16,7 +16,9 @@ from coordlib.api.maps.base import _MapBase
 from coordlib.errors import ClusterClosed, DefiniteError, FatalError, IndeterminateError, LeadershipLost
 from coordlib.operations.request import OpGen, Request
 from coordlib.testing.simulation.choices import RandomStream
-from coordlib.testing.simulation.processes import ClientProcess, ImpatientNode, MemberProcess, RunningOperation
+from coordlib.testing.simulation.client_process import ClientProcess, RunningOperation
+from coordlib.testing.simulation.member_process import MemberProcess
+from coordlib.testing.simulation.partial_nodes import ImpatientNode
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from tests.simulation.campaign.workloads.load import Load

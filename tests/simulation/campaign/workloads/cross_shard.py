@@ -37,7 +37,7 @@ from coordlib.api.streams.event_decorator import event as declare
 from coordlib.api.streams.events import Event
 from coordlib.errors import DefiniteError, IndeterminateError, LockLost, NoQuorum, UsageError
 from coordlib.sharding import shard_of, tag_of
-from coordlib.testing.simulation.processes import ClientProcess
+from coordlib.testing.simulation.client_process import ClientProcess
 from coordlib.testing.simulation.world import World
 from coordlib.txn.branches import Resource, Vote
 from tests.simulation.campaign.workloads import STEPS_MAX

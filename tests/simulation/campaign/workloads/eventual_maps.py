@@ -22,7 +22,9 @@ from coordlib.node.etcd_log.layout import CLUSTER, REPLICA, Archive
 from coordlib.operations.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.choices import RandomStream
-from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
+from coordlib.testing.simulation.client_process import ClientProcess
+from coordlib.testing.simulation.member_process import MemberProcess
+from coordlib.testing.simulation.world import Process
 from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv
 from tests.simulation.etcd import SimulatedEtcd
 

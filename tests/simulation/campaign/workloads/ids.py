@@ -38,7 +38,9 @@ from coordlib.machine import commands
 from coordlib.machine.ids import IdWindows
 from coordlib.operations.request import OpGen, Pause, Request
 from coordlib.testing.simulation.choices import RandomStream
-from coordlib.testing.simulation.processes import WALL_MS, MemberProcess, Process
+from coordlib.testing.simulation.member_process import MemberProcess
+from coordlib.testing.simulation.processes import WALL_MS
+from coordlib.testing.simulation.world import Process
 from coordlib.wire.messages import RequestKind
 from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv
 

@@ -20,8 +20,9 @@ from coordlib.api.maps.base import _MapBase
 from coordlib.errors import KeyExists, TransactionConflict
 from coordlib.operations.request import OpGen, Pause
 from coordlib.testing.simulation.choices import RandomStream
-from coordlib.testing.simulation.processes import ImpatientNode
-from coordlib.txn.commit import CommitContext, commit_gen
+from coordlib.testing.simulation.partial_nodes import ImpatientNode
+from coordlib.txn.commit import commit_gen
+from coordlib.txn.commit_context import CommitContext
 from coordlib.txn.transaction import TransactionRecord
 from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv
 from tests.simulation.checks.map_model import MapKey

@@ -129,7 +129,7 @@ class SequentialMaps(Service):
             self.env.marks.hit("sequential_read_of_old_state")
         if not self.env.are_clocks_bounded:
             return reader.floor
-        before_ms = process._world_time(process.clock() - round(age * 1000))
+        before_ms = process.world_time(process.clock() - round(age * 1000))
         count = bisect_left(self._times_ms, before_ms)
         return max(reader.floor, self._revisions[count - 1] if count else 0)
 

@@ -17,7 +17,7 @@ from coordlib.node.client.kernel import DETOUR_MS, ClientKernel
 from coordlib.node.client.session import RESEND_MS
 from coordlib.operations.request import Request
 from coordlib.testing import Simulation
-from coordlib.testing.simulation.processes import ImpatientNode
+from coordlib.testing.simulation.partial_nodes import ImpatientNode
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import ClientInfo, LeaderInfo, LocalReply, LogLine, Refusal, RequestKind
 from coordlib.wire.transport import RouteEnded

@@ -23,7 +23,8 @@ from coordlib.node.disk_log.peers import Peers
 from coordlib.node.membership import Membership
 from coordlib.raft.messages import Entry, EntryKind
 from coordlib.storage.base import DiskIdentity
-from coordlib.testing.simulation.processes import WALL_MS, MemberProcess
+from coordlib.testing.simulation.member_process import MemberProcess
+from coordlib.testing.simulation.processes import WALL_MS
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import Announce, Form, Profile, Refusal

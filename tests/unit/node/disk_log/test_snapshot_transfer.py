@@ -27,7 +27,7 @@ from coordlib.node.disk_log.snapshot_transfer import HOLE_MS, SILENCE_MS_MAX, Sn
 from coordlib.raft.messages import Configuration, SnapshotMeta, SnapshotStatus
 from coordlib.raft.rawnode import RawNode
 from coordlib.storage.memory import MemoryEvents
-from coordlib.testing.simulation.processes import MemberProcess
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import EventsChunk, SnapshotAck, SnapshotChunk

@@ -41,8 +41,9 @@ from coordlib.node.etcd_log.requests import Compare, DeleteOp, PutOp, Txn
 from coordlib.operations.request import Request
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation import unencrypted
-from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
-from coordlib.testing.simulation.world import World
+from coordlib.testing.simulation.client_process import ClientProcess
+from coordlib.testing.simulation.member_process import MemberProcess
+from coordlib.testing.simulation.world import Process, World
 from coordlib.wire.keys import ClusterKeys, generate_secret
 from coordlib.wire.messages import CallStatus, RequestKind
 from tests.simulation.campaign.workloads.eventual_maps import _Map, _Node

@@ -14,9 +14,10 @@ from coordlib.node.gossip.client import AVOID_MS, CUT_OFF_MS, SILENT_MS
 from coordlib.node.gossip.exchange import ROUND_MS
 from coordlib.node.gossip.saving import SAVE_MS
 from coordlib.operations.request import Request
-from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
+from coordlib.testing.simulation.client_process import ClientProcess
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.surroundings import ClockProfile
-from coordlib.testing.simulation.world import World
+from coordlib.testing.simulation.world import Process, World
 from coordlib.wire.messages import GossipReply, RequestKind
 from tests.support.harnesses.node import separate
 

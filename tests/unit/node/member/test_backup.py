@@ -26,7 +26,8 @@ from coordlib.storage.backups import read_backup
 from coordlib.storage.memory import MemoryEvents, MemoryStorage
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow
-from coordlib.testing.simulation.processes import WALL_MS, MemberProcess
+from coordlib.testing.simulation.member_process import MemberProcess
+from coordlib.testing.simulation.processes import WALL_MS
 from coordlib.testing.simulation.unencrypted import CLUSTER
 from coordlib.testing.simulation.world import World
 from coordlib.txn.gtid import cluster_tag

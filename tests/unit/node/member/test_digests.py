@@ -12,7 +12,7 @@ from coordlib.machine.locks import Locks
 from coordlib.monitoring.comparison import ATTEMPTS_MAX, StateComparison
 from coordlib.monitoring.health import Survey
 from coordlib.node.member.digests import IDLE_MS_MAX, OPEN_MAX, PAUSE_MS_MIN
-from coordlib.testing.simulation.processes import MemberProcess
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import DigestStage
 from tests.support.harnesses.node import follower_of, leader_of, running, separate, write

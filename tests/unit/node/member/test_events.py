@@ -16,7 +16,7 @@ from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.actions import SendEvents
 from coordlib.node.member.disk_space import RESERVE_BYTES
-from coordlib.testing.simulation.processes import MemberProcess
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import EventsChunk, RequestKind
 from tests.support.harnesses.node import (

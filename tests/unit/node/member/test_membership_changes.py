@@ -18,7 +18,7 @@ from coordlib.node.member import profiles
 from coordlib.node.membership import Membership
 from coordlib.operations.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
-from coordlib.testing.simulation.processes import MemberProcess
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.world import NetworkProfile, World
 from tests.simulation.campaign.workloads.eventual_maps import _Map
 from tests.simulation.checks.invariants import Invariants

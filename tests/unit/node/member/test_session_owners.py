@@ -11,7 +11,8 @@ from coordlib.api.maps.base import _MapBase
 from coordlib.config.model import Timing
 from coordlib.machine.sessions import Sessions
 from coordlib.node.member.session_owners import REPORT_AGAIN_MS, SessionOwners
-from coordlib.testing.simulation.processes import ClientProcess, MemberProcess
+from coordlib.testing.simulation.client_process import ClientProcess
+from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import ClientInfo, SessionsEnded
 from tests.simulation.locks import acquire_gen

@@ -20,7 +20,7 @@ from coordlib.node.network.calls import BUDGET_MS_MAX, check_answer
 from coordlib.node.network.scheduler import WorkScheduler
 from coordlib.operations.request import Interruption, Request
 from coordlib.operations.special_requests import EarlyCall, QueuedCall, ResumedCall
-from coordlib.testing.simulation.processes import ClientProcess
+from coordlib.testing.simulation.client_process import ClientProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RoutedCall, RoutedReply, Serving

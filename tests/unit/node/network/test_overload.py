@@ -19,7 +19,7 @@ from coordlib.node.loop import FLOOD_EVENTS_MIN, POSTPONED_MS_MAX
 from coordlib.node.member.group import APPLY_MS_MAX
 from coordlib.node.network.scheduler import SLICE_MS, WAIT_MS_MAX, WorkKind, WorkScheduler
 from coordlib.operations.request import Request
-from coordlib.testing.simulation.processes import ClientProcess
+from coordlib.testing.simulation.client_process import ClientProcess
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import ReplyStatus, RequestKind, StatusQuery
 from tests.support.harnesses.leader import Leader, error_of, put

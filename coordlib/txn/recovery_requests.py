@@ -1,0 +1,226 @@
+"""
+The requests that recovery sends to the replicated log.
+
+They ask for a transaction's outcome, ask whether a process is alive, and report how a branch has ended. Each takes a
+`Recovery`, which supplies the clock and the timeout. See `recovery` for an overview.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple, Protocol
+
+from coordlib.machine import commands
+from coordlib.machine.transaction_replies import TxClock, TxReport, TxStatus, TxVerdict
+from coordlib.machine.transactions import Transactions
+from coordlib.operations.request import AllShards, OpGen, Request
+from coordlib.txn.branches import Finish, PreparedBranch
+from coordlib.txn.exports import Listener
+from coordlib.txn.gtid import mint_ms_of
+from coordlib.txn.outcomes import ALL_CLOCKS, ALL_HIGHEST, ALL_OUTCOMES
+from coordlib.wire.messages import RequestKind
+
+__all__ = [
+    "DECIDED_BY_HAND",
+    "IN_DOUBT",
+    "LoggedOutcome",
+    "Recovery",
+    "heuristic_gen",
+    "is_alive_gen",
+    "is_listening_gen",
+    "is_process_running_gen",
+    "outcome_gen",
+    "process_name_of",
+    "record_note_gen",
+    "report_finish_gen",
+    "request_gen",
+    "resolve_gen",
+    "time_gen",
+]
+
+SHARD_LAG_MS_MAX: Final = 1000
+"""The tolerated lag between the shards' clocks. A smaller lag merely gives a transaction a little more time."""
+
+DECIDED_BY_HAND: Final = {Finish.HEURISTIC_COMMIT.value: True, Finish.HEURISTIC_ROLLBACK.value: False}
+"""Whether to commit, by the note that an operator has recorded. It applies when the log no longer knows the branch."""
+
+IN_DOUBT: Final = "in-doubt"
+"""The note for a branch that is still prepared after a failover, and waits for an operator's decision."""
+
+
+_SESSION_PREFIX: Final = "session "
+
+
+class Recovery(Protocol):
+    """The interface that recovery needs from the process in which it runs."""
+
+    def clock(self) -> int:
+        """Return the process's monotonic time in milliseconds."""
+
+    @property
+    def process_name(self) -> str:
+        """The name of this process, as shown to operators in the log's records."""
+
+    @property
+    def request_timeout_ms(self) -> int:
+        """How long to wait for each of the cluster's replies."""
+
+    def is_live(self, gtid: bytes) -> bool:
+        """Return True if this process is still working on the transaction, so that recovery skips its branches."""
+
+    def forget(self, branches: Sequence[tuple[bytes, bytes]]) -> None:
+        """Queue the (gtid, bqual) pairs of finished branches for removal from the log. Must neither block nor raise."""
+
+    def count(self, name: str, number: int = 1) -> None:
+        """Add `number` to the counter with this name, for the statistics."""
+
+
+def request_gen(kind: RequestKind, body: bytes, recovery: Recovery, to: AllShards | int) -> OpGen[list[Any]]:
+    reply = yield Request(kind, body, recovery.clock() + recovery.request_timeout_ms, to=to)
+    return commands.decode_reply(reply)
+
+
+# -- the outcome of a transaction ----------------------------------------------------------------------------
+
+
+class LoggedOutcome(NamedTuple):
+    """
+    The log's knowledge of a transaction and one of its branches.
+
+    It comes from a single query, because the log may drop the record of a finished transaction at any time.
+    """
+
+    status: TxStatus
+    pending: frozenset[bytes] = frozenset()  # the bquals of a committed transaction's unfinished branches
+    note: str = ""  # the log's note about the branch: `IN_DOUBT`, the value of a `Finish`, or "" if there is none
+
+    @property
+    def is_committed(self) -> bool | None:
+        """
+        Whether the transaction has committed, or None if there is no answer.
+
+        There is none while the transaction is undecided (`NONE`). If it is so old that the log has dropped its record
+        (`UNKNOWN`), only an operator's note can give an answer.
+        """
+        if self.status is TxStatus.UNKNOWN:
+            return DECIDED_BY_HAND.get(self.note)
+        if self.status is TxStatus.NONE:
+            return None
+        return self.status is TxStatus.COMMITTED
+
+
+def outcome_gen(
+    gtid: bytes, bqual: bytes, recovery: Recovery, *, deadline_ms: int | None = None
+) -> OpGen[LoggedOutcome]:
+    """
+    Determine whether a transaction has committed, and abort it if no live process can still commit it.
+
+    Args:
+        bqual: The branch in doubt.
+        deadline_ms: The transaction's deadline in transaction time, or None to use the maximum lifetime. The initiator
+            cannot commit after the deadline, so the transaction may then be aborted even if the initiator is alive.
+
+    Raises:
+        CoordError: The cluster is currently unreachable.
+    """
+    report = yield from _report_gen(gtid, recovery)
+    status = report.status
+    if status == TxStatus.NONE:
+        # `report.now_ms` is the time of the last log entry, which stands still while nothing is written. So ask for the
+        # time that a new entry would get.
+        clock = yield from time_gen(recovery)
+        can_commit_until_ms = mint_ms_of(gtid) + clock.lifetime_ms
+        if deadline_ms is not None:
+            can_commit_until_ms = min(deadline_ms, can_commit_until_ms)
+        if report.is_initiator_alive and clock.now_ms <= can_commit_until_ms:
+            return LoggedOutcome(TxStatus.NONE)
+        recovery.count("resolved")
+        verdict = yield from resolve_gen(gtid, recovery)
+        status = verdict.status
+        if status == TxStatus.COMMITTED:  # DECIDE came first; ask again, because a verdict lists no branches
+            return (yield from outcome_gen(gtid, bqual, recovery, deadline_ms=deadline_ms))
+    note = next((note.outcome for note in report.notes if note.bqual == bqual), "")
+    pending = frozenset(branch.bqual for branch in report.pending)
+    return LoggedOutcome(TxStatus(status), pending, note)
+
+
+def _report_gen(gtid: bytes, recovery: Recovery) -> OpGen[TxReport]:
+    """Ask the log about a transaction, without deciding it."""
+    fields = yield from request_gen(RequestKind.QUERY, Transactions.state.encode(gtid), recovery, to=ALL_OUTCOMES)
+    return TxReport.from_fields(fields)
+
+
+def resolve_gen(gtid: bytes, recovery: Recovery) -> OpGen[TxVerdict]:
+    """Abort a transaction if it is undecided, and return its outcome."""
+    fields = yield from request_gen(RequestKind.COMMAND, Transactions.resolve.encode(gtid), recovery, to=ALL_OUTCOMES)
+    return TxVerdict(*fields)
+
+
+def time_gen(recovery: Recovery) -> OpGen[TxClock]:
+    """
+    Return the cluster's transaction time and the other fields of `TxClock`, with values that are valid for every shard.
+
+    Each shard has a log and a time of its own, and that time can pause independently. A gtid contains the time of its
+    creation, and a shard rejects a gtid that is too far in its future. Any shard that lags too far behind is therefore
+    advanced first.
+    """
+    fields = yield from request_gen(RequestKind.QUERY, Transactions.clock.encode(), recovery, to=ALL_CLOCKS)
+    now_ms, lifetime_ms, horizon_ms, *slowest = fields  # the time of the slowest shard follows if there are several
+    if slowest and now_ms - slowest[0] > SHARD_LAG_MS_MAX:
+        yield from request_gen(RequestKind.COMMAND, Transactions.catch_up.encode(now_ms), recovery, to=ALL_HIGHEST)
+    return TxClock(now_ms, lifetime_ms, horizon_ms)
+
+
+# -- whether a process is alive ------------------------------------------------------------------------------
+
+
+def process_name_of(session: int) -> str:
+    """Return the name under which decisions list the process that has `session`."""
+    return f"{_SESSION_PREFIX}{session}"
+
+
+def is_alive_gen(session: int, recovery: Recovery) -> OpGen[bool]:
+    """Return True if `session` is still open."""
+    body = Transactions.is_alive.encode(session)
+    (is_alive,) = yield from request_gen(RequestKind.QUERY, body, recovery, to=0)
+    return bool(is_alive)
+
+
+def is_process_running_gen(process_name: str, recovery: Recovery) -> OpGen[bool]:
+    """Return True if `process_name` comes from `process_name_of`, and its session is still open."""
+    session = process_name.removeprefix(_SESSION_PREFIX)
+    if not session.isdecimal():
+        return False
+    return (yield from is_alive_gen(int(session), recovery))
+
+
+def is_listening_gen(bqual: bytes, recovery: Recovery) -> OpGen[bool]:
+    """
+    Return True if the process that owns the `Listener` branch `bqual` still has an open session.
+
+    As long as the session is open, no other process removes the branch from the log.
+    """
+    return is_alive_gen(Listener.session_of(bqual), recovery)
+
+
+# -- reporting how a branch has ended ------------------------------------------------------------------------
+
+
+def report_finish_gen(branch: PreparedBranch, finish: Finish, recovery: Recovery, *, counter: str) -> OpGen[None]:
+    """Report to the log how a branch has ended. If it has ended as decided, it is counted under `counter`."""
+    if finish in (Finish.DONE, Finish.ALREADY):
+        recovery.count(counter)
+        recovery.forget([(branch.gtid, branch.bqual)])  # even after a rollback, since it may pin a lock
+    else:
+        yield from heuristic_gen(branch.gtid, branch.bqual, finish, recovery)
+
+
+def heuristic_gen(gtid: bytes, bqual: bytes, finish: Finish, recovery: Recovery) -> OpGen[None]:
+    """Record in the log that a branch did not end as decided. The branch then no longer counts as pending."""
+    return record_note_gen(gtid, bqual, finish.value, recovery)
+
+
+def record_note_gen(gtid: bytes, bqual: bytes, note: str, recovery: Recovery) -> OpGen[None]:
+    recovery.count("heuristics")
+    body = Transactions.heuristic.encode(gtid, bqual, note, recovery.process_name)
+    yield from request_gen(RequestKind.COMMAND, body, recovery, to=ALL_HIGHEST)

@@ -1,0 +1,184 @@
+"""
+The sweep: recovery that starts from the replicated log, and looks for branches that were never reported as finished.
+
+The log keeps track of a branch in two ways until it receives that report. It lists each branch of a committed
+transaction as *pending*. A branch also *pins* its transaction's locks, so that they do not pass to their next holders.
+If the process that should send the report dies, a sweep checks the branch and sends the report instead.
+
+Besides the branches in databases and journals, a sweep handles `Listener` branches. A listener is an empty branch that
+exists only in a callee's memory, so that the callee is sent the outcome.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from functools import partial
+from typing import Final, NamedTuple
+
+from coordlib.machine.lock_replies import PinningBranch
+from coordlib.machine.locks import Locks
+from coordlib.machine.transaction_replies import TxPage
+from coordlib.machine.transactions import Transactions
+from coordlib.operations.request import Do, OpGen
+from coordlib.txn.branches import Finish, PreparedBranch, Recoverable
+from coordlib.txn.exports import LISTENERS
+from coordlib.txn.gtid import BranchName
+from coordlib.txn.journal_resource import JournalResource
+from coordlib.txn.outcomes import ALL_JOINED, ALL_LISTED
+from coordlib.txn.recovery_requests import (
+    Recovery,
+    is_listening_gen,
+    is_process_running_gen,
+    outcome_gen,
+    report_finish_gen,
+    request_gen,
+)
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["sweep_gen"]
+
+HANG_MS: Final = 2000
+"""A sweep skips the remaining branches of a resource that takes this long to fail."""
+
+
+class _SweptBranch(NamedTuple):
+    """A branch that the log lists as pending, and that this process is able to check."""
+
+    gtid: bytes
+    bqual: bytes
+    resource: Recoverable
+    prepared_by: str  # the name of a process, as returned by `process_name_of`
+
+
+def sweep_gen(
+    resources: Mapping[str, Recoverable], node: str, seen: Collection[tuple[bytes, bytes]], recovery: Recovery
+) -> OpGen[frozenset[tuple[bytes, bytes]]]:
+    """
+    Clean up the branches that the log still lists as pending although their transaction has committed.
+
+    These are branches whose initiator never reported them as finished, and `Listener` branches whose process has died.
+
+    Return the branches that were found pending, to be passed as `seen` to the next sweep. A branch is only checked if
+    it was pending in both sweeps, because a newer branch is likely to be reported soon. A database that hangs is tried
+    only once per sweep, so that it does not hold up the others.
+
+    Args:
+        resources: This process's resources, by name.
+        node: The name under which decisions list this process. The branches of a journal are checked only by the
+            process that owns the journal.
+
+    Raises:
+        CoordError: The cluster is currently unreachable.
+    """
+    reachable = {**resources, LISTENERS.name: LISTENERS}  # a resource that hangs is removed from this
+    pending = yield from _list_pending_gen(reachable, node, recovery)
+    for branch in pending:
+        was_seen = (branch.gtid, branch.bqual) in seen
+        if not was_seen or recovery.is_live(branch.gtid) or branch.resource.name not in reachable:
+            continue
+        has_hung = yield from _sweep_branch_gen(branch, node, recovery)
+        if has_hung:
+            del reachable[branch.resource.name]
+    now_seen = frozenset((branch.gtid, branch.bqual) for branch in pending)
+    yield from _sweep_pins_gen(reachable, node, now_seen, recovery)
+    return now_seen
+
+
+def _list_pending_gen(resources: Mapping[str, Recoverable], node: str, recovery: Recovery) -> OpGen[list[_SweptBranch]]:
+    """Return the branches in `resources` that the log lists as pending, and that this process is able to check."""
+    pending: list[_SweptBranch] = []
+    after: bytes | None = None
+    while True:
+        body = Transactions.listing.encode(after, is_only_pending=True)
+        fields = yield from request_gen(RequestKind.QUERY, body, recovery, to=ALL_LISTED)
+        page = TxPage.from_fields(fields)
+        for row in page.rows:
+            after = row.gtid
+            for branch in row.pending:
+                resource = resources.get(branch.resource)
+                if resource is None:
+                    continue
+                if _can_check_branch(resource, branch.bqual, was_prepared_here=branch.node == node):
+                    pending.append(_SweptBranch(row.gtid, branch.bqual, resource, prepared_by=branch.node))
+        if not page.has_more:
+            return pending
+
+
+def _sweep_branch_gen(swept: _SweptBranch, node: str, recovery: Recovery) -> OpGen[bool]:
+    """Try to commit a pending branch and remove it from the log. Return True if its resource has hung."""
+    was_prepared_elsewhere = swept.prepared_by != node
+    if swept.resource is LISTENERS and was_prepared_elsewhere:
+        is_listening = yield from is_listening_gen(swept.bqual, recovery)
+        if is_listening:
+            return False  # the callee is only slow, and would take a missing record to mean that it must roll back
+    branch = PreparedBranch(swept.gtid, swept.bqual, detail="pending")
+    began_ms = recovery.clock()
+    try:
+        # A pending branch is always decided as committed, and `finish` is idempotent.
+        finish: Finish = yield Do(partial(swept.resource.finish, branch, True))
+    except Exception:
+        recovery.count("retries")  # it stays pending, and the next sweep tries again
+        return recovery.clock() - began_ms >= HANG_MS
+    if finish is Finish.UNVERIFIED and was_prepared_elsewhere:
+        is_running = yield from is_process_running_gen(swept.prepared_by, recovery)
+        if is_running:
+            # The branch has vanished in a failover, and this process cannot prove that it committed. The process that
+            # prepared it may have proof, so leave the branch to that process's own sweep.
+            return False
+    yield from report_finish_gen(branch, finish, recovery, counter="swept")
+    return False
+
+
+def _can_check_branch(resource: Recoverable, bqual: bytes, was_prepared_here: bool) -> bool:
+    """
+    Return True if this process is able to check whether a branch has finished.
+
+    Any process can query a database, but only the replica that owns a service journal can read it.
+    """
+    return not isinstance(resource, JournalResource) or was_prepared_here or resource.holds(bqual)
+
+
+def _sweep_pins_gen(
+    resources: Mapping[str, Recoverable], node: str, pending: Collection[tuple[bytes, bytes]], recovery: Recovery
+) -> OpGen[None]:
+    """
+    Find finished branches that are still keeping a lock from being granted, and report them to the cluster.
+
+    The branches in `pending` are skipped, because `sweep_gen` handles them. A pin can also belong to a branch that is
+    not pending, for example if its transaction has aborted after pinning the lock.
+    """
+    body = Locks.pinning.encode(list(resources))
+    (rows,) = yield from request_gen(RequestKind.QUERY, body, recovery, to=ALL_JOINED)
+    unreachable: set[str] = set()
+    pins = [PinningBranch(*row) for row in rows]
+    for pin in pins:
+        resource = resources[pin.resource]
+        key = (pin.gtid, pin.bqual)
+        if key in pending or recovery.is_live(pin.gtid) or pin.resource in unreachable:
+            continue
+        if resource is LISTENERS:
+            has_finished = yield from _can_unpin_listener_gen(pin.gtid, pin.bqual, recovery)
+        elif _can_check_branch(resource, pin.bqual, was_prepared_here=pin.node == node):
+            try:
+                prepared: list[PreparedBranch] = yield Do(resource.prepared)
+            except Exception:
+                recovery.count("retries")
+                unreachable.add(pin.resource)
+                continue
+            has_finished = not any((branch.gtid, branch.bqual) == key for branch in prepared)
+        else:
+            continue
+        if has_finished:
+            recovery.forget([key])
+
+
+def _can_unpin_listener_gen(gtid: bytes, bqual: bytes, recovery: Recovery) -> OpGen[bool]:
+    """
+    Return True if the transaction has aborted, or has committed and is not waiting for the `Listener` branch `bqual`.
+
+    Until then, the listener's locks must not pass to another holder.
+    """
+    name = BranchName.unpack(bqual)
+    deadline_ms = None if name is None else name.deadline_ms
+    outcome = yield from outcome_gen(gtid, bqual, recovery, deadline_ms=deadline_ms)
+    return outcome.is_committed is not None and bqual not in outcome.pending
