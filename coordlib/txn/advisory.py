@@ -69,12 +69,13 @@ class AdvisoryLocks:
         if Impact.RELEASES_ADVISORY in statement.impact:
             self.outside_holders.discard(connection)
             return self._protect_from_unlock(statement, own_branch, participants)
-        # The statement requests a lock.
+        # The statement requests a lock, either at session level or at transaction level.
         if self._voted_before_lock is None:
             self._voted_before_lock = [participant for participant in participants if participant.prepared]
+        is_session_level = Impact.ACQUIRES_ADVISORY in statement.impact
         if own_branch is None:
             self.outside_holders.add(connection)
-        elif Impact.ACQUIRES_ADVISORY in statement.impact:
+        elif is_session_level:
             own_branch.note_advisory_lock()
         return True
 
@@ -82,7 +83,7 @@ class AdvisoryLocks:
         self, statement: Statement, own_branch: FrameworkBranch | None, participants: Sequence[Participant]
     ) -> bool:
         """
-        Keep the locks that `statement` releases, if possible. Return False if any write may be left unprotected.
+        Keep the locks that `statement` releases, if possible. Return True if that leaves no write unprotected.
 
         Args:
             own_branch: The branch on whose connection the statement runs, or None if it runs outside the transaction.
@@ -90,17 +91,21 @@ class AdvisoryLocks:
         voted_before_lock = self._voted_before_lock or ()
         # `exposed` lists the participants whose writes could still be invisible when the next holder gets the lock.
         exposed = [participant for participant in participants if participant not in voted_before_lock]
-        has_kept_locks = own_branch is not None and own_branch.keep_advisory_locks()
-        # Only the locks that are held before the statement runs can be kept. If the statement also takes a lock, it may
-        # release that lock too, so the branch remains exposed.
-        if has_kept_locks and Impact.ACQUIRES_ADVISORY not in statement.impact:
-            exposed = [participant for participant in exposed if not _wraps(participant, own_branch)]
-        elif statement.impact & Impact.CHANGES:
+        if own_branch is not None:
+            has_kept_locks = own_branch.keep_advisory_locks()
+            # Only the locks that are held before the statement runs can be kept. If the statement takes another lock,
+            # it may release that one too.
+            takes_another_lock = Impact.ACQUIRES_ADVISORY in statement.impact
+            if has_kept_locks and not takes_another_lock:
+                # The branch's own writes are protected, so only those of the other participants matter.
+                others = [participant for participant in exposed if not _is_participant_for(participant, own_branch)]
+                return not may_have_written(others)
+        if statement.impact & Impact.CHANGES:
             return False  # the statement itself may write, and no kept lock protects that write
         return not may_have_written(exposed)
 
 
-def _wraps(participant: Participant, branch: FrameworkBranch | None) -> bool:
+def _is_participant_for(participant: Participant, branch: FrameworkBranch) -> bool:
     return isinstance(participant, LocalParticipant) and participant.branch is branch
 
 

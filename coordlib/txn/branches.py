@@ -1,26 +1,14 @@
 """
 The contract between the commit protocol and the resources that take part in it, such as databases and service journals.
 
-A *resource* stores data and outlives transactions. A *branch* is one transaction's work in one resource. Adapters for
-databases are in `coordlib.databases`; applications may write their own, with the names that it exports.
+A *resource* stores data and outlives transactions. A *branch* is one transaction's work in one resource. A *gtid* is
+the global id of a transaction, and a *bqual* (branch qualifier) identifies a branch within it.
 
-The *gtid* is the global id of a transaction, and the *bqual* (branch qualifier) identifies a branch within it. To
-commit, each branch first *votes* in `prepare`, and the cluster then records the *decision* to commit. If a process dies
-and leaves a branch prepared, *recovery* finds the branch through its resource, and finishes it as decided. As in X/Open
-XA, an outcome is *heuristic* if a branch was ended outside the protocol, for example by an operator.
+To commit, each branch first votes in `prepare`, and the cluster then records the decision to commit. If a process dies
+and leaves a branch prepared, recovery finds the branch through its resource, and finishes it as decided.
 
 An adapter subclasses `Resource` and `Branch`, or `AsyncResource` and `AsyncBranch` if it has an asyncio driver too.
-
-A branch goes through the following states, and only receives the calls that are shown::
-
-    active ──prepare──▶ YES: prepared ──commit──▶ committed
-       │        │               └─────rollback──▶ rolled back
-       │        ├─────▶ READ_ONLY: ended
-       │        └─────▶ BranchFailed: rolled back
-       ├──commit_one_phase──▶ committed, or BranchFailed: rolled back, or BranchUnknown
-       └──rollback──▶ rolled back
-
-`commit` and `rollback` may be repeated, so they must be idempotent.
+Adapters for databases are in `coordlib.databases`; applications may write their own, with the names that it exports.
 """
 
 from __future__ import annotations
@@ -55,6 +43,9 @@ C = TypeVar("C")
 A = TypeVar("A")
 
 
+# -- results and errors --------------------------------------------------------------------------------------
+
+
 class Vote(Enum):
     """A branch's answer to `prepare`. A branch votes NO by raising `BranchFailed`."""
 
@@ -63,7 +54,11 @@ class Vote(Enum):
 
 
 class Finish(Enum):
-    """The result of recovery's attempt to commit or roll back a prepared branch."""
+    """
+    The result of recovery's attempt to commit or roll back a prepared branch.
+
+    As in X/Open XA, an outcome is *heuristic* if the branch was ended outside the protocol, for example by an operator.
+    """
 
     DONE = "done"
     ALREADY = "already"  # it had already finished in line with the decision
@@ -128,6 +123,9 @@ class PreparedBranch(NamedTuple):
     gtid: bytes
     bqual: bytes  # made by `BranchName.pack`
     detail: str  # the database's own name for the branch, shown to operators
+
+
+# -- resources -----------------------------------------------------------------------------------------------
 
 
 class Recoverable(ABC):
@@ -270,9 +268,9 @@ class Resource(Recoverable, Generic[C]):
 
     def enlist(self, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> Branch[C]:
         """Begin a branch on the connection that the application passed as `using`. By default, raise `UsageError`."""
-        raise self._refuse_connection()
+        raise self._using_unsupported_error()
 
-    def _refuse_connection(self) -> UsageError:
+    def _using_unsupported_error(self) -> UsageError:
         return UsageError(f"{self!r} opens its own connections: enlist it without using=...")
 
 
@@ -293,7 +291,10 @@ class AsyncResource(Resource[C], Generic[C, A]):
         self, connection: A, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> AsyncBranch[A]:
         """Begin a branch on the application's asynchronous connection. See `Resource.enlist`."""
-        raise self._refuse_connection()
+        raise self._using_unsupported_error()
+
+
+# -- branches ------------------------------------------------------------------------------------------------
 
 
 class Branch(ABC, Generic[C]):
@@ -302,6 +303,17 @@ class Branch(ABC, Generic[C]):
 
     A subclass implements `prepare`, `commit_one_phase`, `commit` and `rollback`. Each method may block for up to the
     transaction's timeout. Calls can come from any thread, but are never concurrent.
+
+    A branch goes through the following states, and only receives the calls that are shown::
+
+        active ──prepare──▶ YES: prepared ──commit──▶ committed
+           │        │               └─────rollback──▶ rolled back
+           │        ├─────▶ READ_ONLY: ended
+           │        └─────▶ BranchFailed: rolled back
+           ├──commit_one_phase──▶ committed, or BranchFailed: rolled back, or BranchUnknown
+           └──rollback──▶ rolled back
+
+    `commit` and `rollback` may be repeated, so they must be idempotent.
 
     Attributes:
         resource: The resource that began the branch.

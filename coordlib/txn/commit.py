@@ -2,36 +2,17 @@
 The initiator's side of a commit or an abort: the order of the steps, and the reaction to each answer.
 
 The *initiator* is the process that began the transaction. It runs `commit_gen` or `abort_gen` when the transaction's
-block ends. These generators do no I/O themselves, but yield each step and receive its result. The terms are:
+block ends. These generators do no I/O themselves, but yield each step and receive its result.
 
-* A *branch* is the transaction's work in one database. The *gtid* names the transaction, and a *bqual* names a branch.
-* The *participants* are the initiator's own branches, and the hosted services and other *callees* that it has called. A
-  transaction is *exported* once it has been passed to a callee, for example in an HTTP header.
-* The *replicated change* (`tx.change`) has the writes to the cluster's own data, such as maps, and the *conditions*
-  that the values that were read are unchanged. A *guard* is a lock that must still be held at the commit.
-* DECIDE is the entry in the replicated log that checks and applies that change, and so commits the transaction. RESOLVE
-  is an entry that aborts the transaction unless DECIDE came first.
-* A *pinned* lock is not granted to another holder until the transaction's branches have finished.
-* A branch has a *heuristic* outcome if it did not end as decided, for example because an operator rolled it back.
+The *participants* are the initiator's own databases, and the services and applications that it has called. The
+transaction's work in one database is a *branch*. Its writes to the cluster's own data, such as maps, are in
+`tx.change`. DECIDE is the entry in the replicated log that applies those writes, and so commits the transaction.
 
-`_commit_gen` chooses among three ways to commit::
+There are three ways to commit::
 
-    directly      The only participant commits in one phase, and the log has no entry.        `_commit_directly_gen`
-    two-phase     PREPARE all participants ─▶ DECIDE ─▶ COMMIT those that have prepared       `_commit_prepared_gen`
-    state only    No branch has prepared, so DECIDE only applies the replicated change.       `_commit_state_gen`
-
-A transaction commits directly if it has one participant, no replicated change or guard, and is not exported. A service
-that is asked to commit directly may turn out to have several branches. It prepares them instead, and the log decides.
-
-A participant that wrote nothing votes READ_ONLY and ends at once. If all participants do so, or there are none, the
-commit is state only. DECIDE then costs as much as a put, and it is skipped if there is nothing to write or guard.
-
-A transaction with `read_only=True` asks even a single participant to vote, and rolls back if any participant has
-prepared a write. Only a resource that cannot prepare still commits directly, once it has confirmed that it wrote
-nothing.
-
-The COMMIT for a service or callee travels with DECIDE, and the leader passes it on once it has applied the decision.
-That saves a round trip while rows are locked. See `node.network.call_client`.
+    directly      The only participant commits in one phase, and the log has no entry.      `_commit_directly_gen`
+    two-phase     PREPARE all participants ─▶ DECIDE ─▶ COMMIT those that have prepared     `_commit_prepared_gen`
+    state only    No branch has prepared, so DECIDE only applies `tx.change`.               `_commit_state_only_gen`
 
 Abort is presumed: a prepared branch can commit only if the log says so. The log therefore needs no entry for the
 beginning of a transaction, and none for an abort while its initiator is alive.
@@ -110,6 +91,9 @@ It is the wait for the reply to DECIDE after the deadline, for the reply to RESO
 ABORT_MS: Final = 1000
 """How long an abort waits for the participants. A participant that misses the abort asks for the outcome later."""
 
+_UNRECORDED: Final = b""
+"""The value that takes the place of the gtid in DECIDE if the log should keep no record of the outcome."""
+
 
 # -- choosing how to commit ----------------------------------------------------------------------------------
 
@@ -136,7 +120,7 @@ def commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRes
     """
     invariant(tx.state is State.ACTIVE, "cannot commit: transaction is %s", tx.state)
     try:
-        result = yield from _commit_gen(tx, context)
+        result = yield from _choose_way_and_commit_gen(tx, context)
     except GeneratorExit:
         # The generator was closed, so it can yield nothing more.
         leave_to_recovery(tx, context)
@@ -170,22 +154,29 @@ def _count_failure(context: CommitContext, error: BaseException) -> None:
         context.count("interrupted")
 
 
-def _commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
-    """Choose the way to commit, and carry it out. If this raises before a rollback, `commit_gen` cleans up."""
+def _choose_way_and_commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
+    """
+    Choose the way to commit, and carry it out. If this raises before a rollback, `commit_gen` cleans up.
+
+    A transaction commits directly if it has one participant, has nothing for the log to check or apply, and is not
+    *exported*: it has not been passed to another application, for example in an HTTP header.
+
+    A transaction with `read_only=True` asks even a single participant to vote, because the vote shows whether it has
+    written.
+    """
     refusal = error_if_cannot_commit(tx, context)
     if refusal is not None:
         yield from abort_gen(tx, context)
         raise refusal
     if tx.request_error is not None:
-        return (yield from _end_failed_request_gen(tx, context))
+        return (yield from _end_after_view_error_gen(tx, context))
     if not tx.participants:
-        return (yield from _commit_state_gen(tx, context))
+        return (yield from _commit_state_only_gen(tx, context))
     if len(tx.participants) == 1 and not tx.change.is_needed and not tx.is_exported:
         (participant,) = tx.participants
         if not tx.is_read_only:
             return (yield from _commit_directly_gen(tx, participant, context))
-        # A read-only transaction learns from the vote whether the participant has written. A resource that cannot
-        # prepare cannot vote either, so ask its branch instead.
+        # A resource that cannot prepare cannot vote either, so ask its branch whether it has written.
         if isinstance(participant, LocalParticipant) and not participant.branch.resource.can_prepare:
             may_have_written = yield Do(participant.branch.has_written)
             if may_have_written:
@@ -196,7 +187,7 @@ def _commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRe
     return (yield from _commit_prepared_gen(tx, context))
 
 
-def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
+def _end_after_view_error_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
     """
     End a transaction in which a web view has raised an exception that the framework has turned into a response.
 
@@ -225,7 +216,7 @@ def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> Op
                     raise aborted_error(tx, context, "doomed", why) from tx.request_error
                 raise
             if not _prepared_branches(tx):
-                return (yield from _commit_state_gen(tx, context))
+                return (yield from _commit_state_only_gen(tx, context))
     ended = []
     if tx.state is State.PREPARING:  # the participants have voted, and those that were read-only have ended
         ended = [participant for participant in tx.participants if not participant.prepared]
@@ -241,7 +232,7 @@ def _commit_directly_gen(
 ) -> OpGen[CommitResult]:
     """Commit a transaction that has a single participant, in one phase if the participant is able to."""
     context.count("one_phase")
-    yield from _check_locks_gen(tx, context)
+    yield from _pin_and_check_locks_gen(tx, context)
     tx.become(State.ONE_PHASE)
     deadline_ms = tx.expires_ms + GRACE_MS
     # `Together` returns a step's error as a result instead of raising it, which is what `read_one_phase` expects.
@@ -265,19 +256,20 @@ def _commit_directly_gen(
     is_late = context.clock() >= tx.expires_ms
     tx.become(State.ABORTED)
     ended = () if participant.is_remote else tx.participants  # a local branch that fails has rolled back
-    yield from _rollback_gen(tx, context, ended)
+    yield from _send_abort_gen(tx, context, ended)
     raise voted_no_error(tx, context, participant, vote.error, is_late=is_late)
 
 
 def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
     """Log the decision and finish the branches, once all participants have prepared or voted READ_ONLY."""
     if not any(participant.prepared for participant in tx.participants):
-        return (yield from _commit_state_gen(tx, context))
-    yield from _check_locks_gen(tx, context)
+        return (yield from _commit_state_only_gen(tx, context))
+    yield from _pin_and_check_locks_gen(tx, context)
     context.count("two_phase")
     context.count("log_entries")
     tx.become(State.DECIDING)
-    # These COMMIT messages travel with DECIDE, and the leader passes them on only if the transaction commits.
+    # The COMMIT for a remote participant travels with DECIDE, and the leader passes it on only if the transaction
+    # commits. That saves a round trip while rows are locked. See `node.network.calls`.
     early_commits = [
         participant.commit_early(context.clock() + GRACE_MS)
         for participant in tx.participants
@@ -298,17 +290,22 @@ def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen
         try:
             result = _read_decision(tx, context, reply)
         except TransactionAborted:
-            yield from _rollback_gen(tx, context, ended=())
+            yield from _send_abort_gen(tx, context, ended=())
             raise
-    yield from _finish_gen(tx, context)
+    yield from _send_commit_gen(tx, context)
     return result
 
 
-def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
-    """Commit a transaction that has no prepared branches, by writing its replicated changes (if any) to the log."""
-    yield from _check_locks_gen(tx, context)
-    # Conditions protect the writes that may depend on what was read. If participants took part, they have all voted
-    # READ_ONLY, so the conditions matter only if the change has writes or guards of its own.
+def _commit_state_only_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
+    """
+    Commit a transaction that has no prepared branches, by writing `tx.change` to the log.
+
+    Either there are no participants, or none of them has written. DECIDE then costs as much as a put, and it is skipped
+    if there is nothing to write or check.
+    """
+    yield from _pin_and_check_locks_gen(tx, context)
+    # The change's conditions, that the values that were read are unchanged, protect the writes that may depend on them.
+    # Any participants have voted READ_ONLY, so the conditions then matter only if the change has writes or guards.
     needs_entry = tx.change.has_effect if tx.participants else tx.change.is_needed
     if not needs_entry:
         context.count("read_only")
@@ -318,10 +315,10 @@ def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Co
     context.count("state_only")
     context.count("log_entries")
     tx.become(State.DECIDING)
-    # An empty gtid tells the log not to record the outcome, which no participant needs. But if calls were made, a
-    # duplicate of one may have prepared without our knowledge. That callee would send RESOLVE, which would record this
-    # committed transaction as aborted if the log did not know the gtid.
-    gtid = tx.gtid if tx.is_exported or tx.services else b""
+    # No participant needs a record of the outcome. But if calls were made, a duplicate of one may have prepared without
+    # our knowledge. The process that served it would send RESOLVE, which would record this committed transaction as
+    # aborted if the log did not know the gtid.
+    gtid = tx.gtid if tx.is_exported or tx.services else _UNRECORDED
     step = Request(RequestKind.COMMAND, _decide_body(tx, gtid), _reply_deadline_ms(tx, context))
     try:
         with MeasuredRound(context, "decide"):
@@ -346,7 +343,7 @@ def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Co
 
 def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     """
-    Ask all participants to prepare, in parallel.
+    Ask all participants to prepare, in parallel. One that has written nothing votes READ_ONLY and ends at once.
 
     Raises:
         TransactionAborted: A participant could not prepare, or may have missed another one's writes. All were rolled
@@ -361,7 +358,7 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
         # If some work may have been committed, report that in preference to any other error. After an error such as a
         # conflict, the caller would retry the transaction and do that work twice.
         error = next(filter(_is_partial_commit, errors), errors[0])
-        yield from _abort_and_raise_gen(tx, context, votes, error)
+        yield from _abort_after_no_vote_gen(tx, context, votes, error)
     if tx.is_read_only:
         writer = next(filter(written_by, tx.participants), None)
         if writer is not None:
@@ -376,7 +373,7 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
         raise aborted_error(tx, context, "doomed", missed_write)
 
 
-def _abort_and_raise_gen(
+def _abort_after_no_vote_gen(
     tx: TransactionRecord, context: CommitContext, votes: Sequence[tuple[Participant, PrepareResult]], error: Exception
 ) -> OpGen[None]:
     """Roll back because one of the `votes` is `error`, and raise the error that explains this to the application."""
@@ -409,13 +406,13 @@ def _prepared_branches(tx: TransactionRecord) -> list[BranchKey]:
 # -- locks ---------------------------------------------------------------------------------------------------
 
 
-def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
+def _pin_and_check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     """
     Check that the transaction still holds its locks, just before it commits.
 
-    A lock must not pass to its next holder while a branch is unfinished, so it has to be pinned. In a sharded cluster,
-    each shard has its own log, and DECIDE pins only the locks of the shard that receives it. For those, `lock.shard` is
-    None. The locks on other shards are pinned here.
+    Each lock has to be *pinned*, so that it does not pass to its next holder while a branch is unfinished. In a sharded
+    cluster, each shard has its own log, and DECIDE pins only the locks of the shard that receives it. For those,
+    `lock.shard` is None. The locks on other shards are pinned here.
 
     Raises:
         TransactionAborted: A lock was lost or could not be pinned. All branches have been rolled back.
@@ -439,7 +436,7 @@ def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Non
 
 
 def _guards(tx: TransactionRecord) -> list[tuple[bytes, int]]:
-    """Return the distinct (lock, token) pairs that DECIDE checks. Locks on other shards are pinned instead."""
+    """Return the *guards*: the distinct (lock, token) pairs that must still be held when DECIDE is applied."""
     held = [lock.guard for lock in tx.locks if lock.guard is not None and lock.shard is None]
     return list(dict.fromkeys([*tx.change.guards, *held]))
 
@@ -448,9 +445,9 @@ def _guards(tx: TransactionRecord) -> list[tuple[bytes, int]]:
 
 
 def _decide_body(tx: TransactionRecord, gtid: bytes) -> bytes:
-    """Encode DECIDE. With an empty `gtid`, the log keeps no record of the outcome, and no deadline applies."""
+    """Encode DECIDE. `gtid` is the transaction's id, or `_UNRECORDED`, in which case no deadline applies."""
     change = tx.change
-    deadline_ms = tx.deadline_ms if gtid else NO_DEADLINE
+    deadline_ms = NO_DEADLINE if gtid == _UNRECORDED else tx.deadline_ms
     return Transactions.decide.encode(
         gtid,
         deadline_ms,
@@ -508,14 +505,14 @@ def _resolve_gen(tx: TransactionRecord, context: CommitContext, cause: CoordErro
     try:
         return _read_decision(tx, context, reply)
     except TransactionAborted as error:
-        yield from _rollback_gen(tx, context, ended=())
+        yield from _send_abort_gen(tx, context, ended=())
         raise error from cause
 
 
 # -- sending the outcome to the participants -----------------------------------------------------------------
 
 
-def _finish_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
+def _send_commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     """
     Send the commit decision to all prepared participants.
 
@@ -530,7 +527,7 @@ def _finish_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     deadline_ms = context.clock() + GRACE_MS
     try:
         while waiting:
-            waiting = yield from _send_outcome_gen(tx, waiting, deadline_ms, heuristics, context, commit=True)
+            waiting = yield from _send_outcome_once_gen(tx, waiting, deadline_ms, heuristics, context, commit=True)
             if not waiting or context.clock() + RETRY_SECONDS * 1000 >= deadline_ms:
                 break
             yield Pause(RETRY_SECONDS)
@@ -561,10 +558,10 @@ def abort_gen(tx: TransactionRecord, context: CommitContext, ended: Sequence[Par
         tx.state,
     )
     tx.become(State.ABORTED)
-    yield from _rollback_gen(tx, context, ended)
+    yield from _send_abort_gen(tx, context, ended)
 
 
-def _rollback_gen(tx: TransactionRecord, context: CommitContext, ended: Sequence[Participant]) -> OpGen[None]:
+def _send_abort_gen(tx: TransactionRecord, context: CommitContext, ended: Sequence[Participant]) -> OpGen[None]:
     """Send the abort once to all participants that have not `ended`, and leave any that miss it to recovery."""
     invariant(tx.state is State.ABORTED, "cannot roll back: transaction is %s", tx.state)
     waiting = [participant for participant in tx.participants if participant not in ended]
@@ -572,7 +569,7 @@ def _rollback_gen(tx: TransactionRecord, context: CommitContext, ended: Sequence
     try:
         if waiting:
             deadline_ms = context.clock() + ABORT_MS
-            waiting = yield from _send_outcome_gen(tx, waiting, deadline_ms, heuristics, context, commit=False)
+            waiting = yield from _send_outcome_once_gen(tx, waiting, deadline_ms, heuristics, context, commit=False)
     except BaseException:
         context.finish_later(Unfinished(tx.gtid, is_committed=False, participants=tuple(waiting)))
         raise
@@ -583,7 +580,7 @@ def _rollback_gen(tx: TransactionRecord, context: CommitContext, ended: Sequence
     yield from _report_heuristics_gen(tx, heuristics, context, is_committed=False)
 
 
-def _send_outcome_gen(
+def _send_outcome_once_gen(
     tx: TransactionRecord,
     participants: Sequence[Participant],
     deadline_ms: int,
@@ -595,7 +592,8 @@ def _send_outcome_gen(
     """
     Send the outcome to `participants`, and return the participants that have not finished yet.
 
-    Any branches that did not end as decided are appended to `heuristics`.
+    Any branch that did not end as decided, for example because an operator rolled it back, has a *heuristic* outcome.
+    Its bqual and that outcome are appended to `heuristics`.
     """
     phase = "apply" if commit else "rollback"
     with MeasuredRound(context, phase, participants):
@@ -604,17 +602,15 @@ def _send_outcome_gen(
     if not finished:
         return waiting
     branches = [(tx.gtid, bqual) for bqual in finished]
-    # The cluster tracks the branches that DECIDE or a pin has listed, until they are reported as finished. Usually that
-    # report can wait for a batch (`forget`). It is sent at once (`unpin_request`) if a pinned lock is waiting for it,
-    # or if the transaction has appended events, whose consumers wait for its rows. After an abort, only the pins from
-    # `_check_locks_gen` (`has_pins`) need a report.
+    # The cluster tracks the branches that a pin or a committed DECIDE has listed, until they are reported as finished.
     if tx.has_pins:
-        yield unpin_request(branches)
+        yield unpin_request(branches)  # locks on other shards are waiting for the report, whatever the outcome
     elif commit:
+        # The report is urgent if DECIDE has pinned locks, or has appended events, whose consumers wait for the rows.
         if _guards(tx) or tx.change.has_events:
             yield unpin_request(branches)
         else:
-            context.forget(branches)
+            context.forget(branches)  # it can wait for the next batch
     return waiting
 
 

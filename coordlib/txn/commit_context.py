@@ -73,15 +73,15 @@ class MeasuredRound:
         self._context = context
         self._phase = phase
         self._participants = participants
-        self._finish: Callable[[Result], None] = ignore_result
+        self._end_measurement: Callable[[Result], None] = ignore_result
 
     def __enter__(self) -> None:
         self._began_ms = self._context.clock()
         instruments = self._context.instruments
         if instruments.is_enabled and self._phase in _MEASURED_PHASES:
-            self._finish = instruments.begin(_MEASURED_PHASES[self._phase], labels_of(self._participants))
+            self._end_measurement = instruments.begin(_MEASURED_PHASES[self._phase], labels_of(self._participants))
 
     def __exit__(self, *exception: object) -> None:
-        self._finish(SUCCESS)
+        self._end_measurement(SUCCESS)
         self._context.count(f"{self._phase}_rounds")
         self._context.count(f"{self._phase}_ms", self._context.clock() - self._began_ms)

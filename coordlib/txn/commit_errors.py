@@ -41,7 +41,7 @@ __all__ = [
 
 def error_if_cannot_commit(tx: TransactionRecord, context: CommitContext) -> CoordError | None:
     """Return the error to raise if the transaction is already unable to commit, or None if it may try."""
-    # A callee has answered without a vote, so it may have committed its work independently.
+    # An application that was called has answered without a vote, so it may have committed its work independently.
     if tx.missing_vote_reason:
         return VoteMissing.of(tx.missing_vote_reason, tx.gtid)
     now_ms = context.clock()

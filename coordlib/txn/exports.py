@@ -185,9 +185,9 @@ class Callee(RemoteParticipant):
 
     def take(self, vote: CalleeVote) -> PrepareResult:
         """Record the vote that arrived with the callee's response, and return it as a `PrepareResult`."""
-        call = self._call._replace(branch_number=vote.execution)
+        call = self._shared_fields._replace(branch_number=vote.execution)
         self.target = vote.session
-        self._call = call
+        self._shared_fields = call
         self._was_asked_to_prepare = True
         # Interpret the vote as if it were a service's reply to PREPARE.
         reply = ServiceReply(vote.status, vote.payload, vote.databases_read)
@@ -207,7 +207,7 @@ class Callee(RemoteParticipant):
             # Without a vote, the transaction has aborted. The callee may have prepared, but we have no address for it.
             # RESOLVE records the abort in the log, where the callee will find it, instead of waiting until the
             # deadline.
-            body = Transactions.resolve.encode(self._call.gtid)
+            body = Transactions.resolve.encode(self._shared_fields.gtid)
             return Request(RequestKind.COMMAND, body, deadline_ms, to=ALL_OUTCOMES)
         self._awaits_reply = bool(self.prepared)
         if not self._awaits_reply:

@@ -95,7 +95,7 @@ class JournalResource(Recoverable):
             else:
                 self.deliver_outcome(record)
 
-    def deliver_outcomes(self) -> None:
+    def redeliver_outcomes(self) -> None:
         """
         Call the handler's `commit` or `abort` again for each branch for which an earlier call failed.
 
@@ -183,7 +183,7 @@ class JournalBranch(Branch[None]):
         self._gtid = gtid
         self._deadline_ms = deadline_ms
         self._work = work
-        self._reserved: bytes | None = None  # the redo of the changes that the handler has reserved, until it finishes
+        self._reserved_redo: bytes | None = None  # set while the handler has changes reserved for this branch
 
     def prepare(self) -> Vote:
         try:
@@ -202,7 +202,7 @@ class JournalBranch(Branch[None]):
                 f"prepare() of service {self.resource.service!r} returned a {type(redo).__name__}: return bytes for "
                 "commit() and abort(), or None if nothing was changed"
             )
-        self._reserved = redo
+        self._reserved_redo = redo
         self.bqual = with_evidence(self.bqual, self._journal.id)  # for `JournalResource.holds`
         service = self.resource.service
         self._journal.add(
@@ -218,22 +218,22 @@ class JournalBranch(Branch[None]):
             self.commit()
 
     def commit(self) -> None:
-        self._end(commit=True)
+        self._commit_or_roll_back(commit=True)
 
     def rollback(self) -> None:
-        self._end(commit=False)
+        self._commit_or_roll_back(commit=False)
 
-    def _end(self, commit: bool) -> None:
+    def _commit_or_roll_back(self, commit: bool) -> None:
         branch = PreparedBranch(self._gtid, self.bqual, detail="")
         if not commit and self._journal.get(self._gtid, self.bqual) is None:
             # There is no record because the branch never prepared, the journal failed to write it, or it has ended.
             # Only in the second case does the handler still have changes reserved.
-            redo, self._reserved = self._reserved, None
+            redo, self._reserved_redo = self._reserved_redo, None
             if redo is not None:
                 self.resource.handler.abort(redo)
             return
         finish = self.resource.finish(branch, commit)
-        self._reserved = None
+        self._reserved_redo = None
         if finish not in (Finish.DONE, Finish.ALREADY):
             raise BranchHeuristic(
                 finish, f"service {self.resource.service!r} has already finished this branch with the opposite outcome"

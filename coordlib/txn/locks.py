@@ -100,7 +100,8 @@ def unpin_request(branches: Sequence[tuple[bytes, bytes]]) -> Request:
     way. The request goes to all shards, because any of them may have a pin.
 
     The caller need not wait for the reply, because the release of the locks follows it in the same session, whose
-    commands are applied in order. If that session ends before the request is applied, `recovery_sweep` removes the pins.
+    commands are applied in order. If that session ends before the request is applied, `recovery_sweep` removes the
+    pins.
     """
     body = Transactions.forget.encode(branches)
     return Request(RequestKind.COMMAND, body, is_detached=True, to=ALL_HIGHEST)

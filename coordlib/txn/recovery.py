@@ -1,35 +1,16 @@
 """
 Recovery of prepared branches whose initiator has died or could not reach them.
 
-A *branch* is a transaction's work in one database, or *resource*. A *gtid* names a transaction, and a *bqual* one of
-its branches. Once a branch has prepared, it holds its locks until it is told to commit or roll back. Normally the
-*initiator*, which began the transaction, does that, after DECIDE has recorded the commit in the replicated *log*. The
-log lists the branches of a commit as *pending* until they are reported as finished. There are three ways to take over:
+A *branch* is a transaction's work in one database, or *resource*. Once it has prepared, it holds its locks until it is
+told to commit or roll back. Normally the *initiator*, which began the transaction, does that, after it has recorded the
+commit in the replicated log. There are three ways to take over:
 
-* `complete_gen` keeps trying to finish a transaction on which this process has given up as its initiator.
+* `retry_unfinished_gen` keeps trying to finish a transaction on which this process has given up as its initiator.
 * `recover_gen` starts from a database, and asks the log about each branch that is prepared there.
-* `sweep_gen` starts from the log, and checks each branch that is still listed there as pending.
+* `recovery_sweep.sweep_gen` starts from the log, and checks each branch that was never reported as finished.
 
-This module has no clock and no schedule. `api.transactions.agent` decides when each of them runs.
-
-Recovery never guesses the outcome of a branch that is in doubt; it always asks the log (`outcome_gen`). If nothing has
-been decided yet and the initiator is alive, the branch waits. A process counts as alive while its *session* with the
-cluster is open. If the initiator is dead or the deadline has passed, recovery sends RESOLVE, which aborts the
-transaction so that a later DECIDE fails. Deadlines are in *transaction time*, which is the log's own clock.
-
-A *callee* is a process that has joined the transaction to serve a call. A call may be executed twice, unless the
-initiator has made it directly to a hosted service. The branch of any other callee, for example over HTTP, therefore
-commits only if the decision lists it. If it is not listed, the initiator never received its vote, and it is rolled
-back. The exception is a branch whose database has failed over since it was prepared. It may have committed on the old
-primary, after which the log stopped listing it. Such a branch is reported, and waits for an operator.
-
-Other terms:
-
-* A branch has a *heuristic* outcome if it did not end as decided, for example because an operator rolled it back. The
-  log keeps a *note* about such a branch. An operator's decision about a branch in doubt is a note too.
-* A branch *pins* its transaction's locks: they do not pass to their next holders until it is reported as finished.
-* A *listener* is an empty branch that exists only in a callee's memory, so that the callee is sent the outcome.
-* A *journal* is the file in which a hosted service without a database keeps its prepared branches.
+Recovery never guesses an outcome; it always asks the log (see `recovery_requests`). It has no clock and no schedule of
+its own: `api.transactions.agent` decides when each of the three runs.
 """
 
 from __future__ import annotations
@@ -50,23 +31,22 @@ from coordlib.txn.gtid import BranchName, text_of
 from coordlib.txn.journal_resource import JournalResource
 from coordlib.txn.participants import Participant, finish_all_gen
 from coordlib.txn.recovery_requests import (
-    DECIDED_BY_HAND,
     IN_DOUBT,
     LoggedOutcome,
     Recovery,
-    heuristic_gen,
     outcome_gen,
+    record_heuristic_gen,
     record_note_gen,
     report_finish_gen,
     resolve_gen,
 )
 
-__all__ = ["UNDECIDED", "InDoubt", "complete_gen", "recover_gen", "warn_of_unclaimed_work"]
+__all__ = ["UNDECIDED", "InDoubt", "recover_gen", "retry_unfinished_gen", "warn_of_unclaimed_work"]
 
 log = logging.getLogger("coordlib")
 
 
-TELL_MS: Final = 2000
+ATTEMPT_TIMEOUT_MS: Final = 2000
 """How long one attempt to finish a transaction waits for its participants."""
 
 PAUSE_SECONDS: Final = 0.05
@@ -93,7 +73,7 @@ _TOO_OLD: Final = "too old: the log no longer keeps its outcome. Use `coordlib t
 # -- transactions that this process could not finish ---------------------------------------------------------
 
 
-def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
+def retry_unfinished_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
     """
     Commit or roll back the remaining participants of a transaction, retrying with backoff.
 
@@ -143,12 +123,12 @@ def _send_outcome_gen(
     gtid: bytes, participants: Sequence[Participant], commit: bool, recovery: Recovery
 ) -> OpGen[list[Participant]]:
     """Send the outcome to `participants`, and return the participants that have not finished yet."""
-    deadline_ms = recovery.clock() + TELL_MS
+    deadline_ms = recovery.clock() + ATTEMPT_TIMEOUT_MS
     waiting, finished, heuristics = yield from finish_all_gen(participants, commit, deadline_ms)
     if finished:
         recovery.forget([(gtid, bqual) for bqual in finished])
     for bqual, finish in heuristics:
-        yield from heuristic_gen(gtid, bqual, finish, recovery)
+        yield from record_heuristic_gen(gtid, bqual, finish, recovery)
     return waiting
 
 
@@ -183,22 +163,34 @@ def recover_gen(resource: Recoverable, recovery: Recovery, stalled: Mapping[byte
         if recovery.is_live(branch.gtid) and branch.gtid not in stalled:
             continue
         why = yield from _recover_branch_gen(resource, branch, recovery, stalled.get(branch.gtid))
-        if why:
+        if why is not None:
             in_doubt.append(InDoubt(branch, why))
     return in_doubt
 
 
 def _recover_branch_gen(
     resource: Recoverable, branch: PreparedBranch, recovery: Recovery, deadline_ms: int | None
-) -> OpGen[str]:
+) -> OpGen[str | None]:
     """
-    Finish a prepared branch and return "", or return the reason why it remains in doubt.
+    Finish a prepared branch and return None, or return the reason why it remains in doubt.
 
-    `deadline_ms` is the transaction's deadline if the caller knows it.
+    A branch normally ends as its transaction did. The branch of a *callee*, a process that has joined the transaction
+    to serve a request such as one over HTTP, needs more care, because that request may have been executed twice. It
+    commits only if the decision lists it. If the transaction has committed and the branch is *unlisted*, there are two
+    explanations:
+
+    * The initiator never received its vote, so it must be rolled back.
+    * It has committed and the log has stopped listing it, but its database has then failed over and lost that commit.
+
+    If the database has failed over, the two cannot be told apart. The branch is then reported, and waits for an
+    operator.
+
+    Args:
+        deadline_ms: The transaction's deadline, if the caller knows it.
     """
     name = BranchName.unpack(branch.bqual)
-    is_callee = name is not None and name.execution != 0
-    # A journal stores the transaction's deadline, and a callee's branch has it in its name.
+    is_callee = name is not None and name.execution != 0  # only a callee numbers its executions
+    # A service's journal stores the transaction's deadline, and a callee's branch has it in its name.
     if isinstance(resource, JournalResource):
         deadline_ms = yield Do(partial(resource.deadline_ms, branch.gtid, branch.bqual))
     elif name is not None and is_callee:
@@ -211,15 +203,15 @@ def _recover_branch_gen(
     commit = outcome.is_committed
     is_unlisted = is_callee and outcome.status is TxStatus.COMMITTED and branch.bqual not in outcome.pending
     if is_unlisted:
-        commit = DECIDED_BY_HAND.get(outcome.note)
-    if not commit:
+        commit = outcome.decision_by_hand
+    if not commit:  # False or None
         # Before rolling back or raising an alarm, make sure that the caller's list of branches is not out of date.
         still_prepared: list[PreparedBranch] = yield Do(resource.prepared)
         if branch not in still_prepared:
             # Another process has finished the branch in the meantime, which may be why the log no longer lists it.
-            return ""
+            return None
     if commit is None:
-        has_failed_over = yield from _note_failover_gen(resource, branch, outcome, recovery)
+        has_failed_over = yield from _check_for_failover_gen(resource, branch, outcome, recovery)
         if outcome.status is TxStatus.UNKNOWN:
             return _TOO_OLD
         if has_failed_over:
@@ -234,14 +226,14 @@ def _recover_branch_gen(
     if finish is Finish.UNVERIFIED and commit:
         # The branch has just vanished, so another process has finished it. This process has no proof of how it ended,
         # so it reports nothing. A sweep follows up if the branch stays pending.
-        return ""
+        return None
     if finish is Finish.DONE and is_callee and not commit:
         warn_of_unclaimed_work(branch.gtid, has_committed=is_unlisted)
     yield from report_finish_gen(branch, finish, recovery, counter="recovered")
-    return ""
+    return None
 
 
-def _note_failover_gen(
+def _check_for_failover_gen(
     resource: Recoverable, branch: PreparedBranch, outcome: LoggedOutcome, recovery: Recovery
 ) -> OpGen[bool]:
     """Return True if the database has failed over since `branch` was prepared, and record that for the operators."""

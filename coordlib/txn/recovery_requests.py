@@ -21,16 +21,15 @@ from coordlib.txn.outcomes import ALL_CLOCKS, ALL_HIGHEST, ALL_OUTCOMES
 from coordlib.wire.messages import RequestKind
 
 __all__ = [
-    "DECIDED_BY_HAND",
     "IN_DOUBT",
     "LoggedOutcome",
     "Recovery",
-    "heuristic_gen",
     "is_alive_gen",
     "is_listening_gen",
     "is_process_running_gen",
     "outcome_gen",
     "process_name_of",
+    "record_heuristic_gen",
     "record_note_gen",
     "report_finish_gen",
     "request_gen",
@@ -41,7 +40,7 @@ __all__ = [
 SHARD_LAG_MS_MAX: Final = 1000
 """The tolerated lag between the shards' clocks. A smaller lag merely gives a transaction a little more time."""
 
-DECIDED_BY_HAND: Final = {Finish.HEURISTIC_COMMIT.value: True, Finish.HEURISTIC_ROLLBACK.value: False}
+_DECIDED_BY_HAND: Final = {Finish.HEURISTIC_COMMIT.value: True, Finish.HEURISTIC_ROLLBACK.value: False}
 """Whether to commit, by the note that an operator has recorded. It applies when the log no longer knows the branch."""
 
 IN_DOUBT: Final = "in-doubt"
@@ -87,12 +86,20 @@ class LoggedOutcome(NamedTuple):
     """
     The log's knowledge of a transaction and one of its branches.
 
-    It comes from a single query, because the log may drop the record of a finished transaction at any time.
+    The log keeps a *note* about a branch that did not end as decided, that waits for an operator, or that an operator
+    has decided.
+
+    All fields come from a single query, because the log may drop the record of a finished transaction at any time.
     """
 
     status: TxStatus
     pending: frozenset[bytes] = frozenset()  # the bquals of a committed transaction's unfinished branches
     note: str = ""  # the log's note about the branch: `IN_DOUBT`, the value of a `Finish`, or "" if there is none
+
+    @property
+    def decision_by_hand(self) -> bool | None:
+        """Whether an operator has decided to commit the branch, or None if the note records no such decision."""
+        return _DECIDED_BY_HAND.get(self.note)
 
     @property
     def is_committed(self) -> bool | None:
@@ -103,7 +110,7 @@ class LoggedOutcome(NamedTuple):
         (`UNKNOWN`), only an operator's note can give an answer.
         """
         if self.status is TxStatus.UNKNOWN:
-            return DECIDED_BY_HAND.get(self.note)
+            return self.decision_by_hand
         if self.status is TxStatus.NONE:
             return None
         return self.status is TxStatus.COMMITTED
@@ -115,15 +122,18 @@ def outcome_gen(
     """
     Determine whether a transaction has committed, and abort it if no live process can still commit it.
 
+    An undecided transaction is left alone while its initiator's session is open and its deadline has not passed.
+    Otherwise this sends RESOLVE, which aborts the transaction, so that a later DECIDE fails.
+
     Args:
         bqual: The branch in doubt.
-        deadline_ms: The transaction's deadline in transaction time, or None to use the maximum lifetime. The initiator
-            cannot commit after the deadline, so the transaction may then be aborted even if the initiator is alive.
+        deadline_ms: The transaction's deadline in *transaction time*, which is the log's own clock, or None to use the
+            maximum lifetime.
 
     Raises:
         CoordError: The cluster is currently unreachable.
     """
-    report = yield from _report_gen(gtid, recovery)
+    report = yield from _query_state_gen(gtid, recovery)
     status = report.status
     if status == TxStatus.NONE:
         # `report.now_ms` is the time of the last log entry, which stands still while nothing is written. So ask for the
@@ -144,7 +154,7 @@ def outcome_gen(
     return LoggedOutcome(TxStatus(status), pending, note)
 
 
-def _report_gen(gtid: bytes, recovery: Recovery) -> OpGen[TxReport]:
+def _query_state_gen(gtid: bytes, recovery: Recovery) -> OpGen[TxReport]:
     """Ask the log about a transaction, without deciding it."""
     fields = yield from request_gen(RequestKind.QUERY, Transactions.state.encode(gtid), recovery, to=ALL_OUTCOMES)
     return TxReport.from_fields(fields)
@@ -212,10 +222,10 @@ def report_finish_gen(branch: PreparedBranch, finish: Finish, recovery: Recovery
         recovery.count(counter)
         recovery.forget([(branch.gtid, branch.bqual)])  # even after a rollback, since it may pin a lock
     else:
-        yield from heuristic_gen(branch.gtid, branch.bqual, finish, recovery)
+        yield from record_heuristic_gen(branch.gtid, branch.bqual, finish, recovery)
 
 
-def heuristic_gen(gtid: bytes, bqual: bytes, finish: Finish, recovery: Recovery) -> OpGen[None]:
+def record_heuristic_gen(gtid: bytes, bqual: bytes, finish: Finish, recovery: Recovery) -> OpGen[None]:
     """Record in the log that a branch did not end as decided. The branch then no longer counts as pending."""
     return record_note_gen(gtid, bqual, finish.value, recovery)
 

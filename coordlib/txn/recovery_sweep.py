@@ -51,40 +51,42 @@ class _SweptBranch(NamedTuple):
 
 
 def sweep_gen(
-    resources: Mapping[str, Recoverable], node: str, seen: Collection[tuple[bytes, bytes]], recovery: Recovery
+    resources: Mapping[str, Recoverable],
+    process_name: str,
+    previously_pending: Collection[tuple[bytes, bytes]],
+    recovery: Recovery,
 ) -> OpGen[frozenset[tuple[bytes, bytes]]]:
     """
     Clean up the branches that the log still lists as pending although their transaction has committed.
 
-    These are branches whose initiator never reported them as finished, and `Listener` branches whose process has died.
-
-    Return the branches that were found pending, to be passed as `seen` to the next sweep. A branch is only checked if
-    it was pending in both sweeps, because a newer branch is likely to be reported soon. A database that hangs is tried
-    only once per sweep, so that it does not hold up the others.
+    Return the branches that were found pending, to be passed as `previously_pending` to the next sweep. A branch is
+    only checked if it was pending in both sweeps, because a newer branch is likely to be reported soon. A database that
+    hangs is tried only once per sweep, so that it does not hold up the others.
 
     Args:
         resources: This process's resources, by name.
-        node: The name under which decisions list this process. The branches of a journal are checked only by the
-            process that owns the journal.
+        process_name: The name under which decisions list this process.
 
     Raises:
         CoordError: The cluster is currently unreachable.
     """
     reachable = {**resources, LISTENERS.name: LISTENERS}  # a resource that hangs is removed from this
-    pending = yield from _list_pending_gen(reachable, node, recovery)
+    pending = yield from _list_pending_gen(reachable, process_name, recovery)
     for branch in pending:
-        was_seen = (branch.gtid, branch.bqual) in seen
-        if not was_seen or recovery.is_live(branch.gtid) or branch.resource.name not in reachable:
+        was_pending_before = (branch.gtid, branch.bqual) in previously_pending
+        if not was_pending_before or recovery.is_live(branch.gtid) or branch.resource.name not in reachable:
             continue
-        has_hung = yield from _sweep_branch_gen(branch, node, recovery)
+        has_hung = yield from _sweep_branch_gen(branch, process_name, recovery)
         if has_hung:
             del reachable[branch.resource.name]
-    now_seen = frozenset((branch.gtid, branch.bqual) for branch in pending)
-    yield from _sweep_pins_gen(reachable, node, now_seen, recovery)
-    return now_seen
+    now_pending = frozenset((branch.gtid, branch.bqual) for branch in pending)
+    yield from _sweep_pins_gen(reachable, process_name, now_pending, recovery)
+    return now_pending
 
 
-def _list_pending_gen(resources: Mapping[str, Recoverable], node: str, recovery: Recovery) -> OpGen[list[_SweptBranch]]:
+def _list_pending_gen(
+    resources: Mapping[str, Recoverable], process_name: str, recovery: Recovery
+) -> OpGen[list[_SweptBranch]]:
     """Return the branches in `resources` that the log lists as pending, and that this process is able to check."""
     pending: list[_SweptBranch] = []
     after: bytes | None = None
@@ -98,15 +100,15 @@ def _list_pending_gen(resources: Mapping[str, Recoverable], node: str, recovery:
                 resource = resources.get(branch.resource)
                 if resource is None:
                     continue
-                if _can_check_branch(resource, branch.bqual, was_prepared_here=branch.node == node):
+                if _can_check_branch(resource, branch.bqual, was_prepared_here=branch.node == process_name):
                     pending.append(_SweptBranch(row.gtid, branch.bqual, resource, prepared_by=branch.node))
         if not page.has_more:
             return pending
 
 
-def _sweep_branch_gen(swept: _SweptBranch, node: str, recovery: Recovery) -> OpGen[bool]:
+def _sweep_branch_gen(swept: _SweptBranch, process_name: str, recovery: Recovery) -> OpGen[bool]:
     """Try to commit a pending branch and remove it from the log. Return True if its resource has hung."""
-    was_prepared_elsewhere = swept.prepared_by != node
+    was_prepared_elsewhere = swept.prepared_by != process_name
     if swept.resource is LISTENERS and was_prepared_elsewhere:
         is_listening = yield from is_listening_gen(swept.bqual, recovery)
         if is_listening:
@@ -139,7 +141,10 @@ def _can_check_branch(resource: Recoverable, bqual: bytes, was_prepared_here: bo
 
 
 def _sweep_pins_gen(
-    resources: Mapping[str, Recoverable], node: str, pending: Collection[tuple[bytes, bytes]], recovery: Recovery
+    resources: Mapping[str, Recoverable],
+    process_name: str,
+    pending: Collection[tuple[bytes, bytes]],
+    recovery: Recovery,
 ) -> OpGen[None]:
     """
     Find finished branches that are still keeping a lock from being granted, and report them to the cluster.
@@ -158,7 +163,7 @@ def _sweep_pins_gen(
             continue
         if resource is LISTENERS:
             has_finished = yield from _can_unpin_listener_gen(pin.gtid, pin.bqual, recovery)
-        elif _can_check_branch(resource, pin.bqual, was_prepared_here=pin.node == node):
+        elif _can_check_branch(resource, pin.bqual, was_prepared_here=pin.node == process_name):
             try:
                 prepared: list[PreparedBranch] = yield Do(resource.prepared)
             except Exception:

@@ -20,7 +20,9 @@ from coordlib.txn.service import ServiceCall, ServiceReply, Status, Verb, checke
 
 __all__ = ["RemoteParticipant"]
 
+# The `operation` of every PREPARE. Without it, a service of version 0.3 does not send `ServiceReply.databases_read`.
 _REPORT_DATABASES: Final = "databases"
+
 _FINISHES_BY_NAME: Final = {finish.value: finish for finish in Finish}
 
 
@@ -28,7 +30,8 @@ class RemoteParticipant:
     """
     A transaction participant that represents a service in another process.
 
-    A transaction uses the same replica of the service from its first call until it ends.
+    Each process that hosts the service is a *replica*, and is addressed by the id of its session with the cluster. A
+    transaction uses the same replica from its first call until it ends.
     """
 
     is_remote = True
@@ -48,8 +51,7 @@ class RemoteParticipant:
         self.target = target  # session of the replica
         self.prepared: tuple[BranchKey, ...] = ()
         self.databases_read: Sequence[str] = ()  # known once it has voted
-        # The fields that all messages share.
-        self._call = ServiceCall(Verb.CALL, service, gtid, branch_number, deadline_ms=deadline_ms)
+        self._shared_fields = ServiceCall(Verb.CALL, service, gtid, branch_number, deadline_ms=deadline_ms)
         self._is_first = is_first
         self._seq = 0  # of the last CALL, PREPARE or COMMIT_1P
         self._early_commit: EarlyCall | None = None
@@ -59,10 +61,12 @@ class RemoteParticipant:
     def __repr__(self) -> str:
         return f"<{self.label} at session {self.target}>"
 
-    def _step(self, verb: Verb, deadline_ms: int, operation: str = "", payload: bytes = b"") -> Request:
+    def _build_request(self, verb: Verb, deadline_ms: int, operation: str = "", payload: bytes = b"") -> Request:
         # Before its very first call, a transaction holds nothing that other calls could be waiting for.
         may_wait = self._is_first and verb is Verb.CALL and self._seq == 1
-        call = self._call._replace(verb=verb, seq=self._seq, operation=operation, payload=payload, may_wait=may_wait)
+        call = self._shared_fields._replace(
+            verb=verb, seq=self._seq, operation=operation, payload=payload, may_wait=may_wait
+        )
         return call.request(self.target, deadline_ms)
 
     def call(self, operation: str, payload: bytes, deadline_ms: int) -> Request:
@@ -72,7 +76,7 @@ class RemoteParticipant:
         Calls are numbered consecutively, so the caller must wait for the reply before making another call.
         """
         self._seq += 1
-        return self._step(Verb.CALL, deadline_ms, operation, payload)
+        return self._build_request(Verb.CALL, deadline_ms, operation, payload)
 
     def call_again(self, operation: str, payload: bytes, deadline_ms: int) -> Request:
         """
@@ -80,12 +84,12 @@ class RemoteParticipant:
 
         The service will not run the call twice.
         """
-        return self._step(Verb.CALL, deadline_ms, operation, payload)
+        return self._build_request(Verb.CALL, deadline_ms, operation, payload)
 
     def conflict(self, reply: ServiceReply) -> TransactionAborted:
         """Convert a CONFLICT reply to a `TransactionConflict` error."""
         return abort_error(
-            self._call.gtid, TransactionFault("conflict", f"{self.label} had a conflict: {reply.payload}")
+            self._shared_fields.gtid, TransactionFault("conflict", f"{self.label} had a conflict: {reply.payload}")
         )
 
     # -- the methods of `Participant`: each phase has one that builds the request, and one that reads the reply
@@ -103,7 +107,7 @@ class RemoteParticipant:
         if not self._was_asked_to_prepare:  # a repeated request keeps its number
             self._seq += 1
         self._was_asked_to_prepare = True
-        return self._step(verb, deadline_ms, operation)
+        return self._build_request(verb, deadline_ms, operation)
 
     def read_one_phase(self, outcome: StepResult) -> PrepareResult:
         return self._read_vote(outcome, Verb.COMMIT_1P)
@@ -115,7 +119,7 @@ class RemoteParticipant:
         An error is marked `is_uncertain` if the service may have prepared or committed, or still needs the outcome.
         """
         try:
-            reply = self._reply(outcome)
+            reply = self._decode_reply(outcome)
             self.databases_read = reply.databases_read
             if reply.status == Status.VOTED:
                 rows = checked_rows(reply.payload, str, str, bytes)
@@ -149,19 +153,19 @@ class RemoteParticipant:
         `finish` then waits for the reply to this message, and only sends another COMMIT if no reply can be expected.
         """
         _resource, _node, bqual = self.prepared[0]  # any will do: a decision lists all of them, or none
-        body = self._step(Verb.COMMIT, deadline_ms).body
-        self._early_commit = EarlyCall(body, deadline_ms, self.target, self._call.gtid, bqual)
+        body = self._build_request(Verb.COMMIT, deadline_ms).body
+        self._early_commit = EarlyCall(body, deadline_ms, self.target, self._shared_fields.gtid, bqual)
         return self._early_commit
 
     def finish(self, commit: bool, deadline_ms: int) -> Request | Do:
         early, self._early_commit = self._early_commit, None
         if commit and early is not None:
             return ResumedCall(early, deadline_ms)
-        return self._step(Verb.COMMIT if commit else Verb.ABORT, deadline_ms)
+        return self._build_request(Verb.COMMIT if commit else Verb.ABORT, deadline_ms)
 
     def read_finish(self, commit: bool, outcome: StepResult) -> FinishResult:
         try:
-            reply = self._reply(outcome)
+            reply = self._decode_reply(outcome)
             if reply.status not in (Status.ENDED, Status.PENDING):
                 # The service has restarted or is busy. It will ask for the outcome itself.
                 return FinishResult(is_done=False)
@@ -181,7 +185,7 @@ class RemoteParticipant:
         is_done = reply.status == Status.ENDED
         return FinishResult(is_done, heuristics, tuple(finished))
 
-    def _reply(self, outcome: StepResult) -> ServiceReply:
+    def _decode_reply(self, outcome: StepResult) -> ServiceReply:
         if isinstance(outcome, Failure):
             raise outcome.error
         return decode_service_reply(outcome.value)

@@ -1,17 +1,14 @@
 """
-Calls to services that take part in a transaction: the messages, and the caller's side.
+The messages between a service and its caller: calls, and the steps of two-phase commit.
 
-A *service* is an object that a process hosts for other processes to call. Each host is a *replica*, and is addressed by
-the id of its *session*, the cluster's record that the process is alive. The caller is usually the *initiator*, which
-began the transaction whose id is the *gtid*. It represents the service by a `RemoteParticipant`, and `service_branches`
-has the service's side.
-
-After its calls, the initiator asks the service to *prepare* its *branches*, which are its work in each database. The
-reply is the service's *vote*. The *decision*, an entry of the replicated log, then commits the transaction, and the
-initiator sends the outcome.
+A *service* is an object that a process hosts for other processes to call. After its calls, the caller asks the service
+to prepare its *branches*, which are its work in each database. The reply is the service's vote. Once the replicated log
+has decided the transaction, the caller sends the outcome. `remote_participant` has the caller's side of this exchange,
+and `service_branches` has the service's side.
 
 On the wire, the body of a call is the CBOR array ``[1, verb, service, gtid, branch_number, seq, deadline_ms, operation,
-payload, may_wait]``. The reply is ``[1, status, payload]``. The first number is the format, which must match.
+payload, may_wait]``. The reply is ``[1, status, payload]``, to which a vote may add `ServiceReply.databases_read`. The
+first number is the format, which must match.
 
 =========  ==============================================================  =======================================
 verb       request                                                         replies
@@ -24,17 +21,7 @@ ABORT      roll back, and refuse all later messages                        ENDED
 COMMIT_1P  commit in one phase: this is the only participant               ENDED, VOTED (several branches), NO, ...
 =========  ==============================================================  =======================================
 
-(gtid, branch_number) names a service's part in a transaction. The number distinguishes the services of one process. The
-initiator counts from 0. If a participant calls a service itself, it cannot know which numbers are taken, so it picks a
-random one of at least `EXECUTION_MIN`.
-
-`seq` numbers the calls and the request for the vote, from 1. A repeated message has the same `seq`, so the service
-sends the same reply instead of running it again.
-
 In a transaction, CONFLICT replaces RAISED and NO if the transaction may succeed when it runs again.
-
-A vote may have a fourth item, `ServiceReply.databases_read`. A service of version 0.3 only sends that item if the
-`operation` of the PREPARE is `_REPORT_DATABASES`, so every PREPARE sets it.
 """
 
 from __future__ import annotations
@@ -114,8 +101,13 @@ class ServiceCall(NamedTuple):
 
     verb: int  # a `Verb`
     service: str
-    gtid: bytes = b""
+    gtid: bytes = b""  # the id of the transaction, or empty for a call outside a transaction
+    # Distinguishes the services of one process within the transaction. The process that began the transaction counts
+    # from 0. If a participant calls a service itself, it cannot know which numbers are taken, so it picks a random one
+    # of at least `EXECUTION_MIN`.
     branch_number: int = 0
+    # Numbers the calls and the request for the vote, from 1. A repeated message has the same `seq`, so the service
+    # sends the same reply instead of running it again.
     seq: int = 0
     deadline_ms: int = 0  # in transaction time, which is the clock of the replicated log
     operation: str = ""

@@ -48,10 +48,10 @@ from coordlib.txn.recovery import warn_of_unclaimed_work
 from coordlib.txn.recovery_requests import (
     LoggedOutcome,
     Recovery,
-    heuristic_gen,
     is_alive_gen,
     is_listening_gen,
     outcome_gen,
+    record_heuristic_gen,
 )
 from coordlib.txn.service import (
     ErrorReport,
@@ -629,7 +629,7 @@ class ServiceBranches:
         if commit:
             self._recovery.forget([(branch.gtid, bqual) for bqual in finished])
         for bqual, name in heuristics:
-            yield from heuristic_gen(branch.gtid, bqual, Finish(name), self._recovery)
+            yield from record_heuristic_gen(branch.gtid, bqual, Finish(name), self._recovery)
 
     def _end_unlisted_gen(self, branch: ServiceBranch) -> OpGen[None]:
         """

@@ -230,7 +230,7 @@ class EtcdProcess(MemberProcess):
     kernel: EtcdKernel
 
     def __init__(self, world: Network, name: str, etcd: SimulatedEtcd) -> None:
-        self._begin(world, name)
+        self._init_process(world, name)
         self.fs = world.disks[name]
         self.watched_ms = 0  # the arrival time of the latest watch reply, which keeps the replies in order
         self._etcd = etcd

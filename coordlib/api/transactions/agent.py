@@ -45,7 +45,7 @@ from coordlib.txn.frameworks import FrameworkResource
 from coordlib.txn.gtid import mint_ms_of, text_of
 from coordlib.txn.journal_resource import JournalResource
 from coordlib.txn.participants import abandon_branches, needs_event_loop
-from coordlib.txn.recovery import InDoubt, complete_gen, recover_gen
+from coordlib.txn.recovery import InDoubt, recover_gen, retry_unfinished_gen
 from coordlib.txn.recovery_requests import process_name_of
 from coordlib.txn.recovery_sweep import sweep_gen
 from coordlib.txn.service_branches import ServiceBranches
@@ -206,7 +206,7 @@ class RecoveryAgent:
 
     def _finish(self, unfinished: Unfinished) -> None:
         try:
-            if not self._node.run(complete_gen(unfinished, self)):
+            if not self._node.run(retry_unfinished_gen(unfinished, self)):
                 log.warning(
                     "transaction %s could not be finished everywhere; searches of the resources will find the rest",
                     text_of(unfinished.gtid),
@@ -387,7 +387,7 @@ class RecoveryAgent:
         with search.lock:
             try:
                 if isinstance(resource, JournalResource):
-                    resource.deliver_outcomes()  # repeat any of the service's `commit` or `abort` calls that failed
+                    resource.redeliver_outcomes()  # repeat any of the service's `commit` or `abort` calls that failed
                 in_doubt = self._node.run(recover_gen(resource, self, stalled))
             except Exception as error:
                 # A journal's `StorageFailed` is about its own file, and does not mean that the node has stopped.

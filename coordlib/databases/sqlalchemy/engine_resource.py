@@ -130,7 +130,7 @@ class EngineResource(OrmResource[C]):
             )
         return self._adapter
 
-    def _refuse_connection(self) -> UsageError:
+    def _using_unsupported_error(self) -> UsageError:
         """Return the error that the base class raises for `Transaction.enlist(using=...)`."""
         return UsageError(
             f"every session of {self.name!r} takes part in the transaction automatically. Remove the call of "

@@ -60,7 +60,7 @@ class ClientProcess(SimulatedProcess, ClientDriver, PartialNode):
     def __init__(
         self, world: Network, name: str, endpoints: Sequence[str], group: int | None = 0, *, host: str = ""
     ) -> None:
-        self._begin(world, name)
+        self._init_process(world, name)
         self.host = host or name
         self._kernel = ClientKernel(
             name=self.host,
@@ -77,7 +77,7 @@ class ClientProcess(SimulatedProcess, ClientDriver, PartialNode):
             self._links = self._make_links(self.kernel, CLUSTER)
         else:
             lifetimes = self.observer.lifetimes
-            self._links = self._make_links(_Tap(self.kernel, partial(lifetimes.received, self)), CLUSTER)
+            self._links = self._make_links(_ObservedKernel(self.kernel, partial(lifetimes.received, self)), CLUSTER)
             self._links.on_send = partial(lifetimes.sending, self)
         for endpoint in endpoints:
             self._links.connect(endpoint)
@@ -86,8 +86,8 @@ class ClientProcess(SimulatedProcess, ClientDriver, PartialNode):
         self.replica.wake = self.wake
         self.wake()
 
-    def _begin(self, world: Network, name: str) -> None:
-        super()._begin(world, name)
+    def _init_process(self, world: Network, name: str) -> None:
+        super()._init_process(world, name)
         self.stored_names = StoredNames()
         self.instruments = Instruments()
         self.identity = f"{name} {self.start_number}"  # unique to this start, like `system.identify_process()`
@@ -95,7 +95,7 @@ class ClientProcess(SimulatedProcess, ClientDriver, PartialNode):
         self._known = KnownCluster({})
         self._submitted = deque()
         self._listeners: list[SessionListener] = []
-        self.operations: dict[RunningOperation, None] = {}
+        self.operations: dict[RunningOperation, None] = {}  # the running operations, as an ordered set
         self.request_timeout_ms = self.timing.request_timeout_ms
         self.activities = Activities(self.clock)
         self.drift_percent = self.timing.drift_percent
@@ -130,7 +130,7 @@ class ClientProcess(SimulatedProcess, ClientDriver, PartialNode):
         if was_paused and self.guest is not None:
             self.guest.resumed()
 
-    def _abandon(self) -> None:
+    def _discard_unfinished_work(self) -> None:
         for operation in list(self.operations):
             operation.abandon()
         self.operations.clear()
@@ -157,18 +157,18 @@ class Guest(Protocol):
         """Notify the application that its process has resumed after a pause."""
 
 
-class _Tap:
+class _ObservedKernel:
     """A proxy between a client's links and its kernel, which reports incoming messages to an observer."""
 
-    def __init__(self, kernel: ClientKernel, show: Callable[[Sequence[tuple[int, Any]]], None]) -> None:
+    def __init__(self, kernel: ClientKernel, on_messages: Callable[[Sequence[tuple[int, Any]]], None]) -> None:
         self._kernel = kernel
-        self._show = show
+        self._on_messages = on_messages
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._kernel, name)
 
     def peer_messages(self, name: str, messages: Sequence[tuple[int, Any]], now: int) -> None:
-        self._show(messages)
+        self._on_messages(messages)
         self._kernel.peer_messages(name, messages, now)
 
 
@@ -192,11 +192,11 @@ class RunningOperation:
         self.error: CoordError | CancelledError | None = None
         self.is_done = False
         self.request: Request | None = None  # the request that it waits for, unless it waits for a `Together`
-        self._group: dict[Request, int] = {}  # the unanswered requests of a `Together`, with their positions in it
+        self._unanswered: dict[Request, int] = {}  # the requests of a `Together`, with their positions in it
         self._outcomes: list[StepResult] = []  # the results of that `Together`, by position
         self._generator = generator
-        self._done = done
-        process.operations[self] = None
+        self._on_done = done
+        process.operations[self] = None  # add it to the running operations
         self._advance(lambda: next(generator))
 
     def abandon(self) -> None:
@@ -222,17 +222,17 @@ class RunningOperation:
         """
         if not self.is_done:
             self.request = None
-            self._group = {}
+            self._unanswered = {}
             self._advance(lambda: self._generator.throw(CancelledError()))
 
-    def _request_ended(self, request: Request) -> None:
+    def _on_request_done(self, request: Request) -> None:
         """Pass a request's reply or error to the generator. A `Together` continues only after its last request."""
         error = request.error
         reply = request.reply or b""
-        if request in self._group:
-            index = self._group.pop(request)
+        if request in self._unanswered:
+            index = self._unanswered.pop(request)
             self._outcomes[index] = Success(reply) if error is None else Failure(error)
-            if not self._group:
+            if not self._unanswered:
                 outcomes = self._outcomes
                 self._advance(lambda: self._generator.send(outcomes))
         elif request is self.request:  # otherwise it was cancelled
@@ -248,7 +248,8 @@ class RunningOperation:
             step = advance()
             while True:
                 if isinstance(step, Together):
-                    if self._begin_together(step):
+                    self._start_together(step)
+                    if self._unanswered:
                         return
                     step = self._generator.send(self._outcomes)
                 elif isinstance(step, Do):
@@ -257,28 +258,28 @@ class RunningOperation:
                     process.submit(step)
                     step = self._generator.send(b"")
                 else:
-                    self._wait(step)
+                    self._start_waiting(step)
                     return
         except StopIteration as stop:
-            self._end(stop.value, None)
+            self._finish(stop.value, None)
         except (CoordError, CancelledError) as error:
-            self._end(None, error)
+            self._finish(None, error)
 
-    def _wait(self, step: Request | Pause) -> None:
-        """Start a step, and arrange for `_request_ended` to be called when it completes."""
+    def _start_waiting(self, step: Request | Pause) -> None:
+        """Start a step, and arrange for `_on_request_done` to be called when it completes."""
         if isinstance(step, Pause):
             pause = Request(RequestKind.QUERY, b"")  # represents the pause, and is not sent
             self.request = pause
             pause_ms = math.ceil(round(step.seconds * 1000, 6))  # `round` removes floating-point error
-            self._continue_at(pause, self.process.clock() + max(1, pause_ms))
+            self._resume_at(pause, self.process.clock() + max(1, pause_ms))
             return
         self.request = step
-        step.wake = partial(self._request_ended, step)
+        step.wake = partial(self._on_request_done, step)
         if isinstance(step, Join):
             # A `Join` is never sent. It waits for another operation's request, for which `add` registers it. The kernel
             # does not know of it, so its deadline needs a timer here.
             step.add(step)
-            self._continue_at(step, step.deadline_ms)
+            self._resume_at(step, step.deadline_ms)
         else:
             self.process.submit(step)
 
@@ -290,9 +291,9 @@ class RunningOperation:
             return self._generator.throw(error)
         return self._generator.send(result)
 
-    def _begin_together(self, together: Together) -> bool:
-        """Start all the steps of `together`, and return True if any request is still outstanding."""
-        self._group = {}
+    def _start_together(self, together: Together) -> None:
+        """Run the `Do` steps of `together`, and submit its requests."""
+        self._unanswered = {}
         self.request = None
         # These placeholders are all replaced before the generator sees them.
         self._outcomes = [Failure(CoordError("not yet"))] * len(together.steps)
@@ -303,13 +304,12 @@ class RunningOperation:
                 except Exception as error:
                     self._outcomes[index] = Failure(error)
             else:
-                step.wake = partial(self._request_ended, step)
-                self._group[step] = index
-        for request in list(self._group):
+                step.wake = partial(self._on_request_done, step)
+                self._unanswered[step] = index
+        for request in list(self._unanswered):
             self.process.submit(request)
-        return bool(self._group)
 
-    def _continue_at(self, request: Request, at_ms: int) -> None:
+    def _resume_at(self, request: Request, at_ms: int) -> None:
         """Resume the operation when the process's clock reaches `at_ms`, unless `request` completes first."""
         process = self.process
         world = process.world
@@ -318,20 +318,20 @@ class RunningOperation:
             if request is not self.request or not process.is_up:
                 return
             if process.is_paused or process.clock() < at_ms:
-                self._continue_at(request, at_ms)
+                self._resume_at(request, at_ms)
                 return
             if request.deadline_ms <= at_ms:  # a `Join` has timed out, whereas a pause has no deadline
                 request.error = NoQuorum("no answer in time; nothing was changed")
-            self._request_ended(request)
+            self._on_request_done(request)
 
         if at_ms < FOREVER_MS:
             delay_ms_min = PAUSED_POLL_MS if process.is_paused else 1
             world.at(max(world.now + delay_ms_min, process.world_time(at_ms)), on_timer)
 
-    def _end(self, result: Any, error: CoordError | CancelledError | None) -> None:
+    def _finish(self, result: Any, error: CoordError | CancelledError | None) -> None:
         self.result = result
         self.error = error
         self.is_done = True
         self.process.operations.pop(self, None)
-        if self._done is not None:
-            self._done()
+        if self._on_done is not None:
+            self._on_done()

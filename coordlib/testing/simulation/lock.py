@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordlib.testing.simulation.threads import SimulatedThread, ThreadScheduler, allocate_lock, get_ident
+from coordlib.testing.simulation.threads import ThreadQueue, ThreadScheduler, allocate_lock, get_ident
 
 __all__ = ["SimulatedLock"]
 
@@ -20,7 +20,7 @@ class SimulatedLock:
     def __init__(self, scheduler: ThreadScheduler) -> None:
         self._real = allocate_lock()
         self._scheduler = scheduler
-        self._waiters: dict[SimulatedThread, None] = {}
+        self._waiters: ThreadQueue = {}
 
     def __repr__(self) -> str:
         return f"<{'locked' if self._real.locked() else 'unlocked'} SimulatedLock>"
@@ -31,7 +31,7 @@ class SimulatedLock:
         if not blocking:
             return False
         scheduler = self._scheduler
-        if scheduler.thread() is not None:
+        if scheduler.calling_thread() is not None:
             timeout_seconds = None if timeout < 0 else timeout
             return scheduler.wait(timeout_seconds, self._waiters)
         if get_ident() == scheduler.main_ident and not scheduler.is_over:

@@ -98,7 +98,7 @@ class _Selector:
             timeout = 0.001
         if not skips_wait:
             self._turns = 0
-            self._waiter = self._scheduler.thread()
+            self._waiter = self._scheduler.calling_thread()
             try:
                 self._scheduler.wait(timeout)
             finally:
@@ -130,7 +130,7 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
         self._unfinished: dict[asyncio.Task[Any], None] = {}  # used as an ordered set
         self._failed: list[tuple[int, asyncio.Task[Any]]] = []  # (simulated time in ms, task) for each failure
         self.set_task_factory(self._make_task)
-        host = scheduler.host()
+        host = scheduler.calling_host()
         assert host is not None, "create a simulated loop inside a simulated process"
         scheduler.loops.append((host, self))
 

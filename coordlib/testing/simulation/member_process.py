@@ -51,13 +51,13 @@ class MemberProcess(SimulatedProcess, MemberDriver):
         is_damaged: bool = False,
         is_impostor: bool = False,
     ) -> None:
-        self._begin(world, name)
+        self._init_process(world, name)
         if is_impostor and self.observer is not None:
             self.observer = self.observer.of_impostor()
         self.fs = fs
         fs.on_sync = self._wait_for_sync
         chance = self.chance
-        storage = _Storage(
+        storage = _SlowStorage(
             fs,
             "/data",
             node_id=name,
@@ -104,8 +104,8 @@ class MemberProcess(SimulatedProcess, MemberDriver):
                 self.observer.identified(self, recovered.identity)
         self.wake()
 
-    def _begin(self, world: Network, name: str) -> None:
-        super()._begin(world, name)
+    def _init_process(self, world: Network, name: str) -> None:
+        super()._init_process(world, name)
         self.has_lost_power = False
         self._processes: Any = _ProcessWatcher(world, name)
         self._watch_timer = Timer()
@@ -122,7 +122,7 @@ class MemberProcess(SimulatedProcess, MemberDriver):
         """The application process on this member's host, which is started if it is not already running."""
         return application_on(self.world, self.name)
 
-    # For observers and tests.
+    # -- for observers and tests -----------------------------------------------------------------------------
 
     @property
     def raft(self) -> Any:
@@ -145,6 +145,8 @@ class MemberProcess(SimulatedProcess, MemberDriver):
     def transfers(self) -> int:
         """The number of snapshots that are being sent to followers."""
         return len(self._kernel.raft_log._senders.transfers)
+
+    # -- the simulated versions of the driver's methods, and callbacks ---------------------------------------
 
     def _load_maps(self) -> SavedMaps:
         """Return the eventually consistent maps that `_save` has stored, in the order of their change numbers."""
@@ -175,6 +177,8 @@ class MemberProcess(SimulatedProcess, MemberDriver):
         if self.observer is not None:
             self.observer.applied(self, entry, applied)
 
+    # -- crashes ---------------------------------------------------------------------------------------------
+
     def crash_within(self, operations: int, chance: RandomStream | None = None) -> None:
         """Arrange for the member to crash at a random point within its next `operations` disk operations or sends."""
         chance = chance or self.world.choices.stream("faults")
@@ -202,7 +206,10 @@ class MemberProcess(SimulatedProcess, MemberDriver):
             super().kill()
 
 
-class _Storage(SegmentStorage):
+# -- the member's machine ------------------------------------------------------------------------------------
+
+
+class _SlowStorage(SegmentStorage):
     """The production storage, extended so that writes take simulated time and are reported to the observer."""
 
     process: MemberProcess
@@ -224,13 +231,13 @@ class _Storage(SegmentStorage):
         if self.process.observer is not None:
             self.process.observer.identified(self.process, identity)
 
-    def create_snapshot(self, group: int, meta: SnapshotMeta) -> _SlowWriter:  # type: ignore[override]  # same contract
+    def create_snapshot(self, group: int, meta: SnapshotMeta) -> _SlowSnapshotWriter:  # type: ignore[override]
         if self.process.observer is not None:
             self.process.observer.snapshotting(self.process, meta.index)
-        return _SlowWriter(super().create_snapshot(group, meta), self.process, meta.index)
+        return _SlowSnapshotWriter(super().create_snapshot(group, meta), self.process, meta.index)
 
 
-class _SlowWriter:
+class _SlowSnapshotWriter:
     """A snapshot writer whose writes take simulated time."""
 
     def __init__(self, writer: SnapshotWriter, process: MemberProcess, index: int) -> None:

@@ -6,12 +6,8 @@ simulation's *main thread*, which runs the test and the `World`, hands control t
 thread runs until it waits or finishes, and the world then continues until an event wakes a thread again. The seed
 determines which of several runnable threads goes first, and after what delay.
 
-A thread's `host` is a `ThreadHost`: the simulated process to which it belongs, and not a whole machine. When the
-simulation is over, the remaining threads are *unwound*: `SimulationOver` is raised in each of them, so that its real
-thread exits.
-
 `stdlib.py` makes the standard library's sleeps, locks and joins wait here, and `application.py` defines what the
-threads run. In this module, a dict whose values are all None is a set that keeps its order, as repeatable runs require.
+threads run.
 """
 
 from __future__ import annotations
@@ -21,14 +17,15 @@ import math
 import sys
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from hashlib import blake2b
 from typing import Any, Final, Protocol
 
 from coordlib.errors import UsageError
 from coordlib.testing.simulation.world import World
 
-__all__ = ["SimulatedThread", "SimulationOver", "Stalled", "ThreadHost", "ThreadScheduler"]
+__all__ = ["SimulatedThread", "SimulationOver", "Stalled", "ThreadHost", "ThreadQueue", "ThreadScheduler"]
 
 # The originals, before `stdlib.py` replaces them.
 allocate_lock = _thread.allocate_lock
@@ -124,10 +121,14 @@ class SimulatedThread:
         self.is_waiting = False
         self.was_woken = False  # whether `wake` ended its last wait, rather than a timeout
         self.is_finished = False
-        self.joiners: dict[SimulatedThread, None] = {}  # the threads that wait for this one to finish
+        self.joiners: ThreadQueue = {}  # the threads that wait for this one to finish
         # The queue in which the thread is waiting, so that it can be removed after a timeout.
-        self.queue: dict[SimulatedThread, None] | None = None
+        self.queue: ThreadQueue | None = None
         self.unwindings = 0  # the number of times that `SimulationOver` has been raised in it
+
+
+ThreadQueue = dict[SimulatedThread, None]
+"""A set of threads that keeps its order, as repeatable runs require. The values are always None."""
 
 
 class ThreadScheduler:
@@ -138,23 +139,23 @@ class ThreadScheduler:
         self.stall_seconds = stall_seconds  # how long a thread may run without waiting, in real time
         self.unwind_seconds = UNWIND_SECONDS
         self.current: SimulatedThread | None = None  # the thread that has control, or None if the main thread has
-        self.is_over = False  # whether `end` has been called
-        self.is_running = False  # whether the main thread is running the world, rather than the test's own code
-        self.forces_real_locks = False  # while this is set, new locks are real, regardless of the caller
+        self.is_over = False  # whether `unwind_threads` has been called
+        self.is_running_world = False  # False while the main thread runs the test's own code
+        self._forces_real_locks = False  # see `real_locks`
         self.main_ident = get_ident()  # the simulation's main thread, which runs the world and the test
         # The process whose callbacks are currently running on the simulation's main thread.
         self.callback_host: ThreadHost | None = None
-        self.threads: dict[SimulatedThread, None] = {}
-        self.parked: dict[SimulatedThread, None] = {}  # runnable threads of paused processes
+        self.threads: ThreadQueue = {}
+        self.parked: ThreadQueue = {}  # runnable threads of paused processes
         self.loops: list[tuple[ThreadHost, Any]] = []  # all event loops of the simulation
         self.random = world.choices.stream("application")
         self.failure: BaseException | None = None  # an exception of a thread, for the main thread to raise
         self._trace = blake2b(digest_size=16)  # see `digest`
-        self._counts: dict[str, int] = {}  # the number of threads created so far, by host name
+        self._thread_counts: dict[str, int] = {}  # the number of threads created so far, by host name
 
     # -- the calling process -------------------------------------------------------------------------------------
 
-    def host(self) -> ThreadHost | None:
+    def calling_host(self) -> ThreadHost | None:
         """Return the simulated process in which the caller is running, or None if it is not running in one."""
         current = self.current
         ident = get_ident()
@@ -162,7 +163,7 @@ class ThreadScheduler:
             return current.host if current.ident == ident else None
         return self.callback_host if ident == self.main_ident else None
 
-    def thread(self) -> SimulatedThread | None:
+    def calling_thread(self) -> SimulatedThread | None:
         """Return the calling thread, or None if it is not a simulated thread."""
         current = self.current
         return current if current is not None and current.ident == get_ident() else None
@@ -174,11 +175,21 @@ class ThreadScheduler:
         This is the case for code in a simulated process. It is also the case for the test's own code, so that the test
         can create a lock or an event and pass it to an application.
         """
-        if self.forces_real_locks:
+        if self._forces_real_locks:
             return False
-        if self.host() is not None:
+        if self.calling_host() is not None:
             return True
-        return get_ident() == self.main_ident and not self.is_running and not self.is_over
+        return get_ident() == self.main_ident and not self.is_running_world and not self.is_over
+
+    @contextmanager
+    def real_locks(self) -> Iterator[None]:
+        """Make all locks that are created in the block real, regardless of the caller."""
+        was_forced = self._forces_real_locks
+        self._forces_real_locks = True
+        try:
+            yield
+        finally:
+            self._forces_real_locks = was_forced
 
     def digest(self) -> bytes:
         """Return a checksum of the order in which threads ran."""
@@ -193,28 +204,24 @@ class ThreadScheduler:
         `real` is the `threading.Thread` to run it on, which must not have been started. By default, a new one is
         created.
         """
-        count = self._counts.get(host.name, 0) + 1
-        self._counts[host.name] = count
+        count = self._thread_counts.get(host.name, 0) + 1
+        self._thread_counts[host.name] = count
         name = f"{host.name}/{count}"
-        was_forced = self.forces_real_locks
-        self.forces_real_locks = True
-        try:
+        with self.real_locks():
             if real is None:
                 real = threading.Thread(name=name)
             thread = SimulatedThread(host, name, run, real)
             self.threads[thread] = None
-            real.run = lambda: self._body(thread)  # type: ignore[method-assign]  # run it when it is scheduled
+            real.run = lambda: self._thread_main(thread)  # type: ignore[method-assign]  # run it when it is scheduled
             real._daemonic = True  # type: ignore[attr-defined]  # a stalled thread must not keep the interpreter alive
             real._started = threading.Event()  # type: ignore[attr-defined]  # a real event: the start takes no simulated time
             start_thread(real)
-        finally:
-            self.forces_real_locks = was_forced
         assert real.ident is not None
         thread.ident = real.ident
         self._make_runnable(thread)
         return thread
 
-    def _body(self, thread: SimulatedThread) -> None:
+    def _thread_main(self, thread: SimulatedThread) -> None:
         """Run on the real thread: wait to be scheduled, call the thread's function, and then give control back."""
         thread.resume_lock.acquire()
         try:
@@ -236,17 +243,17 @@ class ThreadScheduler:
 
     # -- waiting -------------------------------------------------------------------------------------------------
 
-    def wait(self, timeout_seconds: float | None, queue: dict[SimulatedThread, None] | None = None) -> bool:
+    def wait(self, timeout_seconds: float | None, queue: ThreadQueue | None = None) -> bool:
         """
         Block the calling simulated thread.
 
         Return True if it was woken by `wake`, or False if the timeout expired. While it waits, the thread is listed in
         `queue`, such as the waiters of a lock, so that the queue's owner can find it and wake it.
         """
-        thread = self.thread()
+        thread = self.calling_thread()
         assert thread is not None, "only a simulated thread can wait"
         if self.is_over:
-            self._unwind(thread)
+            self._raise_simulation_over(thread)
         thread.wait_count += 1
         thread.is_waiting = True
         thread.was_woken = False
@@ -262,14 +269,14 @@ class ThreadScheduler:
         thread.yield_lock.release()
         thread.resume_lock.acquire()
         if self.is_over:
-            self._unwind(thread)
+            self._raise_simulation_over(thread)
         return thread.was_woken
 
-    def _unwind(self, thread: SimulatedThread) -> None:
+    def _raise_simulation_over(self, thread: SimulatedThread) -> None:
         """Raise `SimulationOver` in the calling thread. If it keeps catching that, block it permanently instead."""
         thread.unwindings += 1
         while thread.unwindings > UNWINDINGS_MAX:
-            thread.resume_lock.acquire()  # blocks without yielding control, so `end` reports the thread as stuck
+            thread.resume_lock.acquire()  # blocks without yielding control, so the thread is reported as stuck
         raise SimulationOver
 
     def _set_timeout(self, thread: SimulatedThread, deadline_ms: int) -> None:
@@ -313,7 +320,7 @@ class ThreadScheduler:
             late_ms = round(drawn / VERY_LATE_CHANCE * VERY_LATE_MS_MAX)
         elif drawn < LATE_CHANCE:
             late_ms = round(drawn / LATE_CHANCE * LATE_MS_MAX)
-        self.world.after(late_ms, self._resume, thread)
+        self.world.after(late_ms, self._run_or_park, thread)
 
     def unpark(self, host: ThreadHost) -> None:
         """Reschedule the threads that became runnable while the process `host` was paused."""
@@ -321,8 +328,8 @@ class ThreadScheduler:
             del self.parked[thread]
             self._make_runnable(thread)
 
-    def _resume(self, thread: SimulatedThread) -> None:
-        """Run a runnable thread until it waits or finishes. The world calls this on the main thread."""
+    def _run_or_park(self, thread: SimulatedThread) -> None:
+        """Run a runnable thread, or park it if its process is paused. The world calls this on the main thread."""
         host = thread.host
         if not host.is_running:
             return  # a crashed process runs no more code, not even a `finally`
@@ -352,11 +359,12 @@ class ThreadScheduler:
             )
         self.current = None
 
-    def end(self) -> list[str]:
+    def unwind_threads(self) -> list[str]:
         """
-        Unwind all threads one at a time, and return the names of any that could not be stopped.
+        Finish the simulation by raising `SimulationOver` in each remaining thread, so that its real thread exits.
 
-        Any `finally` or `except BaseException` blocks in those threads run after the simulation is over.
+        Return the names of any threads that could not be stopped. The threads' `finally` and `except BaseException`
+        blocks run after the simulation is over.
         """
         self.is_over = True
         stalled = self.current  # only set if a thread never gave control back; see `_hand_over`

@@ -724,7 +724,7 @@ def test_an_interrupt_after_the_decision_still_finishes_the_branches(
     def interrupt(tx: object, context: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("coordlib.txn.commit._finish_gen", interrupt)
+    monkeypatch.setattr("coordlib.txn.commit._send_commit_gen", interrupt)
     with pytest.raises(KeyboardInterrupt), cluster.transaction() as tx:
         tx.on_commit(lambda: hook_calls.append("committed"))
         for store in stores:

@@ -500,13 +500,13 @@ def test_replayed_and_reordered_messages_have_no_effect(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent: list[Request] = []
-    original = RemoteParticipant._step
+    original = RemoteParticipant._build_request
 
     def recording(self: RemoteParticipant, *args: Any, **kwargs: Any) -> Request:
         sent.append(original(self, *args, **kwargs))
         return sent[-1]
 
-    monkeypatch.setattr(RemoteParticipant, "_step", recording)
+    monkeypatch.setattr(RemoteParticipant, "_build_request", recording)
     book(deployment, "r17-committed", EVERYWHERE)
     with pytest.raises(ZeroDivisionError), deployment.cluster.transaction(timeout=30):
         deployment.cluster.service("vault").book("r17-aborted", 1)

@@ -214,7 +214,7 @@ def test_a_callee_that_was_not_told_learns_that_another_process_has_committed_it
     with shop.transaction() as tx:
         shop.client().post("/stock/200")
         (callee,) = tx._scope.work.participants
-        monkeypatch.setattr("coordlib.txn.commit._finish_gen", lambda tx, context: iter(()))
+        monkeypatch.setattr("coordlib.txn.commit._send_commit_gen", lambda tx, context: iter(()))
     for branch in shop.database.prepared():
         shop.database.finish(branch, True)
     agent = shop.cluster._node.component(Coordinator).agent

@@ -31,7 +31,7 @@ from coordlib.testing.simulation.client_process import ClientProcess
 from coordlib.testing.simulation.faults.injector import FaultInjector
 from coordlib.testing.simulation.faults.kinds import SPOILING_KINDS, Fault
 from coordlib.testing.simulation.network import Network
-from coordlib.testing.simulation.stdlib import Standard
+from coordlib.testing.simulation.stdlib import StdlibPatches
 from coordlib.testing.simulation.threads import ThreadScheduler
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import Process, World
@@ -101,8 +101,8 @@ class _SecondaryClient(_Client):
         self.siblings.append(self)
         super().__init__(world, first.name, list(world.members.values()), world.group)
 
-    def _begin(self, world: Network, name: str) -> None:
-        super()._begin(world, name)
+    def _init_process(self, world: Network, name: str) -> None:
+        super()._init_process(world, name)
         self.offset, self.rate = self._first.offset, self._first.rate
 
 
@@ -146,14 +146,14 @@ class ShardedRun:
         return [fault for fault in faults if fault.pick % (count + 1) in (index, count)]
 
     def execute(self) -> Report:
-        plan, workload, standard = self._plan, self._workload, Standard()
+        plan, workload, patches = self._plan, self._workload, StdlibPatches()
         with ExitStack() as stack:
-            standard.enter(self._scheduler)
-            stack.callback(standard.leave)
-            self._scheduler.is_running = True
+            patches.enter(self._scheduler)
+            stack.callback(patches.leave)
+            self._scheduler.is_running_world = True
             for world in self._worlds:
                 stack.enter_context(world)
-            stack.callback(self._scheduler.end)
+            stack.callback(self._scheduler.unwind_threads)
             self._form()
             self._await_balanced_leaders(list(self.world.members))
             self._check_pre_sharding_client()

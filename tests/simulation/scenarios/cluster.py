@@ -101,10 +101,10 @@ class _ScriptedProcess(SimulatedProcess):
     cluster: ScriptedCluster
     transport: ScriptedTransport
 
-    def _begin(self, world: Network, name: str) -> None:
+    def _init_process(self, world: Network, name: str) -> None:
         assert isinstance(world, ScriptedCluster)
         self.cluster = world
-        super()._begin(world, name)
+        super()._init_process(world, name)
         self._transport = self.transport = ScriptedTransport(world, self)
 
     def _make_links(self, kernel: Any, cluster: str, disk_id: bytes = b"") -> Links:
@@ -199,7 +199,7 @@ class ScriptedMember(_ScriptedProcess, MemberProcess):
     def _has_work(self) -> bool:
         return super()._has_work or self.client._has_work
 
-    def _abandon(self) -> None:
+    def _discard_unfinished_work(self) -> None:
         self.client.end()
 
     def count_send(self) -> None:
@@ -241,7 +241,7 @@ class ScriptedClient(_ScriptedProcess, ClientProcess):
     def __init__(
         self, cluster: ScriptedCluster, name: str, endpoints: Sequence[str], *, has_session: bool = True
     ) -> None:
-        self._begin(cluster, name)
+        self._init_process(cluster, name)
         self._kernel = ClientKernel(
             name=name,
             timing=cluster.timing,

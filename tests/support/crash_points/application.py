@@ -106,7 +106,7 @@ CRASHES: Final[dict[str, Callable[[], None]]] = {
     "before-prepare": lambda: None,  # `Initiator.transfer` crashes inside the transaction block
     "after-first-prepare": _crash_after_first_prepare,
     "after-prepare": lambda: _crash_before(commit, "_commit_prepared_gen"),
-    "after-decide": lambda: _crash_before(commit, "_finish_gen"),
+    "after-decide": lambda: _crash_before(commit, "_send_commit_gen"),
     "host-called": lambda: _crash_before(_Vault, "before_booking"),
     "host-prepared": lambda: _crash_after(journal_resource.JournalBranch, "prepare"),
     "host-before-commit": lambda: _crash_before(Vault, "commit"),
@@ -133,7 +133,7 @@ PAUSES: Final[dict[str, Callable[[], None]]] = {
     "": lambda: None,
     "before-prepare": _pause_before_second_prepare,
     "before-decide": lambda: _pause_before(commit, "_decide_body"),  # all participants have prepared
-    "after-decide": lambda: _pause_before(commit, "_finish_gen"),
+    "after-decide": lambda: _pause_before(commit, "_send_commit_gen"),
     "before-one-phase": lambda: _pause_before(PostgreSQLBranch, "_commit_unprepared_gen"),
 }
 

@@ -71,7 +71,7 @@ class Bounds:
     detached = mariadb._WAIT_AFTER_CLOSE_S + search  # MariaDB needs one more recovery scan
     decided = max(ask, search + detached) + answer
     undecided = SESSION_TTL_SECONDS + decided
-    redelivery = recovery.TELL_MS / 1000 + recovery.PAUSE_SECONDS_MAX + answer
+    redelivery = recovery.ATTEMPT_TIMEOUT_MS / 1000 + recovery.PAUSE_SECONDS_MAX + answer
 
 
 class Process:

@@ -23,7 +23,7 @@ from coordlib.txn.branches import Branch, BranchFailed, Finish, PreparedBranch, 
 from coordlib.txn.commit_context import CommitContext, Unfinished
 from coordlib.txn.gtid import join_gtid, node_tag
 from coordlib.txn.participants import LocalParticipant
-from coordlib.txn.recovery import complete_gen, recover_gen
+from coordlib.txn.recovery import recover_gen, retry_unfinished_gen
 from coordlib.txn.recovery_sweep import sweep_gen
 from coordlib.txn.transaction import CommitResult, StateChange, TransactionRecord
 from coordlib.wire.messages import RequestKind
@@ -416,7 +416,7 @@ class CommitWorld:
         if is_late_first:
             self._apply_late_commands()
         while self.left:
-            self.run_safely(complete_gen(self.left.pop(0), self.agent))
+            self.run_safely(retry_unfinished_gen(self.left.pop(0), self.agent))
         was_killed = self.is_crashed
         if not was_killed:
             self.crash()

@@ -20,7 +20,7 @@ from coordlib.operations.request import Pause, Step
 from coordlib.txn.branches import BranchHeuristic, Finish
 from coordlib.txn.commit import commit_gen
 from coordlib.txn.gtid import mint_ms_of
-from coordlib.txn.recovery import complete_gen
+from coordlib.txn.recovery import retry_unfinished_gen
 from coordlib.txn.transaction import CommitResult
 from coordlib.txn.work import BRANCHES_MAX
 from tests.support.harnesses.commit import Choices, CommitWorld, Crashed, explore
@@ -120,7 +120,7 @@ def test_branches_stay_prepared_if_the_log_no_longer_knows_the_outcome(world: Co
     with pytest.raises(TransactionOutcomeUnknown, match="no longer keeps its outcome"):
         world.run(commit_gen(world.tx, world.context))
     (unfinished,) = world.left
-    assert not world.run_safely(complete_gen(unfinished, world.agent))
+    assert not world.run_safely(retry_unfinished_gen(unfinished, world.agent))
     assert [branch.state for branch in world.branches] == ["prepared", "prepared"]
 
 

@@ -269,7 +269,7 @@ def test_a_handler_that_fails_in_commit_is_called_again(
     branch_of(resource).commit_one_phase()
     assert "called again later" in caplog.text
     assert resource.prepared() == []  # decided, so no longer in doubt
-    resource.deliver_outcomes()
+    resource.redeliver_outcomes()
     assert stock.sold == {b"piece"}
 
 
@@ -340,7 +340,7 @@ class RacingStock(Stock):
 
     def commit(self, redo: bytes) -> None:
         self.commits += 1
-        self.resource.deliver_outcomes()
+        self.resource.redeliver_outcomes()
         with pytest.raises(BranchBusy):
             self.resource.finish(PreparedBranch(GTID, BQUAL, ""), True)
         super().commit(redo)

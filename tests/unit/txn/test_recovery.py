@@ -19,7 +19,7 @@ from coordlib.txn.gtid import BranchName, mint_ms_of
 from coordlib.txn.journal import MemoryJournal
 from coordlib.txn.journal_resource import JournalBranch, JournalResource
 from coordlib.txn.participants import FinishResult, finished_branches
-from coordlib.txn.recovery import complete_gen, recover_gen
+from coordlib.txn.recovery import recover_gen, retry_unfinished_gen
 from coordlib.txn.recovery_requests import process_name_of
 from coordlib.txn.recovery_sweep import sweep_gen
 from coordlib.txn.remote_participant import RemoteParticipant
@@ -30,7 +30,7 @@ from tests.support.harnesses.commit import Choices, CommitWorld, ModelBranch, Mo
 
 def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     # Simulate an initiator that dies after logging its commit decision, but before committing any branch.
-    monkeypatch.setattr("coordlib.txn.commit._finish_gen", lambda tx, context: iter(()))
+    monkeypatch.setattr("coordlib.txn.commit._send_commit_gen", lambda tx, context: iter(()))
     world = CommitWorld(Choices((), 0))
     branches = [world.enlist(store) for store in world.stores]
     world.run_safely(commit_gen(world.tx, world.context))
@@ -217,7 +217,9 @@ def test_a_background_rollback_records_a_branch_that_was_committed_by_hand(monke
     world = CommitWorld(Choices((), 0))
     branch = world.enlist(world.stores[0])
     monkeypatch.setattr(branch, "rollback", Mock(side_effect=BranchHeuristic(Finish.HEURISTIC_COMMIT, "committed")))
-    assert world.run_safely(complete_gen(Unfinished(world.gtid, False, tuple(world.tx.participants)), world.agent))
+    assert world.run_safely(
+        retry_unfinished_gen(Unfinished(world.gtid, False, tuple(world.tx.participants)), world.agent)
+    )
     assert world.heuristics() == {branch.bqual: Finish.HEURISTIC_COMMIT}
 
 
@@ -225,7 +227,7 @@ def test_recovery_does_not_retry_after_its_node_has_stopped() -> None:
     world = CommitWorld(Choices((), 0))
     branch = world.enlist(world.stores[0])
     branch.prepare()
-    operation = complete_gen(Unfinished(world.gtid, None, tuple(world.tx.participants)), world.agent)
+    operation = retry_unfinished_gen(Unfinished(world.gtid, None, tuple(world.tx.participants)), world.agent)
     next(operation)
     with pytest.raises(UsageError, match="closed"):
         operation.throw(UsageError("the cluster object is closed"))
@@ -318,7 +320,7 @@ def test_an_interrupted_one_phase_commit_is_not_resolved_in_the_log() -> None:
     next(operation)  # waits for the commit
     operation.close()
     (left,) = world.left
-    assert world.run_safely(complete_gen(left, world.agent))
+    assert world.run_safely(retry_unfinished_gen(left, world.agent))
     assert world.outcome == TxStatus.NONE
     assert world.tx.state is State.UNKNOWN
 
@@ -332,7 +334,7 @@ def test_a_read_only_branch_is_not_told_to_commit() -> None:
     prepared = participants[0].prepared
     world.apply(world.session, Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=prepared))
     unfinished = Unfinished(world.gtid, None, participants)
-    assert world.run_safely(complete_gen(unfinished, world.agent))
+    assert world.run_safely(retry_unfinished_gen(unfinished, world.agent))
     assert [branch.state for branch in branches] == ["committed", "read-only"]
     assert not branches[1].was_asked_to_commit
 

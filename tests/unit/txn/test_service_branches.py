@@ -203,7 +203,7 @@ class ServiceWorld(CommitWorld):
         for host in self.hosts.values():
             in_doubt = self.run_safely(recover_gen(host.resource, self.agent))
             assert not in_doubt
-            host.resource.deliver_outcomes()
+            host.resource.redeliver_outcomes()
         self.apply(self.other, Transactions.forget.encode(self.forgotten))
 
     def _deliver_all(self) -> None:

@@ -98,7 +98,7 @@ class Restarter:
         if isinstance(process.fatal, StorageFailed):
             self._timeline.hit("storage_failed")
         self._count_found_damage(name, process.fatal)
-        if process.is_crashed_within:  # a `crash_within` fault has taken effect
+        if process.has_crashed_mid_turn:  # a `crash_within` fault has taken effect
             self._timeline.applied["crash_within"] += 1
             self._timeline.hit("crash_within_round")
         if not world.up_members:

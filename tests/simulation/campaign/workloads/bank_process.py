@@ -36,7 +36,7 @@ from coordlib.txn.commit import abort_gen, commit_gen
 from coordlib.txn.commit_context import CommitContext, Unfinished
 from coordlib.txn.gtid import GtidMinter, node_tag
 from coordlib.txn.journal_resource import JournalBranch, JournalResource
-from coordlib.txn.recovery import InDoubt, complete_gen, recover_gen
+from coordlib.txn.recovery import InDoubt, recover_gen, retry_unfinished_gen
 from coordlib.txn.recovery_sweep import sweep_gen
 from coordlib.txn.remote_participant import RemoteParticipant
 from coordlib.txn.service import ServiceCall, Status, Verb, decode_service_call, decode_service_reply
@@ -285,7 +285,7 @@ class BankProcess:
         def done(_: Any) -> None:
             self._unfinished.remove(unfinished)
 
-        self._later(1, lambda: self._start(complete_gen(unfinished, self), done))
+        self._later(1, lambda: self._start(retry_unfinished_gen(unfinished, self), done))
 
     def _run_agent(self) -> None:
         """Run one round of the recovery agent, and schedule the next."""
@@ -369,7 +369,7 @@ class BankProcess:
 
         def recover() -> OpGen[list[InDoubt]]:
             if isinstance(resource, JournalResource):
-                yield Do(resource.deliver_outcomes)
+                yield Do(resource.redeliver_outcomes)
             return (yield from recover_gen(resource, self))
 
         self._start(recover(), done)
