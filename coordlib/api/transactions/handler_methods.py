@@ -2,7 +2,7 @@
 Finding and checking the methods of a service's *handler*, which is the object that the application hosts.
 
 Its public methods are the *operations* that other applications may call. The exceptions are `prepare`, `commit`,
-`abort` and `restore` in a handler that has `prepare`, which only its journal calls (see `txn.journal.Handler`).
+`abort` and `restore` in a handler that has `prepare`, which only its journal calls (see `journal_resource.Handler`).
 """
 
 from __future__ import annotations

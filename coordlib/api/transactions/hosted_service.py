@@ -2,7 +2,7 @@
 A service that this process hosts, and the running of its operations. `hosting` receives the calls.
 
 An operation that uses a database opens `cluster.transaction()`, which joins the caller's transaction. A service with
-any other kind of state implements `prepare`, `commit`, `abort` and `restore` (see `coordlib.txn.journal.Handler`), and
+any other kind of state implements `prepare`, `commit`, `abort` and `restore` (see `journal_resource.Handler`), and
 gets a *journal* that keeps its prepared work across a restart.
 
 Each call occupies one of coordlib's threads until it is answered. For an `async def` method, that thread waits for the
