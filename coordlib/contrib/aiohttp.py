@@ -13,7 +13,8 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from coordlib import patches
-from coordlib.contrib.web import HEADER, VOTE_HEADER, Origins, receive_response
+from coordlib.contrib.web import HEADER, VOTE_HEADER
+from coordlib.contrib.web.caller import Origins, receive_response
 from coordlib.errors import ConfigError
 from coordlib.patches import Function, Library, Patch, When
 from coordlib.system import fork

@@ -19,7 +19,8 @@ from types import ModuleType
 from typing import Any
 
 from coordlib.api.transactions.exports import ExportedCall
-from coordlib.contrib.web import HEADER, VOTE_HEADER, Origins, receive_response
+from coordlib.contrib.web import HEADER, VOTE_HEADER
+from coordlib.contrib.web.caller import Origins, receive_response
 from coordlib.system import fork
 
 with fork.importing_extra("httpx"):

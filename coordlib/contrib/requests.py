@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, TypedDict, Unpack
 
-from coordlib.contrib.web import HEADER, VOTE_HEADER, Origins, receive_response
+from coordlib.contrib.web import HEADER, VOTE_HEADER
+from coordlib.contrib.web.caller import Origins, receive_response
 from coordlib.system import fork
 
 with fork.importing_extra("requests"):

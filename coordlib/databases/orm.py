@@ -22,7 +22,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum, auto
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
-from coordlib.databases.base import AdapterBranch, Phase, PooledResource, ResourceBase, cleaning_up, sqlstate_of
+from coordlib.databases.base import AdapterBranch, Phase, ResourceBase, cleaning_up, sqlstate_of
+from coordlib.databases.pools import PooledResource
 from coordlib.databases.watchdog import watching
 from coordlib.operations.parallel import Stages
 from coordlib.sql.statements import Impact

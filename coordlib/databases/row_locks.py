@@ -32,18 +32,17 @@ from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from functools import lru_cache
 from itertools import dropwhile
-from typing import Any, Final, NamedTuple, Protocol, Self
+from typing import Any, Final, NamedTuple, Self
 from weakref import WeakValueDictionary
 
+from coordlib.databases.locking_queries import OWN_QUERY_MARK, OrmConnection, build_select, lock_rows, quote_name
 from coordlib.errors import ConfigError, UsageError
 from coordlib.sql.keys import (
-    PLACEHOLDER,
     Lookup,
     TableKeys,
     find_lookups,
     find_sources,
     find_write_lookups,
-    parameter_of,
     split_queries,
 )
 from coordlib.sql.lexer import Dialect, Lexer
@@ -53,9 +52,7 @@ __all__ = [
     "SAFE_METHODS",
     "LockedTables",
     "LockingBlock",
-    "OrmConnection",
     "Parent",
-    "check_isolation",
     "current_block",
     "explain_earlier_lock",
     "locking_rows",
@@ -67,23 +64,6 @@ SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})  # RFC 9110
 _WAIT_POLICIES: Final = frozenset({"skip", "nowait", "wait"})
 _CACHED_LENGTH_MAX: Final = 32 * 1024  # the plans of longer statements are not cached
 _TARGET_SEARCH_LENGTH: Final = 500  # how many characters of a write are searched for the table that it writes to
-# This ends each of our own locking queries. They pass through `LockedTables.before` too, which must skip them.
-_OWN_QUERY_MARK: Final = "/* coordlib: locked table */"
-
-# By default, PostgreSQL would wait for a lock forever. So a locking query also sets these timeouts until the end of the
-# transaction, except for those that the application has already set.
-_TIMEOUTS: Final = {
-    "lock_timeout": "20s",  # web servers commonly kill a worker after 30 seconds
-    # A request may lock a row, and then wait for that row on a second connection that we cannot see. Only a limit on
-    # the idle holder ends such a wait. It is longer than `lock_timeout`, so that an ordinary waiter fails first.
-    "idle_in_transaction_session_timeout": "60s",
-}
-# An SQL condition that is always true, and sets the timeouts as a side effect, which saves a round trip. Each timeout
-# keeps its current value unless that is '0', which means no limit.
-_SET_TIMEOUTS: Final = " AND ".join(
-    f"(SELECT set_config('{name}', coalesce(nullif(current_setting('{name}'), '0'), '{limit}'), true)) <> ''"
-    for name, limit in _TIMEOUTS.items()
-)
 
 
 class LockingBlock:
@@ -131,32 +111,6 @@ class LockingBlock:
         # `reset` raises if it runs in another context, as happens when the garbage collector destroys a pending task.
         with suppress(ValueError):
             current_block.reset(self._token)
-
-
-class OrmConnection(Protocol):
-    """The ORM's connection on which a statement is about to run."""
-
-    @property
-    def dialect(self) -> Dialect: ...
-
-    @property
-    def is_mariadb(self) -> bool:
-        """Whether the server is MariaDB rather than MySQL. Finding out may take a query."""
-
-    @property
-    def transaction(self) -> object | None:
-        """The ORM's object for the current database transaction, or None if it cannot keep a lock."""
-
-    @property
-    def is_distributed(self) -> bool:
-        """Whether it is in a distributed transaction, whose timeout limits every wait."""
-
-    @property
-    def has_numbered_parameters(self) -> bool:
-        """Whether the driver expects `$1` instead of `%s`."""
-
-    def lock(self, table: str, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
-        """Run a query that locks rows of `table`, and return its result."""
 
 
 current_block: Final[ContextVar[LockingBlock | None]] = ContextVar("coordlib_row_locks", default=None)
@@ -249,7 +203,7 @@ class LockedTables:
         self, block: LockingBlock, connection: OrmConnection, sql: str, parameters: Any, *, is_many: bool
     ) -> frozenset[str]:
         """Lock the rows that `sql` is about to read by key, and return their tables. `is_many` means `executemany`."""
-        if sql.endswith(_OWN_QUERY_MARK):
+        if sql.endswith(OWN_QUERY_MARK):
             return frozenset()
         locked: frozenset[str] = frozenset()
         if block.is_locking:
@@ -304,7 +258,7 @@ class LockedTables:
             for column, link in parent.links.items():
                 values = child.key.get(link)
                 if not values:  # the child is selected by another key, so a subquery has to find the parent's
-                    values = [_select(_quote(link, dialect), child, dialect)]
+                    values = [build_select(quote_name(link, dialect), child, dialect)]
                 parent_key[column] = values
             parent_lookup = Lookup(child.source._replace(table=parent.table), parent_key)
             yield from self._with_parents(parent_lookup, dialect)
@@ -342,49 +296,9 @@ def _carry_out(plan: _Plan, block: LockingBlock, connection: OrmConnection, para
     block.last_unlocked = frozenset()
     for parameters in parameter_sets:
         for lookup in plan.lookups:
-            _lock(connection, lookup, parameters)
+            lock_rows(connection, lookup, parameters)
     block.unlocked -= plan.read
     return frozenset(lookup.source.table for lookup in plan.lookups)
-
-
-def _lock(connection: OrmConnection, lookup: Lookup, parameters: Any) -> None:
-    """
-    Lock the rows of `lookup`, and raise `ConfigError` if the isolation level is not READ COMMITTED.
-
-    The locking query needs no column of the rows. It selects the isolation level instead, which saves a round trip.
-    """
-    bound: list[object] = []  # the statement's parameters that the locking query uses, in its own order
-
-    def bind(placeholder: re.Match[str]) -> str:
-        bound.append(parameter_of(placeholder, parameters))
-        return f"${len(bound)}" if connection.has_numbered_parameters else "%s"
-
-    dialect = connection.dialect
-    if dialect is Dialect.POSTGRESQL:
-        isolation = "current_setting('transaction_isolation')"
-        mode = "NO KEY UPDATE"  # unlike UPDATE, this lets others insert rows with foreign keys to the locked ones
-    else:
-        isolation = "@@tx_isolation" if connection.is_mariadb else "@@transaction_isolation"
-        mode = "UPDATE"
-    query = PLACEHOLDER.sub(bind, _select(isolation, lookup, dialect))
-    if dialect is Dialect.POSTGRESQL and not connection.is_distributed:
-        query += f" AND {_SET_TIMEOUTS}"
-    # Lock the rows in the order of their keys, so that two such queries cannot deadlock.
-    order = ", ".join(_quote(column, dialect) for column in lookup.key)
-    rows = connection.lock(lookup.source.table, f"{query} ORDER BY {order} FOR {mode} {_OWN_QUERY_MARK}", bound)
-    if rows:
-        (level,) = rows[0]
-        check_isolation(level)
-
-
-def _select(expression: str, lookup: Lookup, dialect: Dialect) -> str:
-    table = ".".join(_quote(name, dialect) for name in (lookup.source.schema, lookup.source.table) if name)
-    conditions = [f"{_quote(column, dialect)} IN ({', '.join(values)})" for column, values in lookup.key.items()]
-    return f"SELECT {expression} FROM {table} WHERE {' AND '.join(conditions)}"
-
-
-def _quote(name: str, dialect: Dialect) -> str:
-    return f'"{name}"' if dialect is Dialect.POSTGRESQL else f"`{name}`"
 
 
 def explain_earlier_lock(table: str) -> str:
@@ -394,13 +308,3 @@ def explain_earlier_lock(table: str) -> str:
         "transaction began, and a transaction cannot take over earlier locks. Begin the transaction first and read the "
         "rows inside it, for example by decorating the view with @cluster.transactional"
     )
-
-
-def check_isolation(level: str) -> None:
-    """Raise `ConfigError` unless `level` is some spelling of READ COMMITTED."""
-    name = re.sub("[-_]", " ", level).upper()
-    if name != "READ COMMITTED":
-        raise ConfigError(
-            f"locked tables need the isolation level READ COMMITTED, because at {name} a lock does not ensure that a "
-            "request works on the latest rows. Set isolation_level in create_engine(), or in the OPTIONS of DATABASES"
-        )

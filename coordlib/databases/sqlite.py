@@ -3,41 +3,22 @@ The resource for SQLite databases, which uses the standard library's driver.
 
 SQLite has no two-phase commit, so it must be alone in its transaction. `SQLite` is the object that the application
 registers, and `SQLiteBranch` is one transaction's work in the database, which is called a *branch*. Each branch borrows
-one of the resource's connections, and the application receives a `_Proxy` that stops working when the branch ends.
-
-The pitfalls, and how this adapter avoids them:
-
-* A commit must survive a power failure, so `synchronous` is set to FULL. Journal mode DELETE needs EXTRA, or a power
-  failure could undo the last commit. Lower settings are refused, and so are journals or databases in memory. Attached
-  files are refused too, because in WAL mode a commit is not atomic over several files.
-* The application could commit too early, through `with connection:`, `executescript()` or `commit()`. So we install an
-  *authorizer*, a callback with which SQLite checks each statement. It refuses those that would begin or end the
-  transaction, or make it less durable. A connection has only one authorizer, and there is no way to ask whether the
-  application has set one. The resource therefore uses only its own connections.
-* SQLite continues a transaction after a failed statement, but coordlib must not commit one whose error was ignored. So
-  the cursors record failures. A rollback to an earlier savepoint clears the failure.
-* SQLite has no statement timeout, so the `watchdog`, a timer thread, interrupts statements that run past the
-  transaction's timeout.
+one of the resource's own connections. See `sqlite_connection` for what the application may do with it.
 """
 
 from __future__ import annotations
 
 import contextlib
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Final
 
 from coordlib.config.model import milliseconds
-from coordlib.databases.base import (
-    BranchBase,
-    Failures,
-    IdleConnections,
-    Phase,
-    ResourceBase,
-    check_configure,
-    error_of,
-)
+from coordlib.databases.base import BranchBase, Phase, ResourceBase, check_configure, error_of
+from coordlib.databases.failures import Failures
+from coordlib.databases.pools import IdleConnections
+from coordlib.databases.sqlite_connection import SQLiteConnection, SQLiteProxy, select_value
 from coordlib.databases.watchdog import watchdog
 from coordlib.errors import ConfigError, UsageError
 from coordlib.txn.aborts import text_of_error
@@ -45,153 +26,12 @@ from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
 
 __all__ = ["SQLite", "SQLiteBranch"]
 
-_HAS_ENDED: Final = "this connection was lent to a transaction that has ended"
-
 # Values of PRAGMA synchronous
 _FULL: Final = 2
 _EXTRA: Final = 3
 
 _PRIMARY_CODE_MASK: Final = 0xFF  # the other bits of an extended result code only add detail
-_NOT_AUTHORIZED: Final = "not authorized"  # SQLite's whole message when the authorizer refuses a statement
-_NOT_AUTHORIZED_WHY: Final = (
-    "in a transaction of coordlib: leave BEGIN, COMMIT and ROLLBACK to the block that enlisted the connection, and do "
-    "not attach files or change how durable it is"
-)
 _BUSY_CODES: Final = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
-_PRAGMAS_REFUSED: Final = frozenset(
-    ("journal_mode", "synchronous", "fullfsync", "locking_mode", "writable_schema", "journal_size_limit")
-)
-
-
-class _Connection(sqlite3.Connection):
-    """A SQLite connection that records failed statements, and prevents the application from ending the transaction."""
-
-    failures: Failures
-    allows_all = True  # true until the connection is set up, and while the resource runs its own statements
-    lent_as: _Proxy | None = None  # the proxy of the branch that is using this connection
-    _writable_blobs = 0  # the number of blobs that have ever been opened for writing
-
-    def authorize(self, action: int, argument: str | None, value: str | None, *_: str | None) -> int:
-        """
-        Decide whether a statement may perform `action`. SQLite calls this when it compiles the statement.
-
-        For a PRAGMA, `argument` is its name, and `value` is its new value or None if it is only being read.
-        """
-        if self.allows_all:
-            return sqlite3.SQLITE_OK
-        if action in (sqlite3.SQLITE_TRANSACTION, sqlite3.SQLITE_ATTACH, sqlite3.SQLITE_DETACH):
-            return sqlite3.SQLITE_DENY
-        sets_pragma = action == sqlite3.SQLITE_PRAGMA and value is not None
-        if sets_pragma and (argument or "").lower() in _PRAGMAS_REFUSED:
-            return sqlite3.SQLITE_DENY
-        return sqlite3.SQLITE_OK
-
-    def cursor(self, factory: Any = None) -> Any:
-        cursor = super().cursor(factory or _Cursor)
-        if isinstance(cursor, _Cursor):
-            cursor.lent_as = self.lent_as
-        return cursor
-
-    # The inherited shortcuts would bypass `cursor` above, and with it the checks of `_Cursor`.
-
-    def execute(self, *arguments: Any) -> Any:
-        return self.cursor().execute(*arguments)
-
-    def executemany(self, *arguments: Any) -> Any:
-        return self.cursor().executemany(*arguments)
-
-    def executescript(self, *arguments: Any) -> Any:
-        return self.cursor().executescript(*arguments)
-
-    def blobopen(self, *arguments: Any, readonly: bool = False, **options: Any) -> sqlite3.Blob:
-        if not readonly:
-            self._writable_blobs += 1
-        return super().blobopen(*arguments, readonly=readonly, **options)
-
-    def write_marks(self) -> tuple[int, ...]:
-        """
-        Return counters that change with every write, so that two results differ if there was a write between them.
-
-        `total_changes` only counts rows. The others cover blobs, the schema, and the two fields of the file's header
-        that an application can set.
-        """
-        with self.own_statements():
-            header = [
-                _select_value(self, f"PRAGMA {name}") for name in ("schema_version", "user_version", "application_id")
-            ]
-        return self.total_changes, self._writable_blobs, *header
-
-    @contextlib.contextmanager
-    def own_statements(self) -> Iterator[None]:
-        """Let the resource run its own SQL, by temporarily allowing all statements and resetting the row factories."""
-        factories = self.row_factory, self.text_factory
-        self.allows_all = True
-        self.row_factory = None
-        self.text_factory = str
-        try:
-            yield
-        finally:
-            self.allows_all = False
-            self.row_factory, self.text_factory = factories
-
-
-class _Proxy(sqlite3.Connection):
-    """The connection object given to the application. It stops working when its transaction ends, as do its cursors."""
-
-    def __init__(self, connection: _Connection) -> None:
-        # The base class is only there to make `isinstance` true, so its `__init__` is not called. Ordinary attributes
-        # are forwarded to the real connection, so this class uses `vars(self)` and `_Proxy._target(self)` to reach its
-        # own.
-        vars(self)["connection"] = connection
-
-    def __getattribute__(self, name: str) -> Any:
-        if name.startswith("__"):
-            return super().__getattribute__(name)
-        return getattr(_Proxy._target(self), name)
-
-    def __setattr__(self, name: str, value: object) -> None:
-        setattr(_Proxy._target(self), name, value)
-
-    def __enter__(self) -> NoReturn:
-        raise sqlite3.ProgrammingError(f"`with connection` commits, which is {_NOT_AUTHORIZED} {_NOT_AUTHORIZED_WHY}")
-
-    def _target(self) -> _Connection:
-        connection: _Connection = vars(self)["connection"]
-        if connection.lent_as is not self:
-            raise sqlite3.ProgrammingError(_HAS_ENDED)
-        return connection
-
-
-class _Cursor(sqlite3.Cursor):
-    """A cursor that reports its statements to the connection's `failures`, and stops working with its transaction."""
-
-    lent_as: _Proxy | None = None  # the connection's proxy at the time when the cursor was created
-
-    def execute(self, *arguments: Any) -> Any:
-        return self._watched(super().execute, arguments)
-
-    def executemany(self, *arguments: Any) -> Any:
-        return self._watched(super().executemany, arguments)
-
-    def executescript(self, *arguments: Any) -> Any:
-        return self._watched(super().executescript, arguments)
-
-    def _watched(self, execute: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
-        connection = self.connection
-        assert isinstance(connection, _Connection)
-        is_of_current_branch = self.lent_as is not None and self.lent_as is connection.lent_as
-        if not is_of_current_branch and not connection.allows_all:
-            raise sqlite3.ProgrammingError(_HAS_ENDED)
-        try:
-            result = execute(*arguments)
-        except sqlite3.Error as exc:
-            if str(exc) == _NOT_AUTHORIZED:
-                exc.args = (f"{exc} {_NOT_AUTHORIZED_WHY}",)
-            connection.failures.note(exc)
-            raise
-        if arguments and isinstance(arguments[0], str):
-            connection.failures.statement(arguments[0])
-        return result
 
 
 class SQLite(ResourceBase[sqlite3.Connection]):
@@ -232,7 +72,7 @@ class SQLite(ResourceBase[sqlite3.Connection]):
         check_configure(name, configure)
         self._configure = configure
         self._timeout = milliseconds(timeout, "timeout", low=0) / 1000
-        self._idle: IdleConnections[_Connection] = IdleConnections(idle_max, _Connection.close)
+        self._idle: IdleConnections[SQLiteConnection] = IdleConnections(idle_max, SQLiteConnection.close)
 
     def close(self) -> None:
         """Close the idle connections. Connections that are in use by a branch stay open."""
@@ -277,7 +117,7 @@ class SQLite(ResourceBase[sqlite3.Connection]):
         """
         raise UsageError(f"{self.name!r} is a SQLite database, and has no prepared branches")
 
-    def _connect(self) -> _Connection:
+    def _connect(self) -> SQLiteConnection:
         try:
             connection = sqlite3.connect(
                 self._path,
@@ -285,7 +125,7 @@ class SQLite(ResourceBase[sqlite3.Connection]):
                 isolation_level=None,
                 # The commit may run on another thread, but only one thread at a time uses a branch.
                 check_same_thread=False,
-                factory=_Connection,
+                factory=SQLiteConnection,
                 uri=self._path.startswith("file:"),
             )
         except sqlite3.OperationalError as exc:
@@ -294,7 +134,7 @@ class SQLite(ResourceBase[sqlite3.Connection]):
         try:
             connection.failures = Failures()
             connection.execute("PRAGMA fullfsync = ON")  # on macOS, a plain fsync does not flush the drive's cache
-            journal = _select_value(connection, "PRAGMA journal_mode")
+            journal = select_value(connection, "PRAGMA journal_mode")
             connection.execute(f"PRAGMA synchronous = {_durable_synchronous(journal)}")
             if self._configure is not None:
                 self._configure(connection)
@@ -306,7 +146,7 @@ class SQLite(ResourceBase[sqlite3.Connection]):
             raise
         return connection
 
-    def _check(self, connection: _Connection) -> None:
+    def _check(self, connection: SQLiteConnection) -> None:
         """Raise `ConfigError` unless a commit on this connection is atomic and durable."""
         name = self.name
         databases = {alias: file for _, alias, file in connection.execute("PRAGMA database_list")}
@@ -320,8 +160,8 @@ class SQLite(ResourceBase[sqlite3.Connection]):
             )
         if connection.isolation_level is not None or connection.in_transaction:
             raise ConfigError(f"configure() of {name!r} must leave isolation_level at None and no transaction open")
-        journal = _select_value(connection, "PRAGMA journal_mode")
-        synchronous = _select_value(connection, "PRAGMA synchronous")
+        journal = select_value(connection, "PRAGMA journal_mode")
+        synchronous = select_value(connection, "PRAGMA synchronous")
         if journal not in ("wal", "delete", "truncate", "persist"):
             raise ConfigError(
                 f"{name!r} has journal_mode = {journal}: a crash during a commit may destroy the database. Use wal"
@@ -342,13 +182,13 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
     def __init__(
         self,
         resource: SQLite,
-        connection: _Connection,
+        connection: SQLiteConnection,
         gtid: bytes,
         bqual: bytes,
         remaining_s: Callable[[], float],
-        give_back: Callable[[_Connection], None],
+        give_back: Callable[[SQLiteConnection], None],
     ) -> None:
-        connection.lent_as = _Proxy(connection)
+        connection.lent_as = SQLiteProxy(connection)
         super().__init__(resource, connection.lent_as, gtid, bqual, remaining_s)
         self._connection = connection
         self._give_back = give_back
@@ -442,7 +282,3 @@ def _durable_synchronous(journal_mode: str) -> int:
 def _primary_code(error: BaseException | None) -> int:
     """Return SQLite's primary result code for `error`, or 0 if it has none."""
     return getattr(error, "sqlite_errorcode", 0) & _PRIMARY_CODE_MASK
-
-
-def _select_value(connection: sqlite3.Connection, sql: str) -> Any:
-    return connection.execute(sql).fetchone()[0]

@@ -17,7 +17,7 @@ __all__ = ["guard_configured_django", "guard_django", "guard_sqlalchemy"]
 
 
 def guard_django() -> None:
-    from coordlib.databases.django.resource import guard_connections
+    from coordlib.databases.django.lookup import guard_connections
 
     guard_connections(AutoEnlisterFinder.innermost)
 

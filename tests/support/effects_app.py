@@ -53,7 +53,8 @@ import coordlib
 import coordlib.testing
 from coordlib.contrib.httpx import Transport
 from coordlib.contrib.requests import Adapter
-from coordlib.contrib.web import HEADER, VOTE_HEADER, ASGIMiddleware, Origins, WSGIMiddleware
+from coordlib.contrib.web import HEADER, VOTE_HEADER, ASGIMiddleware, WSGIMiddleware
+from coordlib.contrib.web.caller import Origins
 
 REDIS_SOCKET = sys.argv[1]
 http_listener, smtp_listener = socket.create_server(("127.0.0.1", 0)), socket.create_server(("127.0.0.1", 0))

@@ -23,18 +23,16 @@ from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import LockOptions, lock_spec
 from coordlib.contrib.common import cluster_of
-from coordlib.contrib.web import (
-    ENVIRON_KEY,
-    VOTE_HEADER,
-    JoinablePaths,
-    MiddlewareResponse,
-    join_request,
-    note_response,
-    prepare_callee,
-)
-from coordlib.databases.django.internals import Connection, View, response_for_exception, wrap_views
+from coordlib.contrib.web import VOTE_HEADER
+from coordlib.contrib.web.callee import join_request, note_response, prepare_callee
+from coordlib.contrib.web.headers import ENVIRON_KEY
+from coordlib.contrib.web.paths import JoinablePaths
+from coordlib.contrib.web.responses import MiddlewareResponse
+from coordlib.databases.django.internals import Connection
 from coordlib.databases.django.migrations import deconstruct_default
-from coordlib.databases.django.resource import Django, aliases_of, explain_early_release
+from coordlib.databases.django.patching import View, response_for_exception, wrap_views
+from coordlib.databases.django.registered import aliases_of
+from coordlib.databases.django.resource import Django, explain_early_release
 from coordlib.databases.django.row_locks import lock_tables
 from coordlib.databases.django.thread_locals import THREAD_LOCALS, declared_thread_locals
 from coordlib.databases.row_locks import LockingBlock

@@ -30,33 +30,18 @@ try:
     from django import db
 except ImportError as exc:  # pragma: no cover - the test environment has it
     raise missing_driver("coordlib.databases.django", "Django", "django") from exc
-from django.core.handlers.base import BaseHandler
-from django.core.handlers.exception import response_for_exception
 from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.utils import ConnectionHandler
 from django.utils.connection import BaseConnectionHandler
 
-__all__ = [
-    "Connection",
-    "View",
-    "check_patches",
-    "connect_driver",
-    "driver_of",
-    "guard_durable_blocks",
-    "replace_lookup",
-    "response_for_exception",
-    "wrap_views",
-]
+__all__ = ["AtomicState", "Connection", "Guard"]
 
 T = TypeVar("T")
-View = Callable[..., Any]
-ViewDecorator = Callable[[View, list[str]], View]
 Guard = Callable[["Connection", object], AbstractContextManager[None]]
 """A function that is given a connection and a statement's SQL, and returns a context manager to run it in."""
 
 
-class _TransactionState(NamedTuple):
+class AtomicState(NamedTuple):
     """A snapshot of the attributes in which a Django connection keeps its transaction state."""
 
     in_atomic_block: bool
@@ -68,7 +53,7 @@ class _TransactionState(NamedTuple):
     rollback_exc: Exception | None = None
 
 
-_read_state: Final = attrgetter(*_TransactionState._fields)
+_read_state: Final = attrgetter(*AtomicState._fields)
 
 
 class Connection:
@@ -105,7 +90,7 @@ class Connection:
         self.has_changes = False
         self.locked_table = ""
         self.parameters: Any = None
-        self._outer: _TransactionState | None = None  # Django's state from before `enter_block`
+        self._outer: AtomicState | None = None  # Django's state from before `enter_block`
         # The context, such as the tenant, in which each `on_commit` hook was registered. Django stores a hook as the
         # tuple (set of savepoint ids, function, robust). The same function can be registered twice, and Django rebuilds
         # the tuples after a rollback to a savepoint, so the key is the `id()` of the set.
@@ -260,7 +245,7 @@ class Connection:
                 self._origins[id(savepoint_ids)] = origin
 
         block = transaction.atomic(wrapper.alias)
-        in_block = _TransactionState(in_atomic_block=True, atomic_blocks=[block], savepoint_ids=[], run_on_commit=[])
+        in_block = AtomicState(in_atomic_block=True, atomic_blocks=[block], savepoint_ids=[], run_on_commit=[])
         self._outer = self._swap(in_block)
         catalogue.DJANGO_ENSURE_CONNECTION.apply(wrapper, ensure_connection)
         # Django's own `temporary_connection` closes a connection that it had to open, which would end the branch.
@@ -290,7 +275,7 @@ class Connection:
 
         Otherwise Django's `connect()` would discard the blocks, and `set_autocommit()` would fail.
         """
-        no_blocks = _TransactionState(in_atomic_block=False, atomic_blocks=[], savepoint_ids=[], run_on_commit=[])
+        no_blocks = AtomicState(in_atomic_block=False, atomic_blocks=[], savepoint_ids=[], run_on_commit=[])
         blocks = self._swap(no_blocks)
         self.is_internal = True
         try:
@@ -308,7 +293,7 @@ class Connection:
         The caller must have ended the request's database transaction first.
         """
         wrapper = self.wrapper
-        no_blocks = _TransactionState(in_atomic_block=False, atomic_blocks=[], savepoint_ids=[], run_on_commit=[])
+        no_blocks = AtomicState(in_atomic_block=False, atomic_blocks=[], savepoint_ids=[], run_on_commit=[])
         request = self._swap(no_blocks)
         self.is_in_view = False
         try:
@@ -325,9 +310,9 @@ class Connection:
                 self.is_in_view = True
                 self._swap(request)
 
-    def _swap(self, new: _TransactionState) -> _TransactionState:
+    def _swap(self, new: AtomicState) -> AtomicState:
         """Replace the transaction state of Django's connection, and return the old one."""
-        old = _TransactionState(*_read_state(self.wrapper))
+        old = AtomicState(*_read_state(self.wrapper))
         vars(self.wrapper).update(zip(new._fields, new, strict=True))
         return old
 
@@ -416,118 +401,3 @@ class _WatchedCheck:
     def __call__(self, connection: Any) -> None:
         with self._watch(connection):
             self._check(connection)
-
-
-def check_patches(alias: str) -> None:
-    """Record any patch that does not fit the connections of the database `alias`, without connecting."""
-    wrapper = db.connections.create_connection(alias)
-    catalogue.DJANGO_ENSURE_CONNECTION.require(wrapper, *_TransactionState._fields)
-    for patch in (
-        catalogue.DJANGO_CURSOR,
-        catalogue.DJANGO_ENSURE_CONNECTION,
-        catalogue.DJANGO_NEW_CONNECTION,
-        catalogue.DJANGO_ON_COMMIT,
-        catalogue.DJANGO_TEMPORARY_CONNECTION,
-    ):
-        patch.fits(wrapper)
-
-
-def driver_of(alias: str) -> str:
-    """Return the name of the driver package that Django uses for the database `alias`, such as "psycopg"."""
-    driver_module = getattr(db.connections.create_connection(alias), "Database", None)
-    return getattr(driver_module, "__name__", "")
-
-
-def connect_driver(alias: str, connect: Callable[..., T]) -> T:
-    """
-    Open a raw driver connection to the database `alias`, bypassing Django's pool.
-
-    `connect` is called with the driver's own connect function and the connection parameters.
-    """
-    wrapper = db.connections.create_connection(alias)
-    return connect(wrapper.Database.connect, **wrapper.get_connection_params())
-
-
-def guard_durable_blocks(is_allowed: Callable[[Connection], bool]) -> None:
-    """
-    Patch Django so that `atomic(durable=True)` can begin inside a branch, if `is_allowed` returns True.
-
-    Django refuses a durable block inside any other block, so the branch's own block is hidden while the durable one
-    begins.
-    """
-
-    def wrap(enter: Callable[[Any], None]) -> Callable[[Any], None]:
-        def enter_in_branch(block: Any) -> None:
-            wrapper = transaction.get_connection(block.using) if block.durable else None
-            if wrapper is None or not is_allowed(Connection.of(wrapper)):
-                return enter(block)
-            branch_block = wrapper.atomic_blocks.pop(0)
-            try:
-                return enter(block)
-            finally:
-                wrapper.atomic_blocks.insert(0, branch_block)
-
-        return enter_in_branch
-
-    catalogue.DJANGO_DURABLE.install(wrap)
-
-
-def replace_lookup(look_up: Callable[[str], Connection]) -> None:
-    """
-    Patch Django so that `connections[alias]` calls `look_up`.
-
-    `connections.all()` still returns the current thread's own connections.
-    """
-
-    def get(handler: ConnectionHandler, alias: str) -> BaseDatabaseWrapper:
-        if handler is db.connections:
-            return look_up(alias).wrapper
-        return BaseConnectionHandler.__getitem__(handler, alias)
-
-    def get_all(handler: ConnectionHandler, initialized_only: bool = False) -> list[BaseDatabaseWrapper]:
-        return [
-            BaseConnectionHandler.__getitem__(handler, alias)
-            for alias in handler
-            if not initialized_only or hasattr(handler._connections, alias)
-        ]
-
-    catalogue.DJANGO_LOOKUP.install(lambda _: get)
-    if catalogue.DJANGO_ALL_CONNECTIONS.require(db.connections, "_connections"):
-        catalogue.DJANGO_ALL_CONNECTIONS.install(lambda _: get_all)
-
-
-_outer_decorators: Final[list[ViewDecorator]] = []
-_inner_decorators: Final[list[ViewDecorator]] = []
-
-
-def wrap_views(decorate: ViewDecorator, *, is_inside: bool = False) -> None:
-    """
-    Apply `decorate` to the view of every request. Repeated calls have no effect.
-
-    Args:
-        decorate: Receives the view, and the aliases for which `ATOMIC_REQUESTS` puts it in an `atomic()` block.
-        is_inside: Whether the decorator runs inside those blocks, instead of around them.
-    """
-
-    def wrap(make_view_atomic: Callable[..., View]) -> Callable[..., View]:
-        def make_view(handler: BaseHandler, /, view: View, *arguments: Any, **options: Any) -> View:
-            exempt = getattr(view, "_non_atomic_requests", ())
-            databases = db.connections.settings.items()
-            aliases = [alias for alias, settings in databases if settings["ATOMIC_REQUESTS"] and alias not in exempt]
-            for decorator in _inner_decorators:
-                view = decorator(view, aliases)
-            view = make_view_atomic(handler, view, *arguments, **options)
-            for decorator in _outer_decorators:
-                view = decorator(view, aliases)
-            return view
-
-        return make_view
-
-    patch = catalogue.DJANGO_ATOMIC_VIEW
-    # The patch relies on two private attributes. Create a sample view and a sample block to check that they exist.
-    exempt_view = transaction.non_atomic_requests(lambda: None)
-    if patch.require(exempt_view, "_non_atomic_requests") and patch.require(transaction.atomic(), "_from_testcase"):
-        patch.install(wrap)
-    decorators = _inner_decorators if is_inside else _outer_decorators
-    if decorate not in decorators:
-        decorators.append(decorate)

@@ -18,7 +18,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from coordlib.databases.django.internals import Connection
-from coordlib.databases.row_locks import LockedTables, Parent, check_isolation, current_block
+from coordlib.databases.locking_queries import check_isolation
+from coordlib.databases.row_locks import LockedTables, Parent, current_block
 from coordlib.errors import ConfigError, UsageError
 from coordlib.frameworks import independent_aliases
 from coordlib.sql.lexer import Dialect
@@ -184,7 +185,7 @@ def _check_object(sender: Any, instance: Any, using: str, **_: object) -> None:
 
 
 class _OrmConnection(NamedTuple):
-    """The implementation of `coordlib.databases.row_locks.OrmConnection` for Django."""
+    """The implementation of `coordlib.databases.locking_queries.OrmConnection` for Django."""
 
     connection: Connection
     has_numbered_parameters: bool = False

@@ -14,10 +14,11 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any, Final
 
-from coordlib.databases.base import CONNECT_S, missing_driver, unwrap
+from coordlib.databases.base import missing_driver, unwrap
 from coordlib.databases.mariadb import pymysql_internals
 from coordlib.databases.mariadb.mysqlclient_internals import MysqlclientSession
 from coordlib.databases.mariadb.session import ServerSession
+from coordlib.databases.pools import CONNECT_S
 from coordlib.errors import FlavourError
 from coordlib.system import fork
 

@@ -25,15 +25,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
-from coordlib.databases.base import (
-    ANSWER_S,
-    CONNECTIONS_MAX,
-    AdapterBranch,
-    Phase,
-    PooledResource,
-    check_configure,
-    explain_repeatable_read,
-)
+from coordlib.databases.base import AdapterBranch, Phase, check_configure, explain_repeatable_read
 from coordlib.databases.mariadb import drivers, error_codes
 from coordlib.databases.mariadb.drivers import session_of
 from coordlib.databases.mariadb.killer import Killer
@@ -41,6 +33,7 @@ from coordlib.databases.mariadb.markers import MarkerTable, ensure_marker_table
 from coordlib.databases.mariadb.servers import ServerKind, kind_of
 from coordlib.databases.mariadb.session import ServerSession, code_of, message_of
 from coordlib.databases.mariadb.statement_watch import StatementWatch
+from coordlib.databases.pools import ANSWER_S, CONNECTIONS_MAX, PooledResource
 from coordlib.databases.watchdog import watching
 from coordlib.errors import ConfigError, UsageError, invariant
 from coordlib.txn.aborts import text_of_error

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from coordlib.databases.base import Failures
+from coordlib.databases.failures import Failures
 from coordlib.databases.mariadb import error_codes
 from coordlib.databases.mariadb.session import ServerSession, code_of, message_of
 from coordlib.sql.statements import Dialect, Impact, describe, may_use_tables, releases_advisory_lock

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from coordlib.databases.base import Rows
+from coordlib.databases.flows import Rows
 
 __all__ = ["exchange", "fileno"]
 

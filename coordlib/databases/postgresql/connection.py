@@ -13,7 +13,7 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import Any
 
-from coordlib.databases.base import Flow, Rows
+from coordlib.databases.flows import Flow, Rows
 
 __all__ = ["DriverConnection", "TransactionStatus"]
 

@@ -14,7 +14,8 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-from coordlib.databases.base import Flow, sqlstate_of
+from coordlib.databases.base import sqlstate_of
+from coordlib.databases.flows import Flow
 from coordlib.databases.postgresql.connection import DriverConnection
 from coordlib.databases.postgresql.identity import FUNCTION_REFUSED, UNKNOWN, select_with_identity_gen
 from coordlib.txn.branches import Finish, ResourceBusy

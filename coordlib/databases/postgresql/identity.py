@@ -13,7 +13,8 @@ from __future__ import annotations
 import hashlib
 from typing import Final, NamedTuple
 
-from coordlib.databases.base import Flow, sqlstate_of
+from coordlib.databases.base import sqlstate_of
+from coordlib.databases.flows import Flow
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
 
 __all__ = [

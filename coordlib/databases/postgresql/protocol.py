@@ -23,21 +23,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
-from coordlib.databases.base import (
-    ANSWER_S,
-    CONNECTIONS_MAX,
-    AdapterBranch,
-    BranchBase,
-    Flow,
-    LoopBranch,
-    Phase,
-    PooledResource,
-    Rows,
-    arun,
-    error_of,
-    sqlstate_of,
-    stages_of,
-)
+from coordlib.databases.base import AdapterBranch, BranchBase, LoopBranch, Phase, error_of, sqlstate_of
+from coordlib.databases.flows import Flow, Rows, arun, stages_of
+from coordlib.databases.pools import ANSWER_S, CONNECTIONS_MAX, PooledResource
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
 from coordlib.databases.postgresql.evidence import Evidence, classify_vanished_gen
 from coordlib.databases.postgresql.identity import (

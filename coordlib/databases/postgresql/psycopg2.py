@@ -21,7 +21,8 @@ import psycopg2
 from psycopg2 import extensions
 
 from coordlib import system
-from coordlib.databases.base import Flow, Rows, unwrap
+from coordlib.databases.base import unwrap
+from coordlib.databases.flows import Flow, Rows
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
 from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.errors import ConfigError

@@ -28,7 +28,8 @@ from psycopg.pq import ExecStatus, PGconn
 from psycopg.pq.abc import PGresult
 
 from coordlib import system
-from coordlib.databases.base import Flow, Rows, unwrap
+from coordlib.databases.base import unwrap
+from coordlib.databases.flows import Flow, Rows
 from coordlib.databases.postgresql import catalogue
 from coordlib.databases.postgresql.connection import DriverConnection
 

@@ -17,7 +17,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from coordlib.databases.base import CONNECT_S, CONNECTIONS_MAX, IdleConnections, arun, check_configure, missing_driver
+from coordlib.databases.base import check_configure, missing_driver
+from coordlib.databases.flows import arun
+from coordlib.databases.pools import CONNECT_S, CONNECTIONS_MAX, IdleConnections
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
 from coordlib.databases.postgresql.protocol import AsyncPostgreSQLBranch, PostgreSQLBase, PostgreSQLBranch
 from coordlib.errors import ConfigError, FlavourError, UsageError

@@ -28,7 +28,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from sqlalchemy.engine import Engine
 
-from coordlib.databases.base import Flow, Rows, sqlstate_of
+from coordlib.databases.base import sqlstate_of
+from coordlib.databases.flows import Flow, Rows
 from coordlib.databases.postgresql import asyncpg_internals
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
 from coordlib.databases.postgresql.protocol import PostgreSQLBase

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, ClassVar, Final
 
-from coordlib.databases.base import Rows
+from coordlib.databases.flows import Rows
 from coordlib.databases.postgresql.connection import TransactionStatus
 from coordlib.databases.postgresql.protocol import PostgreSQLBase, PostgreSQLBranch
 from coordlib.databases.sqlalchemy.savepoints import ROLL_BACK_TO_SAVEPOINT, SET_SAVEPOINT

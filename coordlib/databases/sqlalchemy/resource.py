@@ -25,8 +25,8 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn, TypedDict, Unpack
 
-from coordlib.databases.base import CONNECT_S
 from coordlib.databases.orm import Adapter, make_adapter
+from coordlib.databases.pools import CONNECT_S
 from coordlib.databases.sqlalchemy.branch import AsyncSQLAlchemyBranch, SQLAlchemyBranch
 from coordlib.databases.sqlalchemy.engine_resource import EngineResource
 from coordlib.databases.sqlalchemy.enlisted import EnlistedSession

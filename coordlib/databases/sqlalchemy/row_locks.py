@@ -17,7 +17,8 @@ from contextlib import nullcontext
 from typing import Any, Final, NamedTuple
 
 from coordlib.databases.base import sqlstate_of
-from coordlib.databases.row_locks import LockedTables, LockingBlock, Parent, check_isolation, current_block
+from coordlib.databases.locking_queries import check_isolation
+from coordlib.databases.row_locks import LockedTables, LockingBlock, Parent, current_block
 from coordlib.databases.sqlalchemy.internals import isolation_level_of
 from coordlib.databases.sqlalchemy.pool import checkout_of
 from coordlib.errors import ConfigError
@@ -187,7 +188,7 @@ def _held_by_others(block: LockingBlock, connection: Connection, sql: str) -> se
 
 
 class _OrmConnection(NamedTuple):
-    """The implementation of `coordlib.databases.row_locks.OrmConnection` for SQLAlchemy."""
+    """The implementation of `coordlib.databases.locking_queries.OrmConnection` for SQLAlchemy."""
 
     connection: Connection
 

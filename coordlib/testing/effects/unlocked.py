@@ -26,7 +26,8 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 from coordlib.api.context.scope import current_context
 from coordlib.api.locks.acquisition import context_holds
-from coordlib.databases.row_locks import LockedTables, LockingBlock, OrmConnection, statement_observers
+from coordlib.databases.locking_queries import OrmConnection
+from coordlib.databases.row_locks import LockedTables, LockingBlock, statement_observers
 from coordlib.sql.keys import TableKeys
 from coordlib.sql.lexer import Dialect
 from coordlib.sql.statements import Impact, describe

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.databases import base
+from coordlib.databases import pools
 from coordlib.databases.connection_limit import ConnectionLimit
 from coordlib.errors import WaitTimeout
 from coordlib.txn.branches import Finish
@@ -65,7 +65,7 @@ def test_a_full_pool_times_out_transactions_but_does_not_delay_recovery(db: AnyD
 
 
 def test_recovery_has_its_own_connection_limit(db: AnyDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(base, "_FINISHING_MAX", 2)
+    monkeypatch.setattr(pools, "_FINISHING_MAX", 2)
     opened: list[object] = []
     resource = db.open(configure=opened.append)
     with ThreadPoolExecutor(20) as pool:

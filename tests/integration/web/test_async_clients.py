@@ -15,7 +15,8 @@ import pytest
 import coordlib
 from coordlib.contrib.aiohttp import ClientMiddleware
 from coordlib.contrib.httpx import AsyncTransport
-from coordlib.contrib.web import HEADER, VOTE_HEADER, Origins, independent_calls
+from coordlib.contrib.web import HEADER, VOTE_HEADER, independent_calls
+from coordlib.contrib.web.caller import Origins
 from coordlib.errors import TransactionAborted, UsageError, VoteMissing
 from coordlib.testing.ports import free_port
 from tests.support.databases import Postgres

@@ -19,15 +19,10 @@ from werkzeug.middleware.dispatcher import DispatcherMiddleware
 
 import coordlib
 from coordlib.contrib.httpx import AsyncTransport, Transport
-from coordlib.contrib.web import (
-    ENVIRON_KEY,
-    HEADER,
-    VOTE_HEADER,
-    ASGIMiddleware,
-    JoinablePaths,
-    Origins,
-    WSGIMiddleware,
-)
+from coordlib.contrib.web import HEADER, VOTE_HEADER, ASGIMiddleware, WSGIMiddleware
+from coordlib.contrib.web.caller import Origins
+from coordlib.contrib.web.headers import ENVIRON_KEY
+from coordlib.contrib.web.paths import JoinablePaths
 from tests.support.web_shop import LONG, ORIGIN
 
 PATHS = ["/orders/", "/shops/*/stock", "/café"]

@@ -46,7 +46,7 @@ MUTANTS = (
         integration_test(_DJANGO, "test_a_statement_runs_only_on_its_own_threads_connection[postgresql]"),
         [
             Edit(
-                "coordlib.databases.django.resource:_connection_for",
+                "coordlib.databases.django.lookup:_connection_for",
                 "own.owner is not None",
                 "own.owner is not None and not _mutant_hit()",
             )
@@ -84,7 +84,7 @@ MUTANTS = (
         ),
         [
             Edit(
-                "coordlib.databases.django.resource:_guard_outside",
+                "coordlib.databases.django.lookup:_guard_outside",
                 "if not resources:\n",
                 "if not resources:\n        return _mutant_hit(nullcontext())\n",
             )

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordlib.databases.base import Failures
+from coordlib.databases.failures import Failures
 from coordlib.databases.sqlite import SQLite, SQLiteBranch
 from coordlib.errors import ConfigError, UsageError
 from coordlib.txn.branches import AsyncBranch, BranchFailed, BranchUnknown, PreparedBranch

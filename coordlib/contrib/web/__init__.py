@@ -1,0 +1,375 @@
+"""
+Transactions over HTTP: the ASGI and WSGI middlewares, and the code that the adapters for HTTP clients share.
+
+The *caller* is the service that sends a request inside its transaction. Its HTTP client *exports* the transaction, by
+adding the signed header `Coordlib-Transaction`. The *callee* receives the request, and its middleware *joins* that
+transaction: it runs the handler, prepares the handler's work for the commit, and adds the header
+`Coordlib-Vote` to the response. That *vote* tells the caller whether the callee can commit. Because the vote is a
+header, the middleware *holds back* the response until the vote is known, and then *releases* it. *Hooks* are the
+application's functions that run later, once the transaction has committed or aborted.
+
+Requests without the transaction header do not join anything. For every request, the middlewares also enter a
+`LockingBlock`. While a request that may write is in that block, reading a row by key locks it, if the application has
+asked for that on its table.
+
+The word "scope" has two meanings here. A `Scope` is coordlib's object for a running transaction, whereas a `scope` of
+type `Message` is the dict in which ASGI describes a request.
+
+The file has four parts: the caller, the callee's code for all frameworks, the ASGI middleware and the WSGI middleware.
+See docs/guide/callee.md.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec
+
+from coordlib import AsyncCluster, Cluster
+from coordlib.api.context.declarations import independent_calls
+from coordlib.api.context.scope import leave_finished_transactions
+from coordlib.api.transactions.exports import (
+    AsyncCalleeTransaction,
+    CalleeTransaction,
+    join_gen,
+)
+from coordlib.contrib.web.callee import (
+    abort_on_server_error,
+    decode_wsgi_path,
+    join_request,
+    note_response,
+    original_header,
+    prepare_callee,
+)
+from coordlib.contrib.web.headers import ENVIRON_KEY, HEADER, JOINED, VOTE_HEADER
+from coordlib.contrib.web.paths import JoinablePaths
+from coordlib.contrib.web.responses import HeldASGIResponse, HeldWSGIResponse, Message, MiddlewareResponse, Send
+from coordlib.databases.row_locks import LockingBlock
+from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
+from coordlib.integrations.observers import join_observers
+from coordlib.integrations.views import HOOK_NAMES_KEY
+from coordlib.operations.aio import asyncio, running_loop
+from coordlib.operations.pool import start_thread
+from coordlib.system import fork
+from coordlib.txn.gtid import text_of
+
+if TYPE_CHECKING:
+    from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
+
+__all__ = ["HEADER", "VOTE_HEADER", "ASGIMiddleware", "WSGIMiddleware", "independent_calls"]
+
+log = logging.getLogger("coordlib")
+
+_ASGI_HEADER: Final = HEADER.lower().encode()
+_MIDDLEWARES_MAX: Final = 100  # a chain is followed no further, in case it is circular
+
+P = ParamSpec("P")
+Receive = Callable[[], Awaitable[Message]]
+# --- ASGI -------------------------------------------------------------------------------------------------
+
+
+def _may_be_in_lifespan(app: object) -> bool:
+    """
+    Return True if Starlette may be creating the middleware for `app` during the lifespan.
+
+    The *lifespan* is the ASGI call in which a server starts and stops an application. It is normally the first call,
+    and Starlette creates its middlewares on the first call.
+
+    A running event loop is not enough to tell, because uvicorn also imports applications in one. But Starlette passes
+    the next middleware as `app`, and never a whole application or a router, which would have `routes`.
+    """
+    if running_loop() is None or "starlette" not in sys.modules:
+        return False
+    return not hasattr(app, "routes") and not _wraps_starlette_application(app)
+
+
+def _wraps_starlette_application(app: object) -> bool:
+    """Return True if `app` is a chain of middlewares around a whole application, and not around its router."""
+    for _ in range(_MIDDLEWARES_MAX):
+        app = getattr(app, "app", None)  # by convention, a middleware keeps the next one there
+        if hasattr(app, "build_middleware_stack"):
+            return True
+    return False
+
+
+def _failing_the_lifespan(
+    initialize: Callable[Concatenate[ASGIMiddleware, P], None],
+) -> Callable[Concatenate[ASGIMiddleware, P], None]:
+    """
+    Decorate the middleware's constructor, so that an error during the lifespan stops the server from starting.
+
+    Servers take an exception in the lifespan to mean "not supported", and start anyway. The error is therefore kept in
+    `_error`, and `_run_lifespan` reports it in the way that ASGI defines. This is a decorator because a misspelt or
+    missing argument raises before the constructor's body runs.
+    """
+
+    @wraps(initialize)
+    def initialize_or_keep_error(self: ASGIMiddleware, /, *arguments: P.args, **options: P.kwargs) -> None:
+        try:
+            initialize(self, *arguments, **options)
+        except Exception as error:
+            app = arguments[0] if arguments else options.get("app")
+            if not _may_be_in_lifespan(app):
+                raise
+            self._error = error
+
+    return initialize_or_keep_error
+
+
+class ASGIMiddleware:
+    """
+    ASGI middleware that runs a request inside the distributed transaction named in its headers, if there is one.
+
+    With FastAPI or Starlette, add it like any other middleware::
+
+        app = FastAPI()
+        app.add_middleware(ASGIMiddleware, cluster=cluster, paths=["POST /orders"])
+
+    The handler's branch is finished when its response starts, so a streaming body runs outside the transaction. But if
+    a SQLAlchemy session still has to be committed at that point, as by a dependency with `yield`, the response waits
+    until the application has returned. Starlette's background tasks run after the commit, and not after an abort.
+
+    The application's lifespan fails to start if a library cannot be patched (see docs/reference/patches.md). When the
+    server stops, the lifespan ends only after the joined transactions have their outcomes.
+
+    A mounted application has no lifespan, so wrap it instead, to have the arguments checked before the server starts::
+
+        app.mount("/shop", ASGIMiddleware(shop, cluster, paths=["POST /orders"]))
+
+    Args:
+        paths: The endpoints that may join. An entry such as `"POST /shops/*/orders"` names one method and an exact
+            route, in which `*` or `{name}` stands for one segment. An entry without a method allows every method and
+            every path below it, so `["/"]` allows everything. Leave out `root_path` or `SCRIPT_NAME`, as in routes.
+            Any other request with a transaction gets status 403 before its handler runs, and the transaction aborts
+            with an error that shows the entry to add. Without this argument nothing joins, and the middleware logs a
+            warning. Pass `[]` if the service only begins transactions.
+
+    Raises:
+        ConfigError: An argument is invalid. Where Starlette may be creating the middleware, which is in a running event
+            loop, the lifespan fails to start with this error instead, and every request raises it.
+
+    .. versionadded:: 0.1
+    .. versionchanged:: 0.3
+        Added the keyword arguments.
+    .. versionchanged:: 0.4
+        Only the endpoints in `paths` join, and an entry can name a method.
+    .. versionchanged:: 0.5
+        `paths` accepts `{name}`, and an invalid argument of `add_middleware` stops the server from starting.
+    """
+
+    _error: Exception | None = None  # what the constructor has raised, if `_failing_the_lifespan` has kept it
+
+    @_failing_the_lifespan
+    def __init__(
+        self,
+        app: Callable[..., Awaitable[None]],
+        cluster: Cluster | AsyncCluster,
+        *,
+        paths: Iterable[str] | None = None,
+    ) -> None:
+        if not isinstance(cluster, Cluster | AsyncCluster):
+            raise ConfigError(f"ASGIMiddleware needs a coordlib.Cluster or AsyncCluster; got {cluster!r}")
+        self.app = app
+        self._paths = JoinablePaths(paths)
+        self._node = cluster._node
+        is_async = isinstance(cluster, AsyncCluster)
+        self._transaction_class: Any = AsyncCalleeTransaction if is_async else CalleeTransaction
+        with suppress(ConfigError):  # `_run_lifespan` tries again, and reports the error
+            prepare_callee()
+
+    def _check_arguments(self) -> None:
+        """Raise `ConfigError` if the constructor has failed, and `_failing_the_lifespan` has kept its error."""
+        if self._error is not None:
+            raise ConfigError(f"coordlib's middleware could not be created: {self._error}") from self._error
+
+    def _adapt_to_framework(self, scope: Message, response: HeldASGIResponse) -> AbstractContextManager[None]:
+        """
+        Return a context manager in which the application serves a request that is part of a transaction.
+
+        Under Starlette, it gives the request its own worker threads, and makes its background tasks wait for the
+        commit.
+        """
+        if "starlette" not in sys.modules:
+            return nullcontext()
+        with fork.importing:
+            from coordlib.integrations.starlette import threads
+
+        return threads.serving(scope, lambda: response.has_ended)
+
+    async def _run_lifespan(self, scope: Message, receive: Receive, send: Send) -> None:
+        """Pass the lifespan on to the application, or make the server's start fail if coordlib is misconfigured."""
+        try:
+            self._check_arguments()
+            prepare_callee()
+        except ConfigError as error:
+            await receive()  # the event "lifespan.startup", to which the following message is the answer
+            await send({"type": "lifespan.startup.failed", "message": str(error)})
+            raise
+        await self.app(scope, partial(self._receive_lifespan_event, receive), send)
+
+    async def _receive_lifespan_event(self, receive: Receive) -> Message:
+        event = await receive()
+        if event["type"] == "lifespan.shutdown":
+            # Delay the application's shutdown until the joined transactions have their outcomes. Their hooks and
+            # asynchronous connections still need the event loop, and whatever the application is about to close.
+            await asyncio.wrap_future(start_thread(self._node.wait_for_outcomes, "coordlib-shutdown"))
+        return event
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan" and running_loop() is not None:  # Trio has no asyncio loop
+            return await self._run_lifespan(scope, receive, send)
+        self._check_arguments()
+        leave_finished_transactions()  # in case this context still refers to the transaction of an earlier request
+        if scope["type"] != "http":
+            return await self.app(scope, receive, send)
+        with LockingBlock.for_request(scope.get("method", ""), scope.get("path", "")) as locking_block:
+            return await self._serve(scope, receive, partial(_send_and_stop_locking, locking_block, send))
+
+    async def _serve(self, scope: Message, receive: Receive, send: Send) -> None:
+        """Pass an HTTP request on to the application, after joining its transaction if it has one."""
+        headers = scope["headers"]
+        values = [value.decode("latin-1") for name, value in headers if name == _ASGI_HEADER]
+        if not values:
+            return await self.app(scope, receive, send)
+        try:
+            header = original_header(",".join(values))
+            refusal = self._paths.explain_refusal(scope["method"], _route_path(scope))
+            joining = join_gen(self._transaction_class, self._node, header, scope["method"], refusal, scope["path"])
+            transaction = await self._node.arun(joining)
+        except (AuthenticationError, TransactionAborted) as error:
+            return await MiddlewareResponse.refusal(error).send(send)
+        abort_on_server_error(transaction, scope["method"])
+        marked = (JOINED + header).encode()
+        scope["headers"] = [(name, marked if name == _ASGI_HEADER else value) for name, value in headers]
+        return await self._serve_joined(transaction, scope, receive, send)
+
+    async def _serve_joined(
+        self, transaction: CalleeTransaction | AsyncCalleeTransaction, scope: Message, receive: Receive, send: Send
+    ) -> None:
+        """Run the application inside `transaction`, and add the vote to its response."""
+        response = HeldASGIResponse(transaction, send)
+        try:
+            async with response.block:
+                await response.enter_transaction()
+                for observe in join_observers:  # only `coordlib.testing` has any
+                    observe(scope["method"], scope["path"], self.app, scope)
+                with self._adapt_to_framework(scope, response):
+                    await self.app(scope, receive, response.send)
+                await response.release()  # in case the response is still being held back
+        except Exception:
+            # Send our own error page, because the server's would have no vote.
+            if not response.has_started and transaction.has_voted:
+                await MiddlewareResponse.failure(transaction.vote).send(send)
+            raise
+        finally:
+            response.end_request()
+
+
+def _route_path(scope: Message) -> str:
+    """Return the path of an ASGI request without its `root_path`, which only some servers include."""
+    path: str = scope["path"]
+    root = scope.get("root_path", "")
+    includes_root = f"{path}/".startswith(f"{root}/")
+    return path.removeprefix(root) if includes_root else path
+
+
+async def _send_and_stop_locking(block: LockingBlock, send: Send, message: Message) -> None:
+    """
+    Send `message`, and stop locking the rows of locked tables once the response starts.
+
+    The code that streams a body runs after the vote, outside the joined transaction. If it locked a row, it could wait
+    for the lock that the same request's prepared transaction still has on that row.
+    """
+    if message["type"] == "http.response.start":
+        block.is_locking = False
+    await send(message)
+
+
+# --- WSGI -------------------------------------------------------------------------------------------------
+
+
+class WSGIMiddleware:
+    """
+    WSGI middleware that runs a request inside the distributed transaction named in its headers, if there is one.
+
+    With Flask, wrap the application's `wsgi_app`::
+
+        app = Flask(__name__)
+        app.wsgi_app = WSGIMiddleware(app.wsgi_app, cluster, paths=["POST /orders"])
+
+    The handler's branch is finished once it has returned and called `start_response`, so the body is iterated outside
+    the transaction. The argument `paths` is the same as for `ASGIMiddleware`.
+
+    Args:
+        flask_g: The names in Flask's `g` that hooks need, such as `["tenant"]`. Do not list connections, which the
+            request closes. Without this argument, registering a hook while `g` holds data is refused.
+
+    Raises:
+        ConfigError: An option is invalid, or a library cannot be patched. See docs/reference/patches.md.
+
+    .. versionadded:: 0.1
+    .. versionchanged:: 0.3
+        Added the keyword arguments.
+    .. versionchanged:: 0.4
+        Only the endpoints in `paths` join, and an entry can name a method. Hooks get only the values that `flask_g`
+        lists.
+    """
+
+    def __init__(
+        self,
+        app: WSGIApplication,
+        cluster: Cluster,
+        *,
+        paths: Iterable[str] | None = None,
+        flask_g: Sequence[str] | None = None,
+    ) -> None:
+        if not isinstance(cluster, Cluster):
+            raise ConfigError(f"WSGIMiddleware needs a coordlib.Cluster; got {cluster!r}")
+        is_list_of_names = isinstance(flask_g, list | tuple) and all(isinstance(name, str) for name in flask_g)
+        if flask_g is not None and not is_list_of_names:
+            raise ConfigError(f'flask_g must be a list of names like ["tenant"]; got {flask_g!r}')
+        self._flask_g = flask_g
+        self.app = app
+        self._cluster = cluster
+        self._paths = JoinablePaths(paths)
+        prepare_callee()
+
+    def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        leave_finished_transactions()  # in case this context still refers to the transaction of an earlier request
+        with LockingBlock.for_request(environ.get("REQUEST_METHOD", ""), environ.get("PATH_INFO", "")):
+            return self._serve(environ, start_response)
+
+    def _serve(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        if ENVIRON_KEY not in environ:
+            return self.app(environ, start_response)
+        path = decode_wsgi_path(environ.get("PATH_INFO", ""))
+        refusal = self._paths.explain_refusal(environ["REQUEST_METHOD"], path)
+        try:
+            transaction = join_request(self._cluster, environ, refusal)
+        except (AuthenticationError, TransactionAborted) as error:
+            return MiddlewareResponse.refusal(error).start(start_response)
+        environ[HOOK_NAMES_KEY] = self._flask_g  # for `coordlib.integrations.flask`
+        response = HeldWSGIResponse()
+        try:
+            with transaction:
+                for observe in join_observers:  # only `coordlib.testing` has any
+                    root = decode_wsgi_path(environ.get("SCRIPT_NAME", ""))
+                    observe(environ["REQUEST_METHOD"], root + path, self.app, environ)
+                response.run(self.app, environ)
+                status_code = int(response.status[:3])
+                note_response(transaction, status_code, response.headers)
+        except BaseException as error:
+            response.close()
+            if not isinstance(error, Exception) or not transaction.has_voted:
+                raise
+            # Send our own error page, because the server's would have no vote. The server then never sees the
+            # exception, so log it here.
+            name = text_of(transaction.gtid)
+            log.exception(
+                "the application raised in transaction %s", name, extra={"event": "service.raised", "gtid": name}
+            )
+            return MiddlewareResponse.failure(transaction.vote).start(start_response)
+        return response.release(start_response, transaction.vote)

@@ -1,0 +1,135 @@
+"""
+The caller's half of a transaction over HTTP, which the adapters for HTTP clients share.
+
+Before a client sends a request, `Origins.export` registers it with the current transaction, which provides the
+transaction header. Afterwards, `receive_response` passes the callee's vote to that transaction.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Iterable
+from http import HTTPStatus
+from typing import Final
+from urllib.parse import unquote, urlsplit
+
+from coordlib.api.context.lookup import innermost_scope
+from coordlib.api.context.scope import Scope
+from coordlib.api.transactions.exports import (
+    ExportedCall,
+    export_gen,
+    note_callee_failure,
+)
+from coordlib.contrib.web.headers import HEADER, REJECTED, VOTE_HEADER
+from coordlib.errors import HEADER_REJECTION, ConfigError
+from coordlib.patches.thread_pools import running_job
+
+__all__ = ["Origins", "receive_response"]
+
+_PORTS: Final = {"http": 80, "https": 443}
+_HOST: Final = re.compile(r"[a-z0-9._:-]+")  # hosts as clients send them; any other form would never match
+
+
+class Origins:
+    """
+    The services to which an HTTP client propagates its transactions. Each is an origin with an optional path prefix.
+
+    Raises:
+        ConfigError: The list is empty, or an entry is not of the form "https://inventory:8000" or
+            "https://gateway/inventory".
+    """
+
+    def __init__(self, origins: str | Iterable[str]) -> None:
+        urls = [origins] if isinstance(origins, str) else list(origins)
+        if not urls or not all(map(_is_service, urls)):
+            raise ConfigError(
+                "list the services that take part in transactions, each with a scheme, an ASCII host and optionally a "
+                f"literal path prefix, as in ['http://inventory:8000', 'http://gateway/billing']; got {urls!r}"
+            )
+        self._services = sorted(map(_normalize, urls), key=len, reverse=True)  # the longest prefix wins
+
+    def export(self, method: str, url: str) -> ExportedCall | None:
+        """
+        Register an outgoing HTTP request with the current transaction, and return the call that provides its header.
+
+        Return None if there is no current transaction, or if `url` belongs to none of the services.
+        """
+        scope, service = self._find(url)
+        if scope is None:
+            return None
+        return scope.node.run(export_gen(scope, method, service, _path_of(url)))
+
+    async def aexport(self, method: str, url: str) -> ExportedCall | None:
+        """Register an outgoing HTTP request with the current transaction. This is the asyncio version of `export`."""
+        scope, service = self._find(url)
+        if scope is None:
+            return None
+        return await scope.node.arun(export_gen(scope, method, service, _path_of(url)))
+
+    def _find(self, url: str) -> tuple[Scope | None, str]:
+        """
+        Return the transaction in which a request to `url` takes part, and the service that receives it.
+
+        The transaction is None if there is none, or if `url` belongs to no listed service. In the latter case, the
+        service is "".
+        """
+        target = _normalize(url)
+        service = next((service for service in self._services if target.startswith(service)), "")
+        if not service:
+            return None, ""
+        scope = innermost_scope()
+        if scope is None:
+            # A job that a transaction has submitted to a thread pool does not inherit that transaction, so its request
+            # would silently be sent outside it. `check` raises unless that transaction has committed.
+            job = running_job()
+            if job is not None:
+                job.check(f"a request to {service}")
+        return scope, service
+
+
+def _normalize(url: str) -> str:
+    """Return the origin of `url` and its path as a gateway would match it, with a trailing slash."""
+    parts = urlsplit(url)
+    path = posixpath.normpath("/" + unquote(parts.path).lstrip("/")).rstrip("/")
+    return f"{parts.scheme}://{parts.hostname}:{parts.port or _PORTS.get(parts.scheme)}{path}/"
+
+
+def _is_service(url: str) -> bool:
+    """Return True if `url` is an HTTP or HTTPS origin, optionally with a literal path prefix."""
+    try:
+        parts = urlsplit(url)
+        has_wildcard = re.search(r"[*{\s]", _normalize(url))
+    except (ValueError, TypeError, AttributeError):
+        return False
+    if parts.query or has_wildcard:
+        return False
+    return parts.scheme in _PORTS and bool(_HOST.fullmatch(parts.hostname or ""))
+
+
+def _path_of(url: str) -> str:
+    return unquote(urlsplit(url).path) or "/"
+
+
+def receive_response(call: ExportedCall, status: int, vote: str | None) -> None:
+    """Pass the vote header of a response to `call`. This raises the errors of `ExportedCall.receive`."""
+    call.receive(vote, description=f"with status {status} and {_explain_missing_vote(status, vote)}")
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.FORBIDDEN:
+        # A server error or a refusal is logged as a failure if the callee voted no. Any other status, such as 404, is
+        # an ordinary answer of the application.
+        note_callee_failure(call)
+
+
+def _explain_missing_vote(status: int, vote: str | None) -> str:
+    """Return the end of the error message that is used if a response turns out to have no valid vote."""
+    if vote == REJECTED:
+        return HEADER_REJECTION
+    if vote:
+        return "a vote that is not valid for this request. A cache may have stored it, or a proxy may have changed it"
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        return "no vote. This is probably the error page of a gateway or web server, whose log should give the reason"
+    if status == HTTPStatus.FORBIDDEN:
+        return "no vote. A gateway's authentication may have refused it, or the callee may still run coordlib 0.1"
+    if status >= HTTPStatus.MULTIPLE_CHOICES:
+        return "no vote. Either something in front of coordlib's middleware sent this response, or the callee has none"
+    return f"no vote. Either it lacks coordlib's middleware, or a proxy drops {HEADER} or {VOTE_HEADER}"

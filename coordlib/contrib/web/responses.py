@@ -1,0 +1,213 @@
+"""
+The responses that carry a callee's vote.
+
+The vote is a header, but it is only known once the handler's work has been prepared. So `HeldASGIResponse` and
+`HeldWSGIResponse` *hold back* the application's response until then, and *release* it with the vote added.
+`MiddlewareResponse` takes its place if the request cannot join, or if the handler raises an exception.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapping
+from contextlib import AsyncExitStack, ExitStack
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from coordlib.api.context.lookup import request_scope
+from coordlib.api.context.scope import Scope, changed_context
+from coordlib.api.transactions.exports import (
+    AsyncCalleeTransaction,
+    CalleeTransaction,
+)
+from coordlib.contrib.web.callee import note_response
+from coordlib.contrib.web.headers import REJECTED, VOTE_HEADER
+from coordlib.errors import AuthenticationError, TransactionAborted
+
+if TYPE_CHECKING:
+    from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
+
+__all__ = ["HeldASGIResponse", "HeldWSGIResponse", "Message", "MiddlewareResponse", "Send"]
+
+_ASGI_VOTE_HEADER: Final = VOTE_HEADER.lower().encode()
+_BODY_TYPES: Final = ("http.response.body", "http.response.pathsend")  # the ASGI messages that carry a body
+_HELD_BYTES_MAX: Final = 16 << 20  # how much of a response's body `HeldASGIResponse` holds back
+
+Message = MutableMapping[str, Any]
+Send = Callable[[Message], Awaitable[None]]
+
+
+class MiddlewareResponse(NamedTuple):
+    """An error response that the middleware sends on its own, in place of a response from the application."""
+
+    status: HTTPStatus
+    text: str
+    vote: str
+
+    @classmethod
+    def refusal(cls, error: AuthenticationError | TransactionAborted) -> MiddlewareResponse:
+        """Return the response to a request that could not join its transaction."""
+        if isinstance(error, AuthenticationError):
+            # A vote can only be signed for a caller that shares our secret. Any other caller gets `REJECTED`.
+            return cls(HTTPStatus.FORBIDDEN, str(error), error.details.get("vote", REJECTED))
+        if error.reason == "refused":  # the endpoint is not in `paths`
+            return cls(HTTPStatus.FORBIDDEN, str(error), error.vote)
+        status = HTTPStatus.FORBIDDEN if error.reason == "deadline" else HTTPStatus.SERVICE_UNAVAILABLE
+        return cls(status, f"the transaction was aborted ({error.reason})", error.vote)
+
+    @classmethod
+    def failure(cls, vote: str) -> MiddlewareResponse:
+        """Return the response to a request whose handler has raised an exception."""
+        return cls(HTTPStatus.INTERNAL_SERVER_ERROR, "Internal Server Error", vote)
+
+    @property
+    def headers(self) -> dict[str, str]:
+        return {
+            "Content-Type": "text/plain; charset=utf-8",
+            "Content-Length": str(len(self.text.encode())),
+            VOTE_HEADER: self.vote,
+        }
+
+    async def send(self, send: Send) -> None:
+        """Send this response through ASGI."""
+        headers = [(name.lower().encode(), value.encode()) for name, value in self.headers.items()]
+        await send({"type": "http.response.start", "status": self.status.value, "headers": headers})
+        await send({"type": "http.response.body", "body": self.text.encode()})
+
+    def start(self, start_response: StartResponse) -> list[bytes]:
+        """Start this response through WSGI, and return its body."""
+        start_response(f"{self.status.value} {self.status.phrase}", list(self.headers.items()))
+        return [self.text.encode()]
+
+
+class HeldASGIResponse:
+    """
+    An ASGI response that ends the request's transaction just before it starts, and carries the vote.
+
+    FastAPI runs the code after a dependency's `yield`, which often commits a SQLAlchemy session, only after it has sent
+    the response. So while a session has unfinished work, the response is held back until the application returns. It is
+    released earlier if it outgrows `_HELD_BYTES_MAX` or the transaction's time is up, and uncommitted changes then
+    abort the transaction.
+
+    Attributes:
+        block: The transaction's `async with` block. Closing it makes the transaction vote.
+        has_started: True once the start of the response is being passed to the server.
+        has_ended: True once the last part of the body has been passed to the server.
+    """
+
+    def __init__(self, transaction: CalleeTransaction | AsyncCalleeTransaction, send: Send) -> None:
+        self.block = AsyncExitStack()
+        self.has_started = False
+        self.has_ended = False
+        self._transaction = transaction
+        self._send_to_server = send
+        self._held: list[Message] = []
+        self._held_bytes = 0
+        self._request = ExitStack()  # unlike `block`, this stays open until the application has returned
+        self._transaction_scope: Scope | None = None
+
+    async def enter_transaction(self) -> None:
+        """
+        Enter the transaction's block, and mark the request as being served until `end_request`.
+
+        The mark keeps the objects that ORM sessions have loaded usable after the vote, for example by a streamed body.
+        """
+        await self.block.enter_async_context(self._transaction)
+        self._transaction_scope = request_scope()
+        assert self._transaction_scope is not None
+        self._request.enter_context(self._transaction_scope.serving_request())
+
+    def end_request(self) -> None:
+        self._request.close()
+
+    async def send(self, message: Message) -> None:
+        """Take a message from the application, and either pass it on to the server or hold it back."""
+        # Only the start of the response, and the messages that follow it, can be held back.
+        is_part_of_response = bool(self._held) or message["type"] == "http.response.start"
+        if self.has_started or not is_part_of_response:
+            await self._send(message)
+            return
+        self._held.append(message)
+        self._held_bytes += len(message.get("body", b""))
+        if not self._should_hold():
+            await self.release()
+
+    async def _send(self, message: Message) -> None:
+        await self._send_to_server(message)
+        if message["type"] in _BODY_TYPES and not message.get("more_body"):
+            self.has_ended = True
+
+    def _should_hold(self) -> bool:
+        return (
+            self._transaction_scope is not None
+            and self._transaction_scope.has_unfinished_sessions()
+            and self._held_bytes <= _HELD_BYTES_MAX
+            and self._transaction.remaining() > 0
+        )
+
+    async def release(self) -> None:
+        """Vote, and send the messages that have been held back."""
+        if not self._held:
+            if not self.has_started:
+                self._transaction.fail("it sent no response")
+            return
+        start, *later_messages = self._held
+        self._held = []
+        app_headers = list(start.get("headers", ()))
+        decoded = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in app_headers]
+        note_response(self._transaction, start["status"], decoded)
+        await self.block.aclose()  # the transaction votes here
+
+        headers = [header for header in app_headers if header[0].lower() != _ASGI_VOTE_HEADER]
+        self.has_started = True
+        headers.append((_ASGI_VOTE_HEADER, self._transaction.vote.encode()))
+        await self._send({**start, "headers": headers})
+        for message in later_messages:
+            await self._send(message)
+
+
+class HeldWSGIResponse:
+    """A WSGI response that is held back until the transaction's vote can be added to its headers."""
+
+    def __init__(self) -> None:
+        self.status = ""  # such as "200 OK"
+        self.headers: list[tuple[str, str]] = []
+        self._body: Iterable[bytes] = ()
+        self._chunks: list[bytes] = []  # the part of the body that the application has already produced
+        self._later_chunks: Iterator[bytes] = iter(())
+        self._is_released = False
+        self._transaction_scope: Scope | None = None
+
+    def run(self, app: WSGIApplication, environ: WSGIEnvironment) -> None:
+        """Call the application, and iterate over its body only as far as is needed to learn the status."""
+        self._transaction_scope = request_scope()
+        self._body = app(environ, self._start)
+        self._later_chunks = iter(self._body)
+        if not self.status:  # a generator starts its response before its first chunk
+            self._chunks.extend(itertools.islice(self._later_chunks, 1))
+
+    def _start(self, status: str, headers: list[tuple[str, str]], error: Any = None) -> Callable[[bytes], object]:
+        """Record the status and the headers. This is the `start_response` that the application gets."""
+        if self._is_released and error is not None:
+            _type, exception, _traceback = error
+            raise exception  # too late to change the status, so PEP 3333 requires re-raising
+        self.status = status
+        self.headers = headers
+        return self._chunks.append  # the `write` function of PEP 3333
+
+    def release(self, start_response: StartResponse, vote: str) -> Iterable[bytes]:
+        """Start the response with `vote` among its headers, and return its body."""
+        self._is_released = True
+        others = [(name, value) for name, value in self.headers if name.lower() != VOTE_HEADER.lower()]
+        start_response(self.status, [*others, (VOTE_HEADER, vote)])
+        return self
+
+    def __iter__(self) -> Iterator[bytes]:
+        return itertools.chain(self._chunks, self._later_chunks)
+
+    def close(self) -> None:
+        if hasattr(self._body, "close"):
+            # Closing the body runs Flask's `call_on_close` functions. They count as part of the request, so that any
+            # messages that they send to a task queue wait for the commit.
+            with changed_context(request=self._transaction_scope):
+                self._body.close()

@@ -1,0 +1,260 @@
+"""
+One transaction's work in one of Django's databases, which is called a *branch*.
+
+While a branch lasts, it is the `owner` of its connection. `DjangoBranch` is the real one, and `SavepointBranch` takes
+its place in Django's `TestCase`.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from coordlib.databases.django.internals import Connection
+from coordlib.databases.django.registered import (
+    AliasResource,
+    watching_driver,
+)
+from coordlib.databases.django.tenants import SettingsRecorder
+from coordlib.databases.orm import (
+    Ending,
+    OrmBranch,
+    connect_within,
+)
+from coordlib.databases.pools import CONNECT_S
+from coordlib.errors import UsageError
+from coordlib.operations.request import Do
+from coordlib.sql.statements import PLAIN_READ, Impact, Statement
+from coordlib.txn.aborts import text_of_error
+from coordlib.txn.branches import BranchFailed, Vote
+from coordlib.txn.frameworks import CurrentTransaction, FrameworkBranch, Origin
+from coordlib.txn.refusals import as_refusal
+
+# isort: split
+from asgiref.sync import sync_to_async
+from django import conf, db
+
+__all__ = ["DECORATOR_ADVICE", "DjangoBranch", "SavepointBranch", "allows_durable_block"]
+
+DECORATOR_ADVICE: Final = (
+    "With Django REST framework, put @cluster.transactional below @api_view or on the view's method, so that an "
+    "exception ends the transaction before it becomes a response"
+)
+
+
+class DjangoBranch(OrmBranch[AliasResource]):
+    """
+    A transaction branch that runs on one of Django's database connections.
+
+    Attributes:
+        connection: The object that `connections[alias]` returns inside the transaction.
+        settings: Records the connection's settings for hooks.
+    """
+
+    def __init__(
+        self,
+        resource: AliasResource,
+        connection: Connection,
+        transaction: CurrentTransaction,
+        bqual: bytes,
+        remaining_s: Callable[[], float],
+    ) -> None:
+        super().__init__(resource, connection.wrapper, transaction.gtid, bqual, remaining_s)
+        self._connection = connection
+        self._begun_in = transaction
+        self._thread = threading.current_thread()
+        self._was_autocommit = connection.is_autocommit
+        self._impact = Impact.NONE
+        self.settings = SettingsRecorder(connection, is_callee=transaction.is_callee)
+        connection.enter_block(self._ensure_begun, self._capture_origin)
+        connection.owner = self
+        try:
+            # The database transaction normally begins when Django first needs the connection. But if that is already
+            # open, the application could use the driver's connection without Django noticing, so begin now.
+            if connection.driver_connection is not None:
+                self._begin()
+        except BaseException:
+            self.abandon()
+            raise
+
+    @property
+    def _transaction(self) -> CurrentTransaction:
+        """The transaction as the running call sees it. A service's branch outlives the call that began it."""
+        if self._begun_in.is_service:
+            current = self.resource.find_transaction()
+            if current is not None and current.find_branch(self.resource) is self:
+                return current
+        return self._begun_in
+
+    def _capture_origin(self) -> Origin:
+        return self._transaction.capture_origin()
+
+    def before(self, statement: Statement) -> None:
+        """Record the impact of a statement that is about to run in the branch."""
+        if statement is PLAIN_READ:
+            return
+        if statement.impact & Impact.ENDS_TRANSACTION:
+            raise self._transaction.refuse(
+                "unsupported",
+                "a statement such as COMMIT, ROLLBACK or RESET ALL would take the connection out of its distributed "
+                "transaction. Use atomic() instead",
+            )
+        self.settings.before(statement)
+        self._impact |= statement.impact
+        if statement.impact & Impact.CHANGES:
+            self._transaction.written_databases[self.resource.alias] = None  # the database's address is not known
+        if statement.impact & Impact.ANY_ADVISORY:
+            self._transaction.before_lock_statement(statement, self.connection)
+
+    def _ensure_begun(self) -> None:
+        if self._branch is not None:
+            return
+        try:
+            self._begin()
+        except UsageError as error:
+            # Prevent the commit even if the application catches this error. We cannot leave that to Django, which marks
+            # the connection for rollback after some failed statements, but not after others.
+            self._transaction.refuse("cannot-join", str(error))
+            raise as_refusal("cannot-join", error) from error.__cause__
+
+    def _begin(self) -> None:
+        connection = self._connection
+        adapter = self.resource.adapter
+        with connection.internal_use():
+            try:
+                connection.begin(
+                    partial(connect_within, CONNECT_S, self.resource.driver), partial(watching_driver, adapter)
+                )
+                self._branch = adapter.enlist(connection.driver_connection, self.gtid, self.bqual, self._remaining_s)
+            except BaseException:
+                connection.discard()
+                raise
+
+    def check_durable_block(self) -> None:
+        """Raise `UsageError` unless the application accepts that its durable blocks commit with the transaction."""
+        if not getattr(conf.settings, "COORDLIB_ALLOW_DURABLE", False):
+            raise self._transaction.refuse(
+                "configuration",
+                "atomic(durable=True) promises a commit at the end of its block, but inside a distributed transaction "
+                "the block can still be rolled back later. To accept that, set COORDLIB_ALLOW_DURABLE = True",
+            )
+
+    def flush_step(self) -> Do | None:
+        """Return a step that collects the hooks and their settings before the commit, if there are any."""
+        has_work = self._connection.has_hooks or self.settings.is_pending
+        return Do(self._move_hooks) if has_work and not self._is_released else None
+
+    def _move_hooks(self) -> None:
+        """
+        Move Django's `on_commit` hooks to the coordlib transaction, and complete the record of their settings.
+
+        An asynchronous transaction will run each hook through `sync_to_async`, and so on the thread that owns the
+        connection.
+        """
+        for hook, origin in self._connection.take_hooks():
+            self._transaction.on_commit(hook, lambda call: sync_to_async(call)(), origin)
+        self.settings.finish()
+
+    def keep_advisory_locks(self) -> bool:
+        if self._connection.needs_rollback and self._branch is not None:
+            self._branch.abandon()  # Django will refuse to run the unlock, so free the locks by disconnecting
+            return False
+        return super().keep_advisory_locks()
+
+    def abandon(self) -> None:
+        self._release(Ending.ROLLED_BACK)
+
+    @property
+    def _history(self) -> Impact:
+        return self._impact
+
+    def _check(self) -> None:
+        # The branch's own block counts as one, so any other depth means that the application's blocks are unbalanced.
+        if self._connection.needs_rollback or self._connection.depth != 1:
+            cause = self._connection.rollback_cause
+            why = f"set_rollback(True) or close() was called, or an atomic() block has not ended. {DECORATOR_ADVICE}"
+            if cause is not None:
+                why = text_of_error(cause)
+            raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {why}") from cause
+
+    def _integrity_error(self, cause: BaseException) -> Exception:
+        error: Exception = db.IntegrityError(*cause.args)
+        return error
+
+    def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
+        connection = self._connection
+        # The connection of a hosted service, or of a thread that has exited, would never be used again.
+        will_be_reused = self._thread.is_alive() and not self._begun_in.is_service
+        try:
+            if not (is_usable and will_be_reused):
+                connection.discard()
+            elif self._branch is not None:
+                with connection.internal_use(), watching_driver(self.resource.adapter, connection.driver_connection):
+                    if ending is Ending.ROLLED_BACK:
+                        # A backend such as that of django-tenants must learn that its SET statements are undone.
+                        self.connection.rollback()
+                    self.connection.set_autocommit(self._was_autocommit)
+        except BaseException:
+            connection.discard()
+            raise
+        finally:
+            connection.leave_block()
+            connection.owner = None
+
+
+class SavepointBranch(FrameworkBranch):
+    """
+    A branch for use inside Django's `TestCase`.
+
+    It is implemented as a savepoint, because the test case rolls everything back at the end anyway.
+    """
+
+    def __init__(self, resource: AliasResource, connection: Connection, bqual: bytes) -> None:
+        super().__init__(resource, bqual, connection.wrapper)
+        self._connection = connection
+        self._end: Callable[[bool], None] | None = connection.begin_savepoint()
+        self._may_have_written = False
+        connection.owner = self
+
+    def before(self, statement: Statement) -> None:
+        """Judge a statement by its text, because the server cannot tell this branch's writes from the test's."""
+        # A query that only applies an unknown function to a table's rows rarely writes, so it counts as a read.
+        if statement.impact & Impact.CHANGES and not statement.is_table_query:
+            self._may_have_written = True
+
+    def prepare(self) -> Vote:
+        if self._connection.needs_rollback:
+            self.rollback()
+            raise BranchFailed(f"the branch in {self.resource.name!r} was marked for rollback")
+        if not self._may_have_written:
+            self.commit()
+            return Vote.READ_ONLY
+        self._connection.owner = None
+        return Vote.YES
+
+    def commit_one_phase(self) -> None:
+        self.prepare()
+        self.commit()
+
+    def commit(self) -> None:
+        self._finish(commit=True)
+
+    def rollback(self) -> None:
+        self._finish(commit=False)
+
+    def _finish(self, *, commit: bool) -> None:
+        end, self._end = self._end, None
+        if end is not None:
+            self._connection.owner = None
+            end(commit)
+
+
+def allows_durable_block(connection: Connection) -> bool:
+    """Return True if a durable block may begin although a branch surrounds it, and False if Django should decide."""
+    # At a depth of 1, the only open block is the branch's own.
+    if not isinstance(connection.owner, DjangoBranch) or connection.depth != 1:
+        return False
+    connection.owner.check_durable_block()
+    return True

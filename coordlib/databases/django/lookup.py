@@ -1,0 +1,208 @@
+"""
+The replacement of the lookup `connections[alias]`, and the *guard*, which checks each statement before it runs.
+
+Django has no extension point for the beginning of a transaction. So inside a transaction, the first lookup *enlists*
+the current thread's connection, which begins a branch on it.
+
+Invariant: a statement runs on the connection that Django would have used without coordlib, because only that one has
+the request's search path, role and other state. If that connection cannot be the branch's, the statement is refused.
+Hosted services, whose methods other processes call through the cluster, are the exception: their calls run on any of
+coordlib's threads, so each of their branches gets a new connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AbstractContextManager, nullcontext
+from contextvars import ContextVar
+from functools import cache, partial
+from typing import Final
+
+from coordlib.databases.django import patching
+from coordlib.databases.django.atomic_requests import is_harmless
+from coordlib.databases.django.branches import (
+    DjangoBranch,
+    SavepointBranch,
+)
+from coordlib.databases.django.internals import Connection, Guard
+from coordlib.databases.django.registered import (
+    FindTransaction,
+    attached,
+)
+from coordlib.databases.django.settings import configured_aliases
+from coordlib.databases.orm import (
+    watching_if_open,
+)
+from coordlib.databases.outside import OutsideConnection, beside_batch, refusal
+from coordlib.databases.pools import CONNECT_S
+from coordlib.frameworks import independent_aliases
+from coordlib.patches.thread_pools import current_job
+from coordlib.sql.statements import Dialect, Statement, describe
+from coordlib.txn.view_batches import running_batch
+
+# isort: split
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.signals import connection_created
+
+__all__ = ["CONNECTION_IN_USE", "callers_connection", "guard_connections", "used_by_callback", "watching_idle"]
+
+CONNECTION_IN_USE: Final = (
+    "this thread's connection to {!r} is in use by another transaction, and Django has only one for each thread. For "
+    "independent work, add a second alias for the same database to DATABASES, and mark it with "
+    "coordlib.independent(alias) or use it in a transaction with propagation='requires_new'"
+)
+
+_last_used: ContextVar[dict[str, Connection]] = ContextVar("coordlib_django_connections")
+"""
+The connections on which a coroutine's `sync_to_async` calls last ran, by alias.
+
+The lookup sets this on the worker thread, and asgiref copies the change back to the coroutine when the call returns.
+"""
+used_by_callback: ContextVar[set[Connection] | None] = ContextVar("coordlib_django_callback", default=None)
+"""The connections that the running callback has looked up, or None outside a callback."""
+
+
+@cache
+def guard_connections(find_any_transaction: FindTransaction) -> Guard:
+    """Check the statements of all connections from now on, registered or not. Return the function that does so."""
+    guard = partial(_guard, find_any_transaction)
+
+    def watch_copy(connection: BaseDatabaseWrapper, **_: object) -> None:
+        watched = Connection.of(connection)
+        watched.guard = watched.guard or partial(_guard_outside, find_any_transaction)
+
+    patching.replace_lookup(partial(_look_up, guard))
+    connection_created.connect(watch_copy, weak=False)  # `connection.copy()` bypasses the lookup
+    return guard
+
+
+# --- the lookup --------------------------------------------------------------------------------------------
+
+
+def _look_up(guard: Guard, alias: str) -> Connection:
+    """Return the connection for `connections[alias]`."""
+    own = Connection.of_thread(alias)
+    own.guard = guard
+    # coordlib's own statements must not enlist anything. The same goes for a lookup in an event loop, where Django
+    # runs no statements, and only looks at the features of a connection.
+    if own.is_internal or asyncio._get_running_loop() is not None:
+        return own
+    last_used = _last_used.get({})
+    if last_used.get(alias) is not own:
+        _last_used.set({**last_used, alias: own})
+    used = used_by_callback.get()
+    if used is not None and own not in used:  # this is the callback's first use of it; see `Django.around_callback`
+        used.add(own)
+        _discard_if_broken(own)
+    return _connection_for(own)
+
+
+def _connection_for(own: Connection) -> Connection:
+    """
+    Return the connection that the caller should use, enlisting it in the current transaction if there is one.
+
+    This is normally `own`, the current thread's connection. In a hosted service, each branch has a separate connection.
+
+    Raises:
+        UsageError: The transaction uses the database on another thread, or another transaction is using `own`.
+    """
+    alias = own.wrapper.alias
+    resources = () if alias in independent_aliases else attached
+    for resource in resources:
+        if resource.alias != alias:
+            continue
+        transaction = resource.find_transaction()
+        if transaction is None:
+            continue
+        enlisted = Connection.of(transaction.branch_in(resource).connection)
+        if enlisted is own or transaction.is_service:
+            return enlisted
+        raise transaction.refuse(
+            "wrong-context",
+            f"this transaction uses {alias!r} on another thread, and Django has a separate connection for each "
+            "thread. Do all of its database work on one thread: in a coroutine, "
+            "use the ORM's async methods or sync_to_async()",
+        )
+    if own.owner is not None:
+        raise refusal(None, CONNECTION_IN_USE.format(alias))
+    return own
+
+
+def _discard_if_broken(connection: Connection) -> None:
+    if connection.is_idle:
+        with watching_idle(connection):
+            if not connection.wrapper.is_usable():
+                connection.discard()
+
+
+def watching_idle(connection: Connection) -> AbstractContextManager[None]:
+    """Put a timeout on the health check of a connection to a registered database."""
+    resource = next((each for each in attached if each.alias == connection.wrapper.alias), None)
+    if resource is None:
+        return nullcontext()
+    return watching_if_open(lambda: resource.adapter.fileno(connection.driver_connection), CONNECT_S)
+
+
+def callers_connection(alias: str) -> Connection | None:
+    """Return the current thread's connection or, in a coroutine, the one that its `sync_to_async` calls have used."""
+    if asyncio._get_running_loop() is None:
+        return Connection.peek(alias)
+    return _last_used.get({}).get(alias)
+
+
+# --- the guard ---------------------------------------------------------------------------------------------
+
+
+def _guard(find_any_transaction: FindTransaction, connection: Connection, sql: object) -> AbstractContextManager[None]:
+    """
+    Return a context manager for running `sql` on `connection`, unless that would bypass the caller's transaction.
+
+    The check catches applications that keep a connection or cursor instead of looking it up in `django.db.connections`.
+    """
+    if _connection_for(connection) is not connection:
+        why = "this connection is not that of the current transaction: look it up again in django.db.connections"
+        raise refusal(find_any_transaction(), why, "wrong-context")
+    if connection.owner is None:
+        if connection.is_in_view and not is_harmless(connection, _describe(connection, sql)):
+            connection.has_changes = True
+        return _guard_outside(find_any_transaction, connection, sql)
+    if isinstance(connection.owner, DjangoBranch | SavepointBranch):
+        connection.owner.before(_describe(connection, sql))
+    return nullcontext()
+
+
+def _guard_outside(
+    find_any_transaction: FindTransaction, connection: Connection, sql: object
+) -> AbstractContextManager[None]:
+    """Return a context manager for running `sql` on a connection that no branch is using. See `databases.outside`."""
+    transaction = find_any_transaction()
+    alias = connection.wrapper.alias
+    # A job in a thread pool has no transaction, but is checked on behalf of the transaction that submitted it.
+    is_unrelated = transaction is None and current_job.get() is None
+    if (is_unrelated and running_batch() is None) or alias in independent_aliases:
+        return nullcontext()
+    dialect = Dialect.named(connection.wrapper.vendor)
+    statement = describe(sql, dialect)
+    resources = [resource for resource in attached if resource.alias == alias]
+    # A batch is a database transaction in which a projection applies events. Its handlers must not write elsewhere.
+    is_beside_batch = transaction is None and running_batch() is not None
+    if is_beside_batch and (resources or alias in configured_aliases()):
+        return beside_batch(connection.driver_connection, dialect, statement)
+    if not resources:
+        problem = f"the database {alias!r} is not registered"
+        remedy = (
+            "Register it with coordlib.contrib.django.register_databases() and the setting COORDLIB_DATABASES, or "
+            f"exempt it with coordlib.independent({alias!r})"
+        )
+    elif any(resource.find_transaction() for resource in resources):
+        problem = f"this is a second connection to {alias!r}"
+        remedy = "Use the one in django.db.connections"
+    else:
+        problem = f"the database {alias!r} is registered with another cluster object than that of this transaction"
+        remedy = "Use only the one that the setting COORDLIB_HANDLE names"
+    outsider = OutsideConnection(connection.driver_connection, dialect, alias, problem, remedy)
+    return outsider.running(statement, transaction)
+
+
+def _describe(connection: Connection, sql: object) -> Statement:
+    return describe(sql, Dialect.named(connection.wrapper.vendor))

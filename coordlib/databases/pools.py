@@ -1,0 +1,248 @@
+"""
+A resource's own connections.
+
+`IdleConnections` keeps connections for reuse. `PooledResource` builds on it for a database server: it opens the
+connections, limits their number, and replaces those that are broken.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from abc import abstractmethod
+from asyncio import AbstractEventLoop
+from collections.abc import Callable, Mapping
+from typing import Any, Final, Generic, TypeVar
+
+from coordlib.databases.base import AdapterBranch, ResourceBase
+from coordlib.databases.connection_limit import ConnectionLimit, Release
+from coordlib.databases.watchdog import connect_in_time, watching
+from coordlib.errors import ConfigError, UsageError
+from coordlib.system import fork
+from coordlib.txn.branches import (
+    ResourceBusy,
+)
+
+__all__ = ["ANSWER_S", "CONNECTIONS_MAX", "CONNECT_S", "IdleConnections", "PooledResource"]
+
+CONNECTIONS_MAX: Final = 16
+"""The default limit on the connections that a resource lends to transactions at the same time."""
+
+_FINISHING_MAX: Final = 8
+"""
+The limit on the additional connections that finish or list prepared branches.
+
+It is separate from `CONNECTIONS_MAX`, so that this work never waits for a transaction to return its connection.
+"""
+
+CONNECT_S: Final = 5
+"""The timeout for connecting, unless the application has set its own."""
+
+ANSWER_S: Final = 5.0
+"""The timeout for work outside a transaction, such as listing or finishing prepared branches."""
+
+
+T = TypeVar("T")
+C = TypeVar("C")
+B = TypeVar("B", bound="AdapterBranch[Any, Any]", covariant=True)
+
+_IdleList = list[tuple[AbstractEventLoop | None, C]]
+"""Idle connections, oldest first. Each comes with its event loop, or with None if it is a blocking connection."""
+
+
+class IdleConnections(Generic[C]):
+    """
+    A thread-safe, last-in-first-out pool that keeps up to `idle_max` idle connections, closing the oldest first.
+
+    The pool is empty in a forked child, because a connection belongs to the process that opened it. An asynchronous
+    connection is reserved for its own event loop until that loop is closed.
+    """
+
+    def __init__(self, idle_max: int, close: Callable[[C], object]) -> None:
+        self._idle_max = idle_max
+        self._close: Final = close
+        self._pool: fork.PerProcess[tuple[threading.RLock, _IdleList[C]]]
+        self._pool = fork.PerProcess(lambda: (threading.RLock(), []))
+
+    def take(self, loop: AbstractEventLoop | None = None) -> C | None:
+        """Remove and return the newest connection that `loop` may use, if any. Blocking callers pass no loop."""
+        lock, idle = self._pool.get()
+        with lock:
+            for entry in reversed(idle):
+                its_loop, connection = entry
+                if its_loop is loop or (its_loop is not None and its_loop.is_closed()):
+                    idle.remove(entry)
+                    return connection
+        return None
+
+    def give(self, connection: C, loop: AbstractEventLoop | None = None) -> None:
+        lock, idle = self._pool.get()
+        with lock:
+            idle.append((loop, connection))
+        if len(idle) > self._idle_max:
+            self._close_oldest(self._idle_max)
+
+    def clear(self) -> None:
+        self._close_oldest(0)
+
+    def _close_oldest(self, kept_count: int) -> None:
+        lock, idle = self._pool.get()
+        with lock:
+            surplus = idle[:-kept_count] if kept_count else idle[:]
+            del idle[: len(surplus)]
+        for _, oldest in surplus:
+            self._close(oldest)
+
+
+class PooledResource(ResourceBase[C], Generic[C, B]):
+    """
+    The base class of resources that connect to a database server and keep their own pool of idle connections.
+
+    A transaction waits while `connections_max` others have a connection. The connections that list and finish prepared
+    branches have a separate limit. With a shared limit, transactions that are waiting for the rows of a prepared branch
+    could take all the connections, and leave none with which to finish that branch.
+
+    Work gets a connection in one of three ways:
+
+    * `begin` starts a branch on a pooled connection, within the first limit.
+    * `enlist` starts a branch on the application's own connection, to which no limit applies.
+    * `_with_connection` lends a pooled connection for work outside a transaction, within the second limit.
+
+    Args:
+        lost: The exception class that the driver raises when a connection is lost or cannot be opened.
+    """
+
+    def __init__(self, name: str, lost: type[Exception], idle_max: int, connections_max: int) -> None:
+        super().__init__(name)
+        if type(connections_max) is not int or connections_max < 1:
+            raise ConfigError(f"connections_max must be a whole number, at least 1; got {connections_max!r}")
+        exhausted = f"all {connections_max} connections to {name!r} (connections_max) were in use until the timeout"
+        overloaded = f"all {_FINISHING_MAX} connections that finish branches in {name!r} are waiting for the server"
+        self._branch_limit = fork.PerProcess(lambda: ConnectionLimit(connections_max, exhausted))
+        self._finishing_limit = fork.PerProcess(lambda: ConnectionLimit(_FINISHING_MAX, overloaded))
+        self._connections_max = connections_max
+        self._lost = lost
+        self._idle: IdleConnections[C] = IdleConnections(idle_max, self._close)
+
+    @abstractmethod
+    def _connect(self) -> C: ...
+
+    @abstractmethod
+    def _close(self, connection: C) -> None: ...
+
+    @abstractmethod
+    def fileno(self, connection: C) -> int: ...
+
+    def _begin_on(self, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
+        """Begin a branch that returns the connection to `_idle` when it ends."""
+        raise UsageError(f"{self!r} works only on the connections of an ORM")
+
+    @abstractmethod
+    def enlist(self, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
+        """Begin a branch on a connection of the application or its ORM."""
+
+    def close(self) -> None:
+        """Close the idle connections. Connections that are in use by a branch stay open."""
+        self._idle.clear()
+
+    def capacity(self) -> int:
+        return self._connections_max
+
+    def extend_pool(self) -> Release:
+        return self._branch_limit.get().extend()
+
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
+        """
+        Begin a branch on one of the resource's own connections.
+
+        Args:
+            remaining_s: Returns the number of seconds until the transaction's timeout.
+
+        Raises:
+            ConfigError: A setting of the server is wrong. The message names it.
+            WaitTimeout: All connections were in use until the transaction's timeout.
+            Exception: The driver's error if the server cannot be reached.
+        """
+        self.check_bqual(bqual)
+        release = self._branch_limit.get().acquire(remaining_s())
+        try:
+            branch = self._attempt(lambda connection: self._begin_on(connection, gtid, bqual, remaining_s), remaining_s)
+        except BaseException:
+            release()
+            raise
+        branch.hold_permit(release)
+        return branch
+
+    def _with_connection(self, work: Callable[[C], T]) -> T:
+        """
+        Call `work` with a pooled connection, and return its result.
+
+        If the server does not answer within `ANSWER_S` seconds, the driver raises its error for a lost connection.
+        """
+
+        def watched(connection: C) -> T:
+            with watching(self.fileno(connection), ANSWER_S):
+                result = work(connection)
+            self._idle.give(connection)
+            return result
+
+        deadline = time.monotonic() + ANSWER_S
+        release = self._finishing_limit.get().acquire(ANSWER_S)
+        try:
+            return self._attempt(watched, lambda: deadline - time.monotonic())
+        finally:
+            release()
+
+    def _attempt(self, use: Callable[[C], T], remaining_s: Callable[[], float]) -> T:
+        """
+        Call `use` with an idle connection, or with a new connection if none is idle.
+
+        If the idle connection turns out to be broken and there is time left, retry once with a new connection.
+        """
+        if (idle := self._idle.take()) is not None:
+            try:
+                return self._use(idle, use)
+            except self._lost:
+                # The other idle connections are older, so they are probably broken too. Trying each one in turn could
+                # take a long time.
+                self._idle.clear()
+                if remaining_s() <= 0:
+                    raise
+            except UsageError:
+                # The connection was not really idle, because the application used it after its transaction had ended.
+                # `_use` has closed it, so continue with a new one.
+                pass
+        with fork.connecting():
+            connection = self._connect()
+        return self._use(connection, use)
+
+    def _use(self, connection: C, use: Callable[[C], T]) -> T:
+        """Call `use`, which takes over the connection. If it raises, close the connection or return it to the pool."""
+        try:
+            return use(connection)
+        except ResourceBusy:
+            # The branch cannot be finished yet, but the connection is healthy. Keep it, because recovery may find many
+            # such branches, and reconnecting for each would be slow.
+            self._idle.give(connection)
+            raise
+        except BaseException:
+            self._close(connection)
+            raise
+
+    def _check_parameters(self, connect: object, parameters: Mapping[str, object]) -> None:
+        """Raise `UsageError` if `parameters` contains a connection parameter that would be ignored."""
+        if "autocommit" in parameters:
+            raise UsageError(f"{self.name!r} does not take 'autocommit': the resource begins transactions itself")
+        if connect is None:
+            return
+        ignored = ", ".join(sorted(parameters.keys() - {"connect_timeout"}))
+        if ignored:
+            raise UsageError(f"{self.name!r} has connect=..., so it does not take {ignored}: set that in the function")
+
+    def _call_connect(self, connect: Callable[[], C], parameters: Mapping[str, Any]) -> C:
+        """Call the application's `connect` function, enforcing `connect_timeout` in case it has none of its own."""
+        seconds = parameters.get("connect_timeout", CONNECT_S)
+        try:
+            return connect_in_time(connect, self._close, seconds or None)  # 0 means no timeout
+        except TimeoutError as error:
+            raise self._lost(f"connecting to {self.name!r} timed out (connect_timeout={seconds})") from error
