@@ -2,9 +2,7 @@
 An APScheduler 3 executor that lets many processes share one schedule without running a job twice.
 
 A *run* is one scheduled execution of a job. A replicated map has a *record* of each job's last run (see `Runs`). To
-*claim* a run is to replace that record, which only one process can do. A process that claims a run but cannot start it
-*gives it back*, by restoring the old record, so that another process can claim it. A run's *grace time* is how late it
-may still start, which APScheduler calls `misfire_grace_time`.
+*claim* a run is to replace that record, which only one process can do.
 
 `OnceExecutor` does not execute jobs itself, but wraps an ordinary *underlying executor*. Every scheduler submits every
 run according to its own clock. A background thread then claims the run once it is due according to the cluster's clock
@@ -49,7 +47,8 @@ log = logging.getLogger("coordlib")
 
 # How often we check again while the underlying executor or the event loop is busy.
 POLL_SECONDS: Final = 0.1
-# How long we keep a run that another process claimed, in case it is given back.
+# How long we keep a run that another process has claimed. If that process cannot start the run, it *gives it back* by
+# restoring the old record, and we can still claim it.
 GIVE_BACK_SECONDS: Final = 2.0
 # The maximum number of waiting runs per job. Beyond it, the oldest is reported as missed.
 WAITING_MAX: Final = 10_000
@@ -59,19 +58,17 @@ RECORD_KEPT: Final = timedelta(days=7)
 
 @dataclass(eq=False)
 class _Run:
-    """
-    A run of a job that the scheduler has submitted.
-
-    `due_at`, `busy_since` and `taken_at` use the monotonic clock. The last two are infinite until their event happens.
-    """
+    """A run of a job that the scheduler has submitted."""
 
     job: Job
     time: datetime  # when the run is scheduled
     is_extra: bool  # requested in this process, outside the job's schedule; see `_note_extra_run`
-    grace_seconds: float  # what was left of `misfire_grace_time` on submission
+    grace_seconds: float  # how late it may still start: what was left of `misfire_grace_time` on submission
+
+    # These times are on the monotonic clock.
     due_at: float  # the time of submission, or later if this host's clock is ahead
-    busy_since: float = math.inf  # when the underlying executor first had no capacity for the run
-    taken_at: float = math.inf  # when we first saw that another process had claimed the run
+    busy_since: float | None = None  # when the underlying executor first had no capacity for the run
+    claimed_elsewhere_at: float | None = None  # when we first saw that another process had claimed the run
 
 
 class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no types
@@ -99,7 +96,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         super().__init__()
         cluster = cluster_of(cluster)
         self._node = cluster._node
-        self._runs = Runs(cluster._node, name)
+        self._records = Runs(cluster._node, name)
         self._cluster_wait_seconds = cluster._node.request_timeout_ms / 1000
         self._given_executor = executor
         self._thread = threading.Thread()  # a placeholder until `start`
@@ -111,8 +108,8 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
             self._thread.join()
         self._loop: asyncio.AbstractEventLoop | None = None  # the scheduler's event loop, if it has one
         super().start(scheduler, alias)
-        self._executor = self._given_executor or scheduler._create_default_executor()
-        self._executor.start(scheduler, alias)
+        self._underlying = self._given_executor or scheduler._create_default_executor()
+        self._underlying.start(scheduler, alias)
         self._alias = alias
         self._extra_times: dict[str, datetime] = {}  # keyed by job id; see `_note_extra_run`
         scheduler.add_listener(self._note_extra_run, EVENT_JOB_MODIFIED)
@@ -123,7 +120,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         self._waiting: dict[str, list[_Run]] = {}  # only used by the background thread
         # The monotonic time at which waiting runs are given up. It is infinite until `shutdown` is called.
         self._stop_at = math.inf
-        self._thread = DaemonThread(self._work, name="coordlib-apscheduler")
+        self._thread = DaemonThread(self._serve_until_shutdown, name="coordlib-apscheduler")
         self._thread.start()
 
     def shutdown(self, wait: bool = True) -> None:
@@ -137,17 +134,23 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         should_drain = wait and self._loop is None  # like APScheduler's executor, never block an event loop
         drain_seconds = RETRY_SECONDS if should_drain else 0
         self._stop_at = time.monotonic() + drain_seconds
-        self._submitted.put(("", []))  # wakes the background thread
+        self._submitted.put(("", []))  # a submission without runs, which only wakes the background thread
         if should_drain:
             self._thread.join()
-        self._executor.shutdown(wait)
+        self._underlying.shutdown(wait)
+
+    @property
+    def _is_shutting_down(self) -> bool:
+        return self._stop_at < math.inf
+
+    # -- receiving runs from the scheduler
 
     def submit_job(self, job: Job, run_times: list[datetime]) -> None:
         if re.fullmatch("[0-9a-f]{32}", job.id):  # the form of the id that APScheduler generates if none is given
             raise UsageError(
                 f'job {job.name!r} has a random id, and would run in every process: use add_job(..., id="a name")'
             )
-        if self._executor._instances.get(job.id, 0) >= job.max_instances:
+        if self._underlying._instances.get(job.id, 0) >= job.max_instances:
             raise MaxInstancesReachedError(job)
         self._do_submit_job(job, run_times)
 
@@ -179,30 +182,30 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
 
     # -- the background thread
 
-    def _work(self) -> None:
+    def _serve_until_shutdown(self) -> None:
         """Receive runs and start them when they are due, until the executor is shut down."""
-        pause = math.inf
-        while self._stop_at == math.inf:
+        pause_seconds = math.inf
+        while not self._is_shutting_down:
             # While runs are waiting, check regularly whether another process has given one back.
-            timeout = min(pause, RETRY_SECONDS) if self._waiting else None
-            self._receive(timeout)
-            pause = self._check_waiting_runs()
+            timeout = min(pause_seconds, RETRY_SECONDS) if self._waiting else None
+            self._collect_submissions(timeout)
+            pause_seconds = self._check_waiting_runs()
         self._drain()
 
     def _drain(self) -> None:
         """Start the waiting runs that can still start before `_stop_at`, and report the others as missed."""
-        self._receive(timeout=0)
+        self._collect_submissions(timeout=0)
         while True:
             now = time.monotonic()
-            pause = self._check_waiting_runs()
-            if now + pause >= self._stop_at:
+            pause_seconds = self._check_waiting_runs()
+            if now + pause_seconds >= self._stop_at:
                 break
-            time.sleep(pause)
+            time.sleep(pause_seconds)
         for runs in self._waiting.values():
             for run in runs.copy():
-                self._miss(runs, run, "the scheduler has stopped")
+                self._drop_as_missed(runs, run, "the scheduler has stopped")
 
-    def _receive(self, timeout: float | None) -> None:
+    def _collect_submissions(self, timeout: float | None) -> None:
         """Wait up to `timeout` seconds for a submission, then move all submitted runs to the waiting lists."""
         with suppress(queue.Empty):
             while True:
@@ -211,7 +214,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
                     runs = self._waiting.setdefault(key, [])
                     runs.append(run)
                     if len(runs) > WAITING_MAX:
-                        self._miss(runs, runs[0], "too many runs of the job are waiting")
+                        self._drop_as_missed(runs, runs[0], "too many runs of the job are waiting")
                 timeout = 0  # take the remaining submissions without waiting for more
 
     def _check_waiting_runs(self) -> float:
@@ -222,86 +225,88 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         """
         waiting = self._waiting
         try:
-            records = self._runs.read(waiting) if waiting else {}
+            records = self._records.read(waiting) if waiting else {}
             pauses = [self._check_job(key, runs, records.get(key)) for key, runs in waiting.items()]
         except CoordError as error:
             log.warning("scheduled runs wait for the cluster: %s", error, extra={"event": "schedule.waiting"})
             pauses = [RETRY_SECONDS]
             for runs in waiting.values():
-                overdue = [run for run in runs if self._is_overdue(run)]
+                overdue = [run for run in runs if self._has_waited_too_long_for_cluster(run)]
                 for run in overdue:
-                    self._miss(runs, run, str(error))
+                    self._drop_as_missed(runs, run, str(error))
         self._waiting = {key: runs for key, runs in waiting.items() if runs}
         return min(pauses, default=math.inf)
 
-    def _check_job(self, key: str, runs: list[_Run], last: RunRecord | None) -> float:
+    def _check_job(self, key: str, runs: list[_Run], last_record: RunRecord | None) -> float:
         """
         Start or drop the waiting `runs` of one job, and return the number of seconds until they need another check.
 
         Args:
             key: The job's key in the map of records.
             runs: The job's waiting runs. Those that no longer have to wait are removed from this list.
-            last: The record of the job's last claimed run, if there is one.
+            last_record: The record of the job's last claimed run, if there is one.
         """
         now = time.monotonic()
-        cluster_date = self._runs.now()
-        pause = math.inf
+        cluster_now = self._records.now()
+        pause_seconds = math.inf
         ready = []  # the runs that are due, unclaimed and not too late
         try:
             for run in runs.copy():
-                early_seconds = (run.time - cluster_date).total_seconds()
+                early_seconds = (run.time - cluster_now).total_seconds()
                 if early_seconds > 0:  # this host's clock is ahead of the cluster's
                     run.due_at = now + early_seconds
-                    pause = min(pause, early_seconds)
-                elif last is not None and not _is_later_run(run, last.time):  # another process has claimed it
-                    run.taken_at = min(run.taken_at, now)
-                    if now - run.taken_at >= GIVE_BACK_SECONDS:
+                    pause_seconds = min(pause_seconds, early_seconds)
+                elif last_record is not None and not _is_later_run(run, last_record.time):
+                    if run.claimed_elsewhere_at is None:
+                        run.claimed_elsewhere_at = now
+                    if now - run.claimed_elsewhere_at >= GIVE_BACK_SECONDS:
                         runs.remove(run)
-                elif _has_waited_too_long_for_capacity(run, now) or self._is_overdue(run):
-                    self._miss(runs, run, "it is later than misfire_grace_time allows")
+                elif _has_waited_too_long_for_capacity(run, now) or self._has_waited_too_long_for_cluster(run):
+                    self._drop_as_missed(runs, run, "it is later than misfire_grace_time allows")
                 else:
                     ready.append(run)
             if not ready:
-                return pause
-            if self._is_busy(ready[-1].job):
+                return pause_seconds
+            if self._lacks_capacity_for(ready[-1].job):
                 for run in ready:
-                    run.busy_since = min(run.busy_since, now)
+                    if run.busy_since is None:
+                        run.busy_since = now
                 return POLL_SECONDS
-            if not self._claim(key, last, ready):
+            if not self._claim_and_start(key, last_record, ready):
                 return 0  # the record has probably changed, so read it again at once
         except OUTAGES:
             raise  # the cluster is unavailable, which `_check_waiting_runs` handles for all jobs
         except Exception:  # as in APScheduler, one job must not stop the others
             log.exception("job %r could not be started here", key, extra={"event": "schedule.failed"})
             if not ready:
-                ready = runs  # drop all runs, or the same error would recur at every check
+                runs.clear()  # or the same error would recur at every check
         runs[:] = [run for run in runs if run not in ready]
-        return pause
+        return pause_seconds
 
-    def _is_overdue(self, run: _Run) -> bool:
+    def _has_waited_too_long_for_cluster(self, run: _Run) -> bool:
         """Return True if `run` has used up both its grace time and the time that it may wait for the cluster."""
         return time.monotonic() > run.due_at + run.grace_seconds + self._cluster_wait_seconds
 
-    def _is_busy(self, job: Job) -> bool:
+    def _lacks_capacity_for(self, job: Job) -> bool:
         """Return True if the underlying executor would reject or queue a run of `job` instead of starting it."""
-        running = self._executor._instances.copy()  # the number of running instances, by job id
+        running = self._underlying._instances.copy()  # the number of running instances, by job id
         workers = math.inf
-        if isinstance(self._executor, BasePoolExecutor):
-            workers = self._executor._pool._max_workers
+        if isinstance(self._underlying, BasePoolExecutor):
+            workers = self._underlying._pool._max_workers
         return bool(running.get(job.id, 0) >= job.max_instances or sum(running.values()) >= workers)
 
-    def _claim(self, key: str, last: RunRecord | None, ready: list[_Run]) -> bool:
+    def _claim_and_start(self, key: str, last_record: RunRecord | None, ready: list[_Run]) -> bool:
         """Claim the `ready` runs of a job and pass them to the underlying executor. Return False if the claim fails."""
         times = _distinct_times(ready)
         latest = times[-1]
         job = _without_grace_time(ready[-1].job)
         ttl_seconds = _record_lifetime(job, latest).total_seconds()
         times_to_run = [latest] if job.coalesce else times  # `coalesce` merges a backlog into one run
-        deliver = partial(self._executor.submit_job, job, times_to_run)
+        start_job = partial(self._underlying.submit_job, job, times_to_run)
         if self._loop is not None:
-            deliver = partial(self._call_in_loop, self._loop, deliver)
-        claim = partial(self._runs.claim, key, last, RunRecord.new(latest), deliver, ttl_seconds)
-        if isinstance(self._executor, ProcessPoolExecutor):
+            start_job = partial(self._call_in_loop, self._loop, start_job)
+        claim = partial(self._records.claim, key, last_record, RunRecord.new(latest), start_job, ttl_seconds)
+        if isinstance(self._underlying, ProcessPoolExecutor):
             # The job is pickled, so its function cannot be wrapped. It runs in another process and does not use this
             # one's session, so `Cluster.close` need not wait for it.
             return claim()
@@ -325,7 +330,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         result: futures.Future[object] = futures.Future()
 
         def call() -> None:
-            if self._stop_at == math.inf and result.set_running_or_notify_cancel():
+            if not self._is_shutting_down and result.set_running_or_notify_cancel():
                 try:
                     result.set_result(function())
                 except Exception as error:
@@ -333,15 +338,15 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
 
         loop.call_soon_threadsafe(call)
         while not futures.wait([result], POLL_SECONDS).done:
-            is_stopping = self._stop_at < math.inf or loop.is_closed()
+            is_stopping = self._is_shutting_down or loop.is_closed()
             if is_stopping and result.cancel():  # cancelling fails if the call has already begun
                 break
         result.result()  # raises if the call has failed or was cancelled
 
-    def _miss(self, runs: list[_Run], run: _Run, why: str) -> None:
+    def _drop_as_missed(self, runs: list[_Run], run: _Run, why: str) -> None:
         """Drop a run, and report it as missed in the same way as APScheduler, unless another process has claimed it."""
         runs.remove(run)
-        if run.taken_at == math.inf:
+        if run.claimed_elsewhere_at is None:
             job = run.job
             self._logger.warning('Run time %s of job "%s" was missed: %s', run.time, job, why)
             event = JobExecutionEvent(EVENT_JOB_MISSED, job.id, job._jobstore_alias, run.time)
@@ -352,9 +357,12 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
                 self._loop.call_soon_threadsafe(report)
 
 
+# --- runs and jobs -----------------------------------------------------------------------------------------
+
+
 def _has_waited_too_long_for_capacity(run: _Run, now: float) -> bool:
     """Return True if `run` had no grace time left, or has used it up while the underlying executor was busy."""
-    busy_seconds = max(0, now - run.busy_since)
+    busy_seconds = 0.0 if run.busy_since is None else now - run.busy_since
     return busy_seconds > run.grace_seconds
 
 
@@ -362,12 +370,6 @@ def _distinct_times(runs: list[_Run]) -> list[datetime]:
     """Return the times of `runs` in order. They are compared in UTC, because a local time can occur twice."""
     by_utc = {run.time.astimezone(UTC): run.time for run in runs}
     return [by_utc[utc] for utc in sorted(by_utc)]
-
-
-def _record_lifetime(job: Job, run_time: datetime) -> timedelta:
-    """Return how long to keep the record of the run at `run_time`, which is until well after the next run."""
-    next_time = _without_jitter(job.trigger).get_next_fire_time(run_time, run_time) or run_time
-    return max(next_time - run_time, timedelta()) + RECORD_KEPT
 
 
 def _without_grace_time(job: Job) -> Job:
@@ -395,7 +397,7 @@ def _make_close_wait_for(job: Job, activities: Activities) -> threading.Event:
     has_begun = threading.Event()
 
     @contextmanager
-    def recorded() -> Iterator[None]:
+    def as_activity() -> Iterator[None]:
         activity = Activity(activities, ActivityKind.APPLICATION, name)
         try:
             activity.begin_accepted()  # even if the cluster object is closing, because the run is already claimed
@@ -405,38 +407,47 @@ def _make_close_wait_for(job: Job, activities: Activities) -> threading.Event:
             activity.end()
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        with recorded():
+        with as_activity():
             return function(*args, **kwargs)
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
-        with recorded():
+        with as_activity():
             return await function(*args, **kwargs)
 
     job.func = call_async if iscoroutinefunction_partial(function) else call
     return has_begun
 
 
-def _is_later_run(run: _Run, last: datetime) -> bool:
+# --- triggers ----------------------------------------------------------------------------------------------
+
+
+def _is_later_run(run: _Run, last_time: datetime) -> bool:
     """
-    Return True if `run` comes after the run that was recorded at `last`, rather than being the same run.
+    Return True if `run` comes after the run that was recorded at `last_time`, rather than being the same run.
 
     Comparing the times is not enough, because an interval or jitter gives each process a different time for the same
-    run. Instead, `run` must be no earlier than the trigger's next time after `last`, calculated without jitter.
+    run. Instead, `run` must be no earlier than the trigger's next time after `last_time`, calculated without jitter.
     """
     if run.is_extra:
-        return run.time > last
+        return run.time > last_time
     trigger = _without_jitter(run.job.trigger)
-    local = last.astimezone(run.time.tzinfo)
+    local = last_time.astimezone(run.time.tzinfo)
     earliest = trigger.get_next_fire_time(local, local)
     if earliest is not None:
         return bool(run.time >= earliest.astimezone(UTC))
-    # The trigger has no further time after a run at `last`. If it has an end date, its schedule is over.
+    # The trigger has no further time after a run at `last_time`. If it has an end date, its schedule is over.
     if getattr(trigger, "end_date", None):
         return False
     # A one-off trigger never has a time after a previous run, even if the job has since been given a later date. Ask
     # for its first time instead.
     first = trigger.get_next_fire_time(None, local)
-    return bool(first and first > last and run.time > last)
+    return bool(first and first > last_time and run.time > last_time)
+
+
+def _record_lifetime(job: Job, run_time: datetime) -> timedelta:
+    """Return how long to keep the record of the run at `run_time`, which is until well after the next run."""
+    next_time = _without_jitter(job.trigger).get_next_fire_time(run_time, run_time) or run_time
+    return max(next_time - run_time, timedelta()) + RECORD_KEPT
 
 
 def _without_jitter(trigger: Any) -> Any:

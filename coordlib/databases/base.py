@@ -57,6 +57,9 @@ _LOOP_GRACE_S: Final = 10.0
 _SERVER_TIMEOUT_MS_MAX: Final = 2**31 - 1
 """The longest timeout that we pass to a database, because PostgreSQL and SQLite store it as a 32-bit integer."""
 
+_NO_TIMER: Final = 0
+"""A number that the watchdog never gives to a timer, so that cancelling it is harmless."""
+
 T = TypeVar("T")
 C = TypeVar("C")
 R = TypeVar("R", bound="ResourceBase[Any]")
@@ -156,6 +159,8 @@ class BranchBase(Branch[C], Generic[R, C]):
 
     Attributes:
         connection: The connection for the application's statements.
+        gtid: The id of the transaction.
+        bqual: The id of this branch within the transaction.
     """
 
     resource: R
@@ -172,8 +177,7 @@ class BranchBase(Branch[C], Generic[R, C]):
         self.gtid = gtid
         self.phase = Phase.ACTIVE
         self._remaining_s = remaining_s  # the number of seconds until the transaction's timeout
-        # The number of the branch's timer in the watchdog. No timer has the number 0, so cancelling that is harmless.
-        self._watched = 0
+        self._timer_number = _NO_TIMER
         self._release_permit: Release = lambda: None  # see `hold_permit`
         self._options = {name: getattr(connection, name) for name in self.OPTIONS if hasattr(connection, name)}
 
@@ -193,31 +197,31 @@ class BranchBase(Branch[C], Generic[R, C]):
         return max(1, min(math.ceil(self._remaining_s() * 1000), _SERVER_TIMEOUT_MS_MAX))
 
     def _watch_socket(self, descriptor: int) -> None:
-        """Make the watchdog shut the socket down if the branch is still open shortly after the timeout."""
-        self._watched = watchdog.get().watch(descriptor, self._remaining_s() + GRACE_SECONDS)
+        """Make the watchdog's timer thread shut the socket down if the branch is open shortly after the timeout."""
+        self._timer_number = watchdog.get().watch(descriptor, self._remaining_s() + GRACE_SECONDS)
 
-    def _unwatch(self) -> None:
-        watchdog.get().unwatch(self._watched)
+    def _cancel_timer(self) -> None:
+        watchdog.get().unwatch(self._timer_number)
 
     def _restore_options(self) -> None:
         for name, value in self._options.items():
             setattr(self.connection, name, value)
 
     @abstractmethod
-    def _release(self) -> None:
+    def _release_connection(self) -> None:
         """Make the connection ready for its next user."""
 
     def _end(self) -> None:
         """Mark the branch as ended, and release its connection and its permit."""
         self.phase = Phase.ENDED
         with cleaning_up(self.resource.name):
-            self._release()
+            self._release_connection()
         self._release_permit()
         # `_remaining_s` refers to the transaction, which refers to this branch. Break that cycle, so that both are
         # freed without waiting for the garbage collector.
         self._remaining_s = lambda: 0.0
 
-    def _end_as(self, finish: Finish, commit: bool) -> None:
+    def _end_and_check_outcome(self, finish: Finish, commit: bool) -> None:
         """
         Mark the branch as ended after the second phase of the commit, and release its connection.
 
@@ -231,7 +235,7 @@ class BranchBase(Branch[C], Generic[R, C]):
             outcome = "commit" if commit else "rollback"
             raise BranchHeuristic(finish, f"{self!r}: the decision is {outcome}, found {finish.value}")
 
-    def _unknown(self, reason: str) -> BranchUnknown:
+    def _unknown_commit_error(self, reason: str) -> BranchUnknown:
         return BranchUnknown(f"COMMIT in {self.resource.name!r} may or may not have taken effect: {reason}")
 
 
@@ -275,28 +279,28 @@ class LoopBranch(AsyncBranch[Any]):
     A mixin that adds blocking methods to a branch whose connection belongs to an event loop.
 
     Other threads call these methods, for example to finish a service's branches, and wait while the event loop does the
-    work. If the loop has stopped, recovery finishes the branch instead.
+    work. If the loop has stopped, background recovery finishes the branch instead.
     """
 
     _loop: AbstractEventLoop
     _remaining_s: Callable[[], float]
 
     def has_snapshot(self) -> bool:
-        return self._wait(self.ahas_snapshot)
+        return self._run_in_loop(self.ahas_snapshot)
 
     def prepare(self) -> Vote:
-        return self._wait(self.aprepare)
+        return self._run_in_loop(self.aprepare)
 
     def commit_one_phase(self) -> None:
-        self._wait(self.acommit_one_phase)
+        self._run_in_loop(self.acommit_one_phase)
 
     def commit(self) -> None:
-        self._wait(self.acommit)
+        self._run_in_loop(self.acommit)
 
     def rollback(self) -> None:
-        self._wait(self.arollback)
+        self._run_in_loop(self.arollback)
 
-    def _wait(self, method: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def _run_in_loop(self, method: Callable[[], Coroutine[Any, Any, T]]) -> T:
         if asyncio._get_running_loop() is not None:
             raise FlavourError(f"the connection of {self!r} is asynchronous: await {method.__name__}()")
         # The wait needs a limit, because a loop may stop running without being closed.

@@ -26,14 +26,14 @@ class Failures:
         self._savepoints: list[str] = []  # their names, oldest first
         self._savepoints_at_failure = 0  # how many of them were set before the statement failed
 
-    def note(self, error: Exception) -> None:
+    def note_failure(self, error: Exception) -> None:
         """Record that a statement failed with `error`. Only the first failure is kept."""
         if self.error is None:
             savepoint_count = len(self._savepoints)
             self.error = error
             self._savepoints_at_failure = savepoint_count
 
-    def statement(self, sql: str) -> None:
+    def note_success(self, sql: str) -> None:
         """
         Update the list of savepoints after the statement `sql` has succeeded.
 

@@ -12,16 +12,12 @@ from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
 from coordlib.errors import ConfigError
-from coordlib.sql.keys import (
-    PLACEHOLDER,
-    Lookup,
-    parameter_of,
-)
+from coordlib.sql.keys import PLACEHOLDER, Lookup, parameter_of
 from coordlib.sql.lexer import Dialect
 
 __all__ = ["OWN_QUERY_MARK", "OrmConnection", "build_select", "check_isolation", "lock_rows", "quote_name"]
 
-# This ends each of our own locking queries. They pass through `LockedTables.before` too, which must skip them.
+# This ends each of our locking queries, so that `LockedTables.before_statement` can recognise and skip them.
 OWN_QUERY_MARK: Final = "/* coordlib: locked table */"
 
 # By default, PostgreSQL would wait for a lock forever. So a locking query also sets these timeouts until the end of the

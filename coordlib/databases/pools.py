@@ -19,9 +19,7 @@ from coordlib.databases.connection_limit import ConnectionLimit, Release
 from coordlib.databases.watchdog import connect_in_time, watching
 from coordlib.errors import ConfigError, UsageError
 from coordlib.system import fork
-from coordlib.txn.branches import (
-    ResourceBusy,
-)
+from coordlib.txn.branches import ResourceBusy
 
 __all__ = ["ANSWER_S", "CONNECTIONS_MAX", "CONNECT_S", "IdleConnections", "PooledResource"]
 
@@ -40,7 +38,6 @@ CONNECT_S: Final = 5
 
 ANSWER_S: Final = 5.0
 """The timeout for work outside a transaction, such as listing or finishing prepared branches."""
-
 
 T = TypeVar("T")
 C = TypeVar("C")
@@ -116,12 +113,16 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         super().__init__(name)
         if type(connections_max) is not int or connections_max < 1:
             raise ConfigError(f"connections_max must be a whole number, at least 1; got {connections_max!r}")
-        exhausted = f"all {connections_max} connections to {name!r} (connections_max) were in use until the timeout"
-        overloaded = f"all {_FINISHING_MAX} connections that finish branches in {name!r} are waiting for the server"
-        self._branch_limit = fork.PerProcess(lambda: ConnectionLimit(connections_max, exhausted))
-        self._finishing_limit = fork.PerProcess(lambda: ConnectionLimit(_FINISHING_MAX, overloaded))
+        branch_limit_message = (
+            f"all {connections_max} connections to {name!r} (connections_max) were in use until the timeout"
+        )
+        finishing_limit_message = (
+            f"all {_FINISHING_MAX} connections that finish branches in {name!r} are waiting for the server"
+        )
+        self._branch_limit = fork.PerProcess(lambda: ConnectionLimit(connections_max, branch_limit_message))
+        self._finishing_limit = fork.PerProcess(lambda: ConnectionLimit(_FINISHING_MAX, finishing_limit_message))
         self._connections_max = connections_max
-        self._lost = lost
+        self._lost_error_class = lost
         self._idle: IdleConnections[C] = IdleConnections(idle_max, self._close)
 
     @abstractmethod
@@ -166,7 +167,9 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         self.check_bqual(bqual)
         release = self._branch_limit.get().acquire(remaining_s())
         try:
-            branch = self._attempt(lambda connection: self._begin_on(connection, gtid, bqual, remaining_s), remaining_s)
+            branch = self._use_idle_or_new(
+                lambda connection: self._begin_on(connection, gtid, bqual, remaining_s), remaining_s
+            )
         except BaseException:
             release()
             raise
@@ -180,7 +183,7 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         If the server does not answer within `ANSWER_S` seconds, the driver raises its error for a lost connection.
         """
 
-        def watched(connection: C) -> T:
+        def work_with_timeout(connection: C) -> T:
             with watching(self.fileno(connection), ANSWER_S):
                 result = work(connection)
             self._idle.give(connection)
@@ -189,11 +192,11 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         deadline = time.monotonic() + ANSWER_S
         release = self._finishing_limit.get().acquire(ANSWER_S)
         try:
-            return self._attempt(watched, lambda: deadline - time.monotonic())
+            return self._use_idle_or_new(work_with_timeout, lambda: deadline - time.monotonic())
         finally:
             release()
 
-    def _attempt(self, use: Callable[[C], T], remaining_s: Callable[[], float]) -> T:
+    def _use_idle_or_new(self, use: Callable[[C], T], remaining_s: Callable[[], float]) -> T:
         """
         Call `use` with an idle connection, or with a new connection if none is idle.
 
@@ -201,8 +204,8 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         """
         if (idle := self._idle.take()) is not None:
             try:
-                return self._use(idle, use)
-            except self._lost:
+                return self._hand_over(idle, use)
+            except self._lost_error_class:
                 # The other idle connections are older, so they are probably broken too. Trying each one in turn could
                 # take a long time.
                 self._idle.clear()
@@ -210,13 +213,13 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
                     raise
             except UsageError:
                 # The connection was not really idle, because the application used it after its transaction had ended.
-                # `_use` has closed it, so continue with a new one.
+                # `_hand_over` has closed it, so continue with a new one.
                 pass
         with fork.connecting():
             connection = self._connect()
-        return self._use(connection, use)
+        return self._hand_over(connection, use)
 
-    def _use(self, connection: C, use: Callable[[C], T]) -> T:
+    def _hand_over(self, connection: C, use: Callable[[C], T]) -> T:
         """Call `use`, which takes over the connection. If it raises, close the connection or return it to the pool."""
         try:
             return use(connection)
@@ -245,4 +248,6 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         try:
             return connect_in_time(connect, self._close, seconds or None)  # 0 means no timeout
         except TimeoutError as error:
-            raise self._lost(f"connecting to {self.name!r} timed out (connect_timeout={seconds})") from error
+            raise self._lost_error_class(
+                f"connecting to {self.name!r} timed out (connect_timeout={seconds})"
+            ) from error

@@ -3,23 +3,14 @@ Preventing lost updates in code that reads a row, changes it and saves it, by lo
 
 The application lists the tables that need this protection, which are called *locked tables*. The protection applies in
 a *locking block*, which is an HTTP request that may write, or a `locking_rows` block. There, the Django and SQLAlchemy
-adapters pass each statement to `LockedTables.before`. That method finds the statement's *lookups*, which are the rows
-that it selects by a primary or unique key, and locks them first. For example, `SELECT * FROM item WHERE id = 7` is
-preceded by a query like `SELECT ... FROM item WHERE id IN (7) FOR UPDATE`.
+adapters pass each statement to `LockedTables.before_statement`. That method finds the statement's *lookups*, which are
+the rows that it selects by a primary or unique key, and locks them first. For example,
+`SELECT * FROM item WHERE id = 7` is preceded by a query like `SELECT ... FROM item WHERE id IN (7) FOR UPDATE`.
 
 Invariant: in a locking block, a query that selects rows of a locked table by key starts only once its database
 transaction holds their locks. At READ COMMITTED it therefore sees their latest versions, which no other transaction
 can change until this one ends. A read in autocommit mode or from a replica cannot keep a lock. It is recorded as an
 *unlocked read*, and a later write that may depend on it is refused.
-
-The lock is a statement of its own, because FOR UPDATE cannot be added to a query with aggregates or outer joins. It is
-repeated for every read, because a rollback to a savepoint may have released it.
-
-Two cases are less common:
-
-* An UPDATE or DELETE with a subquery or a join has its rows locked first too, except in autocommit mode. If it waited
-  for a row by itself, it would afterwards read the other rows as they were before the wait.
-* If a model inherits from another, the parent's row is always locked before the child's.
 
 See also docs/reference/row-locks.md and ADR 62.
 """
@@ -37,14 +28,7 @@ from weakref import WeakValueDictionary
 
 from coordlib.databases.locking_queries import OWN_QUERY_MARK, OrmConnection, build_select, lock_rows, quote_name
 from coordlib.errors import ConfigError, UsageError
-from coordlib.sql.keys import (
-    Lookup,
-    TableKeys,
-    find_lookups,
-    find_sources,
-    find_write_lookups,
-    split_queries,
-)
+from coordlib.sql.keys import Lookup, TableKeys, find_lookups, find_sources, find_write_lookups, split_queries
 from coordlib.sql.lexer import Dialect, Lexer
 from coordlib.sql.statements import Impact, describe
 
@@ -75,12 +59,12 @@ class LockingBlock:
         is_locking: Whether reads take locks. It is False for a request with a safe method such as GET, and once a
             response has started.
         parent: The request or block around a `locking_rows` block, if any.
-        unlocked: The tables whose latest read by key was an unlocked read.
-        last_unlocked: The tables of the latest statement, if that was an unlocked read. Django's adapter uses this to
-            recognise the objects that are built from its rows.
+        unlocked_tables: The tables whose latest read by key was an unlocked read.
+        last_unlocked_tables: The tables of the latest statement, if that was an unlocked read. Django's adapter uses
+            this to recognise the objects that are built from its rows.
         unlocked_objects: The Django objects that unlocked reads have loaded, by their `id()`.
-        holders: For each of SQLAlchemy's transactions that has taken locks, the tables of those locks. Nested blocks
-            share one dictionary.
+        tables_by_transaction: For each of SQLAlchemy's transactions that has taken locks, the tables of those locks.
+            Nested blocks share one dictionary.
     """
 
     def __init__(self, name: str, *, is_locking: bool, is_request: bool = False) -> None:
@@ -88,10 +72,10 @@ class LockingBlock:
         self.name = name
         self.is_locking = is_locking
         self.parent: LockingBlock | None = None if is_request else outer
-        self.unlocked: set[str] = set()
-        self.last_unlocked: frozenset[str] = frozenset()
+        self.unlocked_tables: set[str] = set()
+        self.last_unlocked_tables: frozenset[str] = frozenset()
         self.unlocked_objects: WeakValueDictionary[int, Any] = WeakValueDictionary()
-        self.holders: dict[Any, set[str]] = {} if outer is None else outer.holders
+        self.tables_by_transaction: dict[Any, set[str]] = {} if outer is None else outer.tables_by_transaction
 
     @classmethod
     def for_request(cls, method: str, path: str) -> Self:
@@ -100,7 +84,7 @@ class LockingBlock:
     @property
     def holds_rows(self) -> bool:
         """Whether a SQLAlchemy transaction that has locked rows in this block is still open."""
-        return any(transaction.is_active for transaction in self.holders.copy())
+        return any(transaction.is_active for transaction in self.tables_by_transaction.copy())
 
     def __enter__(self) -> Self:
         self._token = current_block.set(self)
@@ -172,8 +156,8 @@ class _Plan(NamedTuple):
     """What must happen before a statement runs. It depends only on the statement's text, so it can be cached."""
 
     lookups: tuple[Lookup, ...] = ()  # in the order in which they are locked
-    read: frozenset[str] = frozenset()  # the locked tables that a query reads by key
-    written: str = ""  # the locked table that the statement writes to, or "" if there is none
+    read_tables: frozenset[str] = frozenset()  # the locked tables that a query reads by key
+    written_table: str | None = None  # the locked table that the statement writes to, if any
 
 
 class LockedTables:
@@ -197,9 +181,9 @@ class LockedTables:
         self._parents = parents
         # A quick test for the name of any locked table, which saves analysing most statements.
         self._any_table_name = re.compile("|".join(map(re.escape, keys)), re.IGNORECASE)
-        self._cached_plan = lru_cache(maxsize=512)(self._plan)
+        self._cached_plan = lru_cache(maxsize=512)(self._make_plan)
 
-    def before(
+    def before_statement(
         self, block: LockingBlock, connection: OrmConnection, sql: str, parameters: Any, *, is_many: bool
     ) -> frozenset[str]:
         """Lock the rows that `sql` is about to read by key, and return their tables. `is_many` means `executemany`."""
@@ -207,7 +191,7 @@ class LockedTables:
             return frozenset()
         locked: frozenset[str] = frozenset()
         if block.is_locking:
-            make_plan = self._cached_plan if len(sql) <= _CACHED_LENGTH_MAX else self._plan
+            make_plan = self._cached_plan if len(sql) <= _CACHED_LENGTH_MAX else self._make_plan
             parameter_sets = parameters if is_many else [parameters]
             plan = make_plan(sql, connection.dialect)
             locked = _carry_out(plan, block, connection, parameter_sets)
@@ -215,31 +199,37 @@ class LockedTables:
             observe(block, self, connection, sql, parameters, locked)
         return locked
 
-    def _plan(self, sql: str, dialect: Dialect) -> _Plan:
+    def _make_plan(self, sql: str, dialect: Dialect) -> _Plan:
         if not self._any_table_name.search(sql):
             return _Plan()
         statement = describe(sql, dialect)
         if statement.impact & Impact.WRITES:
-            return self._plan_write(sql, dialect)
+            return self._make_write_plan(sql, dialect)
         if statement.impact & Impact.LOCKS_ROWS and _has_wait_policy(sql, dialect):
             return _Plan()
         if statement.impact & Impact.MAY_WRITE and not statement.is_table_query:
             return _Plan()  # it is probably run for its side effects, like a call of a stored function
         lookups = list(find_lookups(sql, dialect, self.keys))
         read = frozenset(lookup.source.table for lookup in lookups)
-        return _Plan(self._in_order(lookups, dialect), read=read)
+        return _Plan(self._in_locking_order(lookups, dialect), read_tables=read)
 
-    def _plan_write(self, sql: str, dialect: Dialect) -> _Plan:
+    def _make_write_plan(self, sql: str, dialect: Dialect) -> _Plan:
+        """
+        Find the locked table that a write changes, and the rows to lock first if it has a subquery or a join.
+
+        If such an UPDATE or DELETE waited for a row by itself, it would afterwards read the other rows as they were
+        before the wait.
+        """
         first_query = split_queries(sql[:_TARGET_SEARCH_LENGTH], dialect)[0]
         targets = {source.table.lower() for source in find_sources(first_query)}
-        written = next((table for table in self.keys if table.lower() in targets), "")
+        written = next((table for table in self.keys if table.lower() in targets), None)
         lookups = find_write_lookups(sql, dialect, self.keys)
         if lookups and _has_wait_policy(sql, dialect):
-            return _Plan(written=written)
-        return _Plan(self._in_order(lookups, dialect), written=written)
+            return _Plan(written_table=written)
+        return _Plan(self._in_locking_order(lookups, dialect), written_table=written)
 
-    def _in_order(self, lookups: Iterable[Lookup], dialect: Dialect) -> tuple[Lookup, ...]:
-        """Return each lookup once, after those of its parents' rows in the locked tables."""
+    def _in_locking_order(self, lookups: Iterable[Lookup], dialect: Dialect) -> tuple[Lookup, ...]:
+        """Return each lookup once. If a model inherits from another, the parent's row comes before the child's."""
         ordered: list[Lookup] = []
         for lookup in lookups:
             for candidate in self._with_parents(lookup, dialect):
@@ -272,33 +262,34 @@ def _has_wait_policy(sql: str, dialect: Dialect) -> bool:
 
 
 def _carry_out(plan: _Plan, block: LockingBlock, connection: OrmConnection, parameter_sets: Any) -> frozenset[str]:
-    """
-    Take the locks of `plan` and return their tables. If they could not be kept, record the read in `block` instead.
-
-    Raise `UsageError` for a write that may depend on such an unlocked read.
-    """
-    if plan.written and block.unlocked:
-        # A write to the table that was read is always suspect. A write to another locked table is only suspect if it
-        # runs outside a database transaction too.
-        may_depend_on_read = plan.written in block.unlocked or connection.transaction is None
-        if may_depend_on_read:
-            raise UsageError(
-                f"{min(block.unlocked)} was read in autocommit mode or from a replica, where a row cannot stay locked, "
-                f"so this write to {plan.written} could erase another request's change. Read the row by its key in the "
-                "database transaction that writes, such as an atomic() block on the primary, or inside "
-                "cluster.transaction() if you use that. This is required for locked tables"
-            )
-    # Either there is nothing to lock, and `plan.read` is empty, or a lock would not last, and the read is unlocked.
+    """Take the locks of `plan` and return their tables. If they could not be kept, record an unlocked read instead."""
+    if plan.written_table and block.unlocked_tables:
+        _check_write_after_unlocked_read(plan.written_table, block, connection)
     if not plan.lookups or connection.transaction is None:
-        block.unlocked |= plan.read
-        block.last_unlocked = plan.read
+        # Either there is nothing to lock, and `plan.read_tables` is empty, or a lock would not last.
+        block.unlocked_tables |= plan.read_tables
+        block.last_unlocked_tables = plan.read_tables
         return frozenset()
-    block.last_unlocked = frozenset()
+    block.last_unlocked_tables = frozenset()
+    # Lock the rows again for every read, because a rollback to a savepoint may have released earlier locks.
     for parameters in parameter_sets:
         for lookup in plan.lookups:
             lock_rows(connection, lookup, parameters)
-    block.unlocked -= plan.read
+    block.unlocked_tables -= plan.read_tables
     return frozenset(lookup.source.table for lookup in plan.lookups)
+
+
+def _check_write_after_unlocked_read(table: str, block: LockingBlock, connection: OrmConnection) -> None:
+    """Raise `UsageError` if a write to the locked table `table` may depend on an unlocked read in `block`."""
+    # A write to the table that was read is always suspect. A write to another locked table is only suspect if it runs
+    # outside a database transaction too.
+    if table in block.unlocked_tables or connection.transaction is None:
+        raise UsageError(
+            f"{min(block.unlocked_tables)} was read in autocommit mode or from a replica, where a row cannot stay "
+            f"locked, so this write to {table} could erase another request's change. Read the row by its key in the "
+            "database transaction that writes, such as an atomic() block on the primary, or inside "
+            "cluster.transaction() if you use that. This is required for locked tables"
+        )
 
 
 def explain_earlier_lock(table: str) -> str:

@@ -139,21 +139,21 @@ class SQLite(ResourceBase[sqlite3.Connection]):
             if self._configure is not None:
                 self._configure(connection)
             with connection.own_statements():
-                self._check(connection)
+                self._check_durability(connection)
             connection.set_authorizer(connection.authorize)
         except BaseException:
             connection.close()
             raise
         return connection
 
-    def _check(self, connection: SQLiteConnection) -> None:
+    def _check_durability(self, connection: SQLiteConnection) -> None:
         """Raise `ConfigError` unless a commit on this connection is atomic and durable."""
         name = self.name
         databases = {alias: file for _, alias, file in connection.execute("PRAGMA database_list")}
         if not databases.get("main"):
             raise ConfigError(f"{name!r} is in memory, so each connection would have its own data: use a file")
         others = sorted(set(databases) - {"main", "temp"})
-        if others:
+        if others:  # in WAL mode, each file commits separately
             raise ConfigError(
                 f"{name!r} has {', '.join(others)} attached, and a commit is not atomic over several files: keep the "
                 "tables in one file"
@@ -188,17 +188,18 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
         remaining_s: Callable[[], float],
         give_back: Callable[[SQLiteConnection], None],
     ) -> None:
-        connection.lent_as = SQLiteProxy(connection)
-        super().__init__(resource, connection.lent_as, gtid, bqual, remaining_s)
+        connection.proxy = SQLiteProxy(connection)
+        super().__init__(resource, connection.proxy, gtid, bqual, remaining_s)
         self._connection = connection
         self._give_back = give_back
         connection.failures = Failures()
         with connection.own_statements():
-            self._limit_waiting()
+            self._limit_lock_wait()
             # Take the write lock now. A transaction that starts by reading cannot write once another has written.
             connection.execute("BEGIN IMMEDIATE")
-        self._write_marks = connection.write_marks()
-        self._watched = watchdog.get().call_after(remaining_s(), self._interrupt)
+        self._counters_at_begin = connection.write_counters()
+        # SQLite has no statement timeout, so the watchdog's timer thread interrupts a statement that runs too long.
+        self._timer_number = watchdog.get().call_after(remaining_s(), self._interrupt)
 
     def _interrupt(self) -> float:
         """
@@ -213,7 +214,7 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
 
     def has_written(self) -> bool:
         try:
-            return self._connection.write_marks() != self._write_marks
+            return self._connection.write_counters() != self._counters_at_begin
         except sqlite3.Error:
             return True
 
@@ -226,7 +227,7 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
     def rollback(self) -> None:
         if self.phase is Phase.ENDED:
             return
-        self._unwatch()
+        self._cancel_timer()
         connection = self._connection
         try:
             with connection.own_statements():
@@ -240,7 +241,7 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
     def commit_one_phase(self) -> None:
         if self.phase is Phase.ENDED:
             raise BranchFailed(f"the branch in {self.resource.name!r} has rolled back")
-        self._unwatch()
+        self._cancel_timer()
         connection = self._connection
         name = self.resource.name
         problem = connection.failures.problem()
@@ -253,7 +254,7 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
             raise BranchFailed(f"the branch in {name!r} was rolled back: {problem}") from cause
         try:
             with connection.own_statements():
-                self._limit_waiting()
+                self._limit_lock_wait()
                 connection.commit()
         except sqlite3.Error as exc:
             if connection.in_transaction:  # so the commit has certainly not happened
@@ -261,21 +262,22 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
                 raise BranchFailed(f"{name!r} did not commit: {text_of_error(exc)}") from exc
             connection.close()
             self.phase = Phase.ENDED
-            raise self._unknown(str(exc)) from exc
+            raise self._unknown_commit_error(str(exc)) from exc
         self._end()
 
-    def _limit_waiting(self) -> None:
+    def _limit_lock_wait(self) -> None:
         """Limit the wait for other connections' locks to the time that the transaction has left."""
         self._connection.execute(f"PRAGMA busy_timeout = {self._remaining_ms()}")
 
-    def _release(self) -> None:
+    def _release_connection(self) -> None:
         self._restore_options()
-        self._connection.lent_as = None
+        self._connection.proxy = None
         self._give_back(self._connection)
 
 
 def _durable_synchronous(journal_mode: str) -> int:
     """Return the lowest value of `synchronous` with which a commit survives a power failure."""
+    # In journal mode DELETE, a power failure could undo the last commit even with FULL.
     return _EXTRA if journal_mode == "delete" else _FULL
 
 

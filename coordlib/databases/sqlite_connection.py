@@ -34,17 +34,21 @@ class SQLiteConnection(sqlite3.Connection):
     """A SQLite connection that records failed statements, and prevents the application from ending the transaction."""
 
     failures: Failures
-    allows_all = True  # true until the connection is set up, and while the resource runs its own statements
-    lent_as: SQLiteProxy | None = None  # the proxy of the branch that is using this connection
+    is_unrestricted = True  # true until the connection is set up, and while the resource runs its own statements
+    proxy: SQLiteProxy | None = None  # the proxy of the branch that is using this connection
     _writable_blobs = 0  # the number of blobs that have ever been opened for writing
 
     def authorize(self, action: int, argument: str | None, value: str | None, *_: str | None) -> int:
         """
-        Decide whether a statement may perform `action`. SQLite calls this when it compiles the statement.
+        Refuse a statement that would begin or end the transaction, or make it less durable.
+
+        This is the connection's *authorizer*, which SQLite calls when it compiles a statement. A connection has only
+        one, and there is no way to ask whether the application has set its own. That is why the resource never uses a
+        connection of the application.
 
         For a PRAGMA, `argument` is its name, and `value` is its new value or None if it is only being read.
         """
-        if self.allows_all:
+        if self.is_unrestricted:
             return sqlite3.SQLITE_OK
         if action in (sqlite3.SQLITE_TRANSACTION, sqlite3.SQLITE_ATTACH, sqlite3.SQLITE_DETACH):
             return sqlite3.SQLITE_DENY
@@ -56,7 +60,7 @@ class SQLiteConnection(sqlite3.Connection):
     def cursor(self, factory: Any = None) -> Any:
         cursor = super().cursor(factory or _Cursor)
         if isinstance(cursor, _Cursor):
-            cursor.lent_as = self.lent_as
+            cursor.proxy = self.proxy
         return cursor
 
     # The inherited shortcuts would bypass `cursor` above, and with it the checks of `_Cursor`.
@@ -75,7 +79,7 @@ class SQLiteConnection(sqlite3.Connection):
             self._writable_blobs += 1
         return super().blobopen(*arguments, readonly=readonly, **options)
 
-    def write_marks(self) -> tuple[int, ...]:
+    def write_counters(self) -> tuple[int, ...]:
         """
         Return counters that change with every write, so that two results differ if there was a write between them.
 
@@ -92,13 +96,13 @@ class SQLiteConnection(sqlite3.Connection):
     def own_statements(self) -> Iterator[None]:
         """Let the resource run its own SQL, by temporarily allowing all statements and resetting the row factories."""
         factories = self.row_factory, self.text_factory
-        self.allows_all = True
+        self.is_unrestricted = True
         self.row_factory = None
         self.text_factory = str
         try:
             yield
         finally:
-            self.allows_all = False
+            self.is_unrestricted = False
             self.row_factory, self.text_factory = factories
 
 
@@ -124,7 +128,7 @@ class SQLiteProxy(sqlite3.Connection):
 
     def _target(self) -> SQLiteConnection:
         connection: SQLiteConnection = vars(self)["connection"]
-        if connection.lent_as is not self:
+        if connection.proxy is not self:
             raise sqlite3.ProgrammingError(_HAS_ENDED)
         return connection
 
@@ -132,32 +136,32 @@ class SQLiteProxy(sqlite3.Connection):
 class _Cursor(sqlite3.Cursor):
     """A cursor that reports its statements to the connection's `failures`, and stops working with its transaction."""
 
-    lent_as: SQLiteProxy | None = None  # the connection's proxy at the time when the cursor was created
+    proxy: SQLiteProxy | None = None  # the connection's proxy at the time when the cursor was created
 
     def execute(self, *arguments: Any) -> Any:
-        return self._watched(super().execute, arguments)
+        return self._run_and_record(super().execute, arguments)
 
     def executemany(self, *arguments: Any) -> Any:
-        return self._watched(super().executemany, arguments)
+        return self._run_and_record(super().executemany, arguments)
 
     def executescript(self, *arguments: Any) -> Any:
-        return self._watched(super().executescript, arguments)
+        return self._run_and_record(super().executescript, arguments)
 
-    def _watched(self, execute: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
+    def _run_and_record(self, execute: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
         connection = self.connection
         assert isinstance(connection, SQLiteConnection)
-        is_of_current_branch = self.lent_as is not None and self.lent_as is connection.lent_as
-        if not is_of_current_branch and not connection.allows_all:
+        is_of_current_branch = self.proxy is not None and self.proxy is connection.proxy
+        if not is_of_current_branch and not connection.is_unrestricted:
             raise sqlite3.ProgrammingError(_HAS_ENDED)
         try:
             result = execute(*arguments)
         except sqlite3.Error as exc:
             if str(exc) == _NOT_AUTHORIZED:
                 exc.args = (f"{exc} {_NOT_AUTHORIZED_WHY}",)
-            connection.failures.note(exc)
+            connection.failures.note_failure(exc)
             raise
         if arguments and isinstance(arguments[0], str):
-            connection.failures.statement(arguments[0])
+            connection.failures.note_success(arguments[0])
         return result
 
 

@@ -282,7 +282,7 @@ def _waits_for_atomic_block(queue: Queue) -> bool:
         return False
     connection = Connection.of(connections["default"])
     our_blocks = 0 if connection.owner is None else 1  # a transaction that owns the connection counts as one block
-    return connection.depth > our_blocks
+    return connection.atomic_depth > our_blocks
 
 
 # -- withdrawing jobs

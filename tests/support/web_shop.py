@@ -69,7 +69,7 @@ class Shop:
             branches._on_end(branch)
             for participant in branch.participants:
                 participant.branch.connection.close()  # type: ignore[attr-defined]
-                participant.branch._unwatch()  # type: ignore[attr-defined]
+                participant.branch._cancel_timer()  # type: ignore[attr-defined]
 
     def finish_prepared_branches(self) -> None:
         """

@@ -1,22 +1,13 @@
 """
-Transactions over HTTP: the ASGI and WSGI middlewares, and the code that the adapters for HTTP clients share.
+Transactions over HTTP: the ASGI and WSGI middlewares.
 
-The *caller* is the service that sends a request inside its transaction. Its HTTP client *exports* the transaction, by
-adding the signed header `Coordlib-Transaction`. The *callee* receives the request, and its middleware *joins* that
-transaction: it runs the handler, prepares the handler's work for the commit, and adds the header
-`Coordlib-Vote` to the response. That *vote* tells the caller whether the callee can commit. Because the vote is a
-header, the middleware *holds back* the response until the vote is known, and then *releases* it. *Hooks* are the
-application's functions that run later, once the transaction has committed or aborted.
+The *caller* is the service that sends a request inside its transaction. Its HTTP client adds the signed header
+`Coordlib-Transaction`. The *callee* receives the request, and its middleware *joins* that transaction: it runs the
+handler, prepares the handler's work for the commit, and adds the header `Coordlib-Vote` to the response. That *vote*
+tells the caller whether the callee can commit. A request without the transaction header does not join anything.
 
-Requests without the transaction header do not join anything. For every request, the middlewares also enter a
-`LockingBlock`. While a request that may write is in that block, reading a row by key locks it, if the application has
-asked for that on its table.
-
-The word "scope" has two meanings here. A `Scope` is coordlib's object for a running transaction, whereas a `scope` of
-type `Message` is the dict in which ASGI describes a request.
-
-The file has four parts: the caller, the callee's code for all frameworks, the ASGI middleware and the WSGI middleware.
-See docs/guide/callee.md.
+The modules of this package are private. `caller` and `callee` have what the adapters of each side share, `headers` has
+the headers' names, `paths` decides which requests may join, and `responses` adds the vote. See docs/guide/callee.md.
 """
 
 from __future__ import annotations
@@ -31,11 +22,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec
 from coordlib import AsyncCluster, Cluster
 from coordlib.api.context.declarations import independent_calls
 from coordlib.api.context.scope import leave_finished_transactions
-from coordlib.api.transactions.exports import (
-    AsyncCalleeTransaction,
-    CalleeTransaction,
-    join_gen,
-)
+from coordlib.api.transactions.exports import AsyncCalleeTransaction, CalleeTransaction, join_gen
 from coordlib.contrib.web.callee import (
     abort_on_server_error,
     decode_wsgi_path,
@@ -44,7 +31,7 @@ from coordlib.contrib.web.callee import (
     original_header,
     prepare_callee,
 )
-from coordlib.contrib.web.headers import ENVIRON_KEY, HEADER, JOINED, VOTE_HEADER
+from coordlib.contrib.web.headers import ENVIRON_KEY, HEADER, JOINED_PREFIX, VOTE_HEADER
 from coordlib.contrib.web.paths import JoinablePaths
 from coordlib.contrib.web.responses import HeldASGIResponse, HeldWSGIResponse, Message, MiddlewareResponse, Send
 from coordlib.databases.row_locks import LockingBlock
@@ -68,6 +55,8 @@ _MIDDLEWARES_MAX: Final = 100  # a chain is followed no further, in case it is c
 
 P = ParamSpec("P")
 Receive = Callable[[], Awaitable[Message]]
+
+
 # --- ASGI -------------------------------------------------------------------------------------------------
 
 
@@ -95,15 +84,15 @@ def _wraps_starlette_application(app: object) -> bool:
     return False
 
 
-def _failing_the_lifespan(
+def _keeping_errors_for_lifespan(
     initialize: Callable[Concatenate[ASGIMiddleware, P], None],
 ) -> Callable[Concatenate[ASGIMiddleware, P], None]:
     """
     Decorate the middleware's constructor, so that an error during the lifespan stops the server from starting.
 
     Servers take an exception in the lifespan to mean "not supported", and start anyway. The error is therefore kept in
-    `_error`, and `_run_lifespan` reports it in the way that ASGI defines. This is a decorator because a misspelt or
-    missing argument raises before the constructor's body runs.
+    `_creation_error`, and `_run_lifespan` reports it in the way that ASGI defines. This is a decorator because a
+    misspelt or missing argument raises before the constructor's body runs.
     """
 
     @wraps(initialize)
@@ -114,7 +103,7 @@ def _failing_the_lifespan(
             app = arguments[0] if arguments else options.get("app")
             if not _may_be_in_lifespan(app):
                 raise
-            self._error = error
+            self._creation_error = error
 
     return initialize_or_keep_error
 
@@ -160,9 +149,9 @@ class ASGIMiddleware:
         `paths` accepts `{name}`, and an invalid argument of `add_middleware` stops the server from starting.
     """
 
-    _error: Exception | None = None  # what the constructor has raised, if `_failing_the_lifespan` has kept it
+    _creation_error: Exception | None = None  # set by `_keeping_errors_for_lifespan`
 
-    @_failing_the_lifespan
+    @_keeping_errors_for_lifespan
     def __init__(
         self,
         app: Callable[..., Awaitable[None]],
@@ -180,29 +169,28 @@ class ASGIMiddleware:
         with suppress(ConfigError):  # `_run_lifespan` tries again, and reports the error
             prepare_callee()
 
-    def _check_arguments(self) -> None:
-        """Raise `ConfigError` if the constructor has failed, and `_failing_the_lifespan` has kept its error."""
-        if self._error is not None:
-            raise ConfigError(f"coordlib's middleware could not be created: {self._error}") from self._error
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan" and running_loop() is not None:  # Trio has no asyncio loop
+            return await self._run_lifespan(scope, receive, send)
+        self._raise_if_creation_failed()
+        leave_finished_transactions()  # in case this context still refers to the transaction of an earlier request
+        if scope["type"] != "http":
+            return await self.app(scope, receive, send)
+        # In this block, a request that may write locks the rows that it reads by key from the locked tables.
+        with LockingBlock.for_request(scope.get("method", ""), scope.get("path", "")) as locking_block:
+            return await self._serve(scope, receive, partial(_send_and_stop_locking, locking_block, send))
 
-    def _adapt_to_framework(self, scope: Message, response: HeldASGIResponse) -> AbstractContextManager[None]:
-        """
-        Return a context manager in which the application serves a request that is part of a transaction.
+    def _raise_if_creation_failed(self) -> None:
+        if self._creation_error is not None:
+            error = self._creation_error
+            raise ConfigError(f"coordlib's middleware could not be created: {error}") from error
 
-        Under Starlette, it gives the request its own worker threads, and makes its background tasks wait for the
-        commit.
-        """
-        if "starlette" not in sys.modules:
-            return nullcontext()
-        with fork.importing:
-            from coordlib.integrations.starlette import threads
-
-        return threads.serving(scope, lambda: response.has_ended)
+    # -- the lifespan
 
     async def _run_lifespan(self, scope: Message, receive: Receive, send: Send) -> None:
         """Pass the lifespan on to the application, or make the server's start fail if coordlib is misconfigured."""
         try:
-            self._check_arguments()
+            self._raise_if_creation_failed()
             prepare_callee()
         except ConfigError as error:
             await receive()  # the event "lifespan.startup", to which the following message is the answer
@@ -218,15 +206,7 @@ class ASGIMiddleware:
             await asyncio.wrap_future(start_thread(self._node.wait_for_outcomes, "coordlib-shutdown"))
         return event
 
-    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        if scope["type"] == "lifespan" and running_loop() is not None:  # Trio has no asyncio loop
-            return await self._run_lifespan(scope, receive, send)
-        self._check_arguments()
-        leave_finished_transactions()  # in case this context still refers to the transaction of an earlier request
-        if scope["type"] != "http":
-            return await self.app(scope, receive, send)
-        with LockingBlock.for_request(scope.get("method", ""), scope.get("path", "")) as locking_block:
-            return await self._serve(scope, receive, partial(_send_and_stop_locking, locking_block, send))
+    # -- HTTP requests
 
     async def _serve(self, scope: Message, receive: Receive, send: Send) -> None:
         """Pass an HTTP request on to the application, after joining its transaction if it has one."""
@@ -242,8 +222,8 @@ class ASGIMiddleware:
         except (AuthenticationError, TransactionAborted) as error:
             return await MiddlewareResponse.refusal(error).send(send)
         abort_on_server_error(transaction, scope["method"])
-        marked = (JOINED + header).encode()
-        scope["headers"] = [(name, marked if name == _ASGI_HEADER else value) for name, value in headers]
+        used_header = (JOINED_PREFIX + header).encode()
+        scope["headers"] = [(name, used_header if name == _ASGI_HEADER else value) for name, value in headers]
         return await self._serve_joined(transaction, scope, receive, send)
 
     async def _serve_joined(
@@ -252,7 +232,7 @@ class ASGIMiddleware:
         """Run the application inside `transaction`, and add the vote to its response."""
         response = HeldASGIResponse(transaction, send)
         try:
-            async with response.block:
+            async with response.transaction_block:
                 await response.enter_transaction()
                 for observe in join_observers:  # only `coordlib.testing` has any
                     observe(scope["method"], scope["path"], self.app, scope)
@@ -266,6 +246,20 @@ class ASGIMiddleware:
             raise
         finally:
             response.end_request()
+
+    def _adapt_to_framework(self, scope: Message, response: HeldASGIResponse) -> AbstractContextManager[None]:
+        """
+        Return a context manager in which the application serves a request that is part of a transaction.
+
+        Under Starlette, it gives the request its own worker threads, and makes its background tasks wait for the
+        commit.
+        """
+        if "starlette" not in sys.modules:
+            return nullcontext()
+        with fork.importing:
+            from coordlib.integrations.starlette import threads
+
+        return threads.serving(scope, lambda: response.has_ended)
 
 
 def _route_path(scope: Message) -> str:
@@ -339,6 +333,7 @@ class WSGIMiddleware:
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         leave_finished_transactions()  # in case this context still refers to the transaction of an earlier request
+        # In this block, a request that may write locks the rows that it reads by key from the locked tables.
         with LockingBlock.for_request(environ.get("REQUEST_METHOD", ""), environ.get("PATH_INFO", "")):
             return self._serve(environ, start_response)
 

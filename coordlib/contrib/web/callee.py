@@ -13,13 +13,8 @@ from typing import Any, Final
 from coordlib import Cluster
 from coordlib.api.context.lookup import request_scope
 from coordlib.api.transactions.enlisting import install_patches
-from coordlib.api.transactions.exports import (
-    AsyncCalleeTransaction,
-    CalleeTransaction,
-    join_gen,
-    set_abort_advice,
-)
-from coordlib.contrib.web.headers import ENVIRON_KEY, HEADER, JOINED, VOTE_HEADER
+from coordlib.api.transactions.exports import AsyncCalleeTransaction, CalleeTransaction, join_gen, set_abort_advice
+from coordlib.contrib.web.headers import ENVIRON_KEY, HEADER, JOINED_PREFIX, VOTE_HEADER
 from coordlib.databases.row_locks import SAFE_METHODS
 from coordlib.errors import AuthenticationError
 from coordlib.system import triggers
@@ -53,14 +48,14 @@ def prepare_callee() -> None:
 
 def join_request(cluster: Cluster, environ: dict[str, Any], refusal: str) -> CalleeTransaction:
     """
-    Join the transaction of a WSGI or Django request, and prefix its header with `JOINED`.
+    Join the transaction of a WSGI or Django request, and mark its header with `JOINED_PREFIX`.
 
     `refusal` is the result of `JoinablePaths.explain_refusal`. Unless it is "", this raises `TransactionAborted` with a
     vote against the commit. See `Cluster.join_transaction` for the other errors.
     """
     header = original_header(environ[ENVIRON_KEY])
     node = cluster._node
-    environ[ENVIRON_KEY] = JOINED + header
+    environ[ENVIRON_KEY] = JOINED_PREFIX + header
     path = decode_wsgi_path(environ.get("PATH_INFO", ""))
     transaction = node.run(join_gen(CalleeTransaction, node, header, environ["REQUEST_METHOD"], refusal, path))
     abort_on_server_error(transaction, environ["REQUEST_METHOD"])
@@ -69,17 +64,17 @@ def join_request(cluster: Cluster, environ: dict[str, Any], refusal: str) -> Cal
 
 def original_header(header: str) -> str:
     """
-    Return a transaction header as the caller sent it, without the prefix `JOINED`.
+    Return a transaction header as the caller sent it, without `JOINED_PREFIX`.
 
     That prefix is expected if an outer middleware has already joined this request. Otherwise, the header is a copy from
     another request, and this raises `AuthenticationError`.
     """
-    if header.startswith(JOINED) and request_scope() is None:
+    if header.startswith(JOINED_PREFIX) and request_scope() is None:
         raise AuthenticationError(
             f"the {HEADER} header was copied from another request, so nothing was done. To call a service from a "
             "handler, use a client with coordlib's transport or adapter"
         )
-    return header.removeprefix(JOINED)
+    return header.removeprefix(JOINED_PREFIX)
 
 
 def decode_wsgi_path(wsgi_path: str) -> str:

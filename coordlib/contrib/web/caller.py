@@ -16,18 +16,14 @@ from urllib.parse import unquote, urlsplit
 
 from coordlib.api.context.lookup import innermost_scope
 from coordlib.api.context.scope import Scope
-from coordlib.api.transactions.exports import (
-    ExportedCall,
-    export_gen,
-    note_callee_failure,
-)
-from coordlib.contrib.web.headers import HEADER, REJECTED, VOTE_HEADER
+from coordlib.api.transactions.exports import ExportedCall, export_gen, note_callee_failure
+from coordlib.contrib.web.headers import HEADER, REJECTED_VOTE, VOTE_HEADER
 from coordlib.errors import HEADER_REJECTION, ConfigError
 from coordlib.patches.thread_pools import running_job
 
 __all__ = ["Origins", "receive_response"]
 
-_PORTS: Final = {"http": 80, "https": 443}
+_DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _HOST: Final = re.compile(r"[a-z0-9._:-]+")  # hosts as clients send them; any other form would never match
 
 
@@ -42,7 +38,7 @@ class Origins:
 
     def __init__(self, origins: str | Iterable[str]) -> None:
         urls = [origins] if isinstance(origins, str) else list(origins)
-        if not urls or not all(map(_is_service, urls)):
+        if not urls or not all(map(_is_valid_service, urls)):
             raise ConfigError(
                 "list the services that take part in transactions, each with a scheme, an ASCII host and optionally a "
                 f"literal path prefix, as in ['http://inventory:8000', 'http://gateway/billing']; got {urls!r}"
@@ -55,47 +51,50 @@ class Origins:
 
         Return None if there is no current transaction, or if `url` belongs to none of the services.
         """
-        scope, service = self._find(url)
+        service = self._service_of(url)
+        if service is None:
+            return None
+        scope = _current_transaction(service)
         if scope is None:
             return None
         return scope.node.run(export_gen(scope, method, service, _path_of(url)))
 
     async def aexport(self, method: str, url: str) -> ExportedCall | None:
         """Register an outgoing HTTP request with the current transaction. This is the asyncio version of `export`."""
-        scope, service = self._find(url)
+        service = self._service_of(url)
+        if service is None:
+            return None
+        scope = _current_transaction(service)
         if scope is None:
             return None
         return await scope.node.arun(export_gen(scope, method, service, _path_of(url)))
 
-    def _find(self, url: str) -> tuple[Scope | None, str]:
-        """
-        Return the transaction in which a request to `url` takes part, and the service that receives it.
-
-        The transaction is None if there is none, or if `url` belongs to no listed service. In the latter case, the
-        service is "".
-        """
+    def _service_of(self, url: str) -> str | None:
+        """Return the listed service to which `url` belongs, if any."""
         target = _normalize(url)
-        service = next((service for service in self._services if target.startswith(service)), "")
-        if not service:
-            return None, ""
-        scope = innermost_scope()
-        if scope is None:
-            # A job that a transaction has submitted to a thread pool does not inherit that transaction, so its request
-            # would silently be sent outside it. `check` raises unless that transaction has committed.
-            job = running_job()
-            if job is not None:
-                job.check(f"a request to {service}")
-        return scope, service
+        return next((service for service in self._services if target.startswith(service)), None)
+
+
+def _current_transaction(service: str) -> Scope | None:
+    """Return the transaction in which a request to `service` takes part, if any."""
+    scope = innermost_scope()
+    if scope is None:
+        # A job that a transaction has submitted to a thread pool does not inherit that transaction, so its request
+        # would silently be sent outside it. `check` raises unless that transaction has committed.
+        job = running_job()
+        if job is not None:
+            job.check(f"a request to {service}")
+    return scope
 
 
 def _normalize(url: str) -> str:
     """Return the origin of `url` and its path as a gateway would match it, with a trailing slash."""
     parts = urlsplit(url)
     path = posixpath.normpath("/" + unquote(parts.path).lstrip("/")).rstrip("/")
-    return f"{parts.scheme}://{parts.hostname}:{parts.port or _PORTS.get(parts.scheme)}{path}/"
+    return f"{parts.scheme}://{parts.hostname}:{parts.port or _DEFAULT_PORTS.get(parts.scheme)}{path}/"
 
 
-def _is_service(url: str) -> bool:
+def _is_valid_service(url: str) -> bool:
     """Return True if `url` is an HTTP or HTTPS origin, optionally with a literal path prefix."""
     try:
         parts = urlsplit(url)
@@ -104,7 +103,7 @@ def _is_service(url: str) -> bool:
         return False
     if parts.query or has_wildcard:
         return False
-    return parts.scheme in _PORTS and bool(_HOST.fullmatch(parts.hostname or ""))
+    return parts.scheme in _DEFAULT_PORTS and bool(_HOST.fullmatch(parts.hostname or ""))
 
 
 def _path_of(url: str) -> str:
@@ -122,7 +121,7 @@ def receive_response(call: ExportedCall, status: int, vote: str | None) -> None:
 
 def _explain_missing_vote(status: int, vote: str | None) -> str:
     """Return the end of the error message that is used if a response turns out to have no valid vote."""
-    if vote == REJECTED:
+    if vote == REJECTED_VOTE:
         return HEADER_REJECTION
     if vote:
         return "a vote that is not valid for this request. A cache may have stored it, or a proxy may have changed it"

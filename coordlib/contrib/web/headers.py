@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["ENVIRON_KEY", "HEADER", "JOINED", "REJECTED", "VOTE_HEADER"]
+__all__ = ["ENVIRON_KEY", "HEADER", "JOINED_PREFIX", "REJECTED_VOTE", "VOTE_HEADER"]
 
 HEADER: Final = "Coordlib-Transaction"
 VOTE_HEADER: Final = "Coordlib-Vote"
 ENVIRON_KEY: Final = "HTTP_COORDLIB_TRANSACTION"  # the name of `HEADER` in a WSGI environ
 
-REJECTED: Final = "rejected"
+REJECTED_VOTE: Final = "rejected"
 """What a callee sends in place of a vote if it cannot verify the header. It only affects the caller's error message."""
 
-JOINED: Final = "joined "
+JOINED_PREFIX: Final = "joined "
 """
 The prefix that the middleware puts on the transaction header before the application sees it.
 

@@ -21,11 +21,9 @@ __all__ = ["JoinablePaths"]
 
 log = logging.getLogger("coordlib")
 
-# The entries of a middleware's `paths`. An entry is a *route*, which has a method and matches a whole path, or a
-# *prefix*, which matches any method and every path below it.
 _PATH_PREFIX: Final = re.compile(r"/|(/(\*|[^/*?{<%]+))+/?")  # such as "/shops/*"
-_LITERAL: Final = r"[^/*?{<%\s]+"  # a segment of a route that is not a wildcard
-_ROUTE: Final = re.compile(rf"[A-Z][A-Z_-]* (/|(/(\*|{_LITERAL}))+/?)")  # such as "POST /shops/*/orders"
+_LITERAL_SEGMENT: Final = r"[^/*?{<%\s]+"  # a segment of a route that is not a wildcard
+_ROUTE: Final = re.compile(rf"[A-Z][A-Z_-]* (/|(/(\*|{_LITERAL_SEGMENT}))+/?)")  # such as "POST /shops/*/orders"
 _PARAMETER: Final = re.compile(r"(?<=/)\{\w+\}(?=/|$)")  # a whole segment such as "{id}", without a converter
 _ID: Final = re.compile(r"-?[0-9]+|[0-9a-fA-F-]{16,}|[0-7][0-9A-Z]{25}")  # a number, a UUID or hash, or a ULID
 
@@ -54,13 +52,13 @@ class JoinablePaths:
                 extra={"event": "transaction.no-paths"},
             )
             return
-        # A value of the wrong type counts as one entry too, so that `_add` rejects it.
+        # A value of the wrong type counts as one entry too, so that `_add_entry` rejects it.
         is_single_entry = isinstance(paths, str) or not isinstance(paths, Iterable)
         entries = [paths] if is_single_entry else paths
         for entry in entries:
-            self._add(entry)
+            self._add_entry(entry)
 
-    def _add(self, entry: object) -> None:
+    def _add_entry(self, entry: object) -> None:
         pattern = _PARAMETER.sub("*", entry) if isinstance(entry, str) else ""
         if _ROUTE.fullmatch(pattern):
             self._routes.append(_compile_wildcards(pattern))
@@ -109,5 +107,5 @@ def _compile_wildcards(entry: str) -> re.Pattern[str]:
 
 def _generalize_segment(segment: str) -> str:
     """Return "*" if a segment of a path looks like an id or cannot be written in a route, or else the segment."""
-    is_literal = segment.isprintable() and re.fullmatch(_LITERAL, segment) and not _ID.fullmatch(segment)
+    is_literal = segment.isprintable() and re.fullmatch(_LITERAL_SEGMENT, segment) and not _ID.fullmatch(segment)
     return segment if is_literal or not segment else "*"

@@ -16,12 +16,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordlib.api.context.lookup import request_scope
 from coordlib.api.context.scope import Scope, changed_context
-from coordlib.api.transactions.exports import (
-    AsyncCalleeTransaction,
-    CalleeTransaction,
-)
+from coordlib.api.transactions.exports import AsyncCalleeTransaction, CalleeTransaction
 from coordlib.contrib.web.callee import note_response
-from coordlib.contrib.web.headers import REJECTED, VOTE_HEADER
+from coordlib.contrib.web.headers import REJECTED_VOTE, VOTE_HEADER
 from coordlib.errors import AuthenticationError, TransactionAborted
 
 if TYPE_CHECKING:
@@ -48,8 +45,8 @@ class MiddlewareResponse(NamedTuple):
     def refusal(cls, error: AuthenticationError | TransactionAborted) -> MiddlewareResponse:
         """Return the response to a request that could not join its transaction."""
         if isinstance(error, AuthenticationError):
-            # A vote can only be signed for a caller that shares our secret. Any other caller gets `REJECTED`.
-            return cls(HTTPStatus.FORBIDDEN, str(error), error.details.get("vote", REJECTED))
+            # A vote can only be signed for a caller that shares our secret. Any other caller gets `REJECTED_VOTE`.
+            return cls(HTTPStatus.FORBIDDEN, str(error), error.details.get("vote", REJECTED_VOTE))
         if error.reason == "refused":  # the endpoint is not in `paths`
             return cls(HTTPStatus.FORBIDDEN, str(error), error.vote)
         status = HTTPStatus.FORBIDDEN if error.reason == "deadline" else HTTPStatus.SERVICE_UNAVAILABLE
@@ -90,20 +87,20 @@ class HeldASGIResponse:
     abort the transaction.
 
     Attributes:
-        block: The transaction's `async with` block. Closing it makes the transaction vote.
+        transaction_block: The transaction's `async with` block. Closing it makes the transaction vote.
         has_started: True once the start of the response is being passed to the server.
         has_ended: True once the last part of the body has been passed to the server.
     """
 
     def __init__(self, transaction: CalleeTransaction | AsyncCalleeTransaction, send: Send) -> None:
-        self.block = AsyncExitStack()
+        self.transaction_block = AsyncExitStack()
         self.has_started = False
         self.has_ended = False
         self._transaction = transaction
         self._send_to_server = send
-        self._held: list[Message] = []
+        self._held_messages: list[Message] = []
         self._held_bytes = 0
-        self._request = ExitStack()  # unlike `block`, this stays open until the application has returned
+        self._serving_request = ExitStack()  # stays open after the vote, until `end_request`
         self._transaction_scope: Scope | None = None
 
     async def enter_transaction(self) -> None:
@@ -112,27 +109,27 @@ class HeldASGIResponse:
 
         The mark keeps the objects that ORM sessions have loaded usable after the vote, for example by a streamed body.
         """
-        await self.block.enter_async_context(self._transaction)
+        await self.transaction_block.enter_async_context(self._transaction)
         self._transaction_scope = request_scope()
         assert self._transaction_scope is not None
-        self._request.enter_context(self._transaction_scope.serving_request())
+        self._serving_request.enter_context(self._transaction_scope.serving_request())
 
     def end_request(self) -> None:
-        self._request.close()
+        self._serving_request.close()
 
     async def send(self, message: Message) -> None:
         """Take a message from the application, and either pass it on to the server or hold it back."""
         # Only the start of the response, and the messages that follow it, can be held back.
-        is_part_of_response = bool(self._held) or message["type"] == "http.response.start"
+        is_part_of_response = bool(self._held_messages) or message["type"] == "http.response.start"
         if self.has_started or not is_part_of_response:
-            await self._send(message)
+            await self._forward(message)
             return
-        self._held.append(message)
+        self._held_messages.append(message)
         self._held_bytes += len(message.get("body", b""))
         if not self._should_hold():
             await self.release()
 
-    async def _send(self, message: Message) -> None:
+    async def _forward(self, message: Message) -> None:
         await self._send_to_server(message)
         if message["type"] in _BODY_TYPES and not message.get("more_body"):
             self.has_ended = True
@@ -147,33 +144,33 @@ class HeldASGIResponse:
 
     async def release(self) -> None:
         """Vote, and send the messages that have been held back."""
-        if not self._held:
+        if not self._held_messages:
             if not self.has_started:
                 self._transaction.fail("it sent no response")
             return
-        start, *later_messages = self._held
-        self._held = []
+        start, *later_messages = self._held_messages
+        self._held_messages = []
         app_headers = list(start.get("headers", ()))
         decoded = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in app_headers]
         note_response(self._transaction, start["status"], decoded)
-        await self.block.aclose()  # the transaction votes here
+        await self.transaction_block.aclose()  # the transaction votes here
 
         headers = [header for header in app_headers if header[0].lower() != _ASGI_VOTE_HEADER]
         self.has_started = True
         headers.append((_ASGI_VOTE_HEADER, self._transaction.vote.encode()))
-        await self._send({**start, "headers": headers})
+        await self._forward({**start, "headers": headers})
         for message in later_messages:
-            await self._send(message)
+            await self._forward(message)
 
 
 class HeldWSGIResponse:
     """A WSGI response that is held back until the transaction's vote can be added to its headers."""
 
     def __init__(self) -> None:
-        self.status = ""  # such as "200 OK"
+        self.status = ""  # such as "200 OK", once the application has started its response
         self.headers: list[tuple[str, str]] = []
         self._body: Iterable[bytes] = ()
-        self._chunks: list[bytes] = []  # the part of the body that the application has already produced
+        self._early_chunks: list[bytes] = []  # what the application has already produced of the body
         self._later_chunks: Iterator[bytes] = iter(())
         self._is_released = False
         self._transaction_scope: Scope | None = None
@@ -181,19 +178,21 @@ class HeldWSGIResponse:
     def run(self, app: WSGIApplication, environ: WSGIEnvironment) -> None:
         """Call the application, and iterate over its body only as far as is needed to learn the status."""
         self._transaction_scope = request_scope()
-        self._body = app(environ, self._start)
+        self._body = app(environ, self._record_start)
         self._later_chunks = iter(self._body)
         if not self.status:  # a generator starts its response before its first chunk
-            self._chunks.extend(itertools.islice(self._later_chunks, 1))
+            self._early_chunks.extend(itertools.islice(self._later_chunks, 1))
 
-    def _start(self, status: str, headers: list[tuple[str, str]], error: Any = None) -> Callable[[bytes], object]:
+    def _record_start(
+        self, status: str, headers: list[tuple[str, str]], error: Any = None
+    ) -> Callable[[bytes], object]:
         """Record the status and the headers. This is the `start_response` that the application gets."""
         if self._is_released and error is not None:
             _type, exception, _traceback = error
             raise exception  # too late to change the status, so PEP 3333 requires re-raising
         self.status = status
         self.headers = headers
-        return self._chunks.append  # the `write` function of PEP 3333
+        return self._early_chunks.append  # the `write` function of PEP 3333
 
     def release(self, start_response: StartResponse, vote: str) -> Iterable[bytes]:
         """Start the response with `vote` among its headers, and return its body."""
@@ -203,7 +202,7 @@ class HeldWSGIResponse:
         return self
 
     def __iter__(self) -> Iterator[bytes]:
-        return itertools.chain(self._chunks, self._later_chunks)
+        return itertools.chain(self._early_chunks, self._later_chunks)
 
     def close(self) -> None:
         if hasattr(self._body, "close"):

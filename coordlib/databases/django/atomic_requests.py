@@ -12,19 +12,13 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from coordlib.databases.django.internals import Connection
 from coordlib.databases.django.patching import View
-from coordlib.databases.django.registered import (
-    SERVER_KINDS,
-    AliasResource,
-    watching_driver,
-)
+from coordlib.databases.django.registered import SERVER_KINDS, AliasResource, watching_driver
 from coordlib.databases.postgresql.connection import TransactionStatus
 from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.databases.row_locks import explain_earlier_lock
 from coordlib.errors import UsageError
 from coordlib.sql.statements import PLAIN_READ, Impact, Statement
 from coordlib.txn.frameworks import CurrentTransaction
-
-# isort: split
 
 if TYPE_CHECKING:  # it needs a driver that the application may lack
     from coordlib.databases.mariadb.resource import MariaDB
@@ -34,13 +28,13 @@ __all__ = ["is_harmless", "mark_atomic_requests", "take_over", "try_to_commit_ea
 _HARMLESS: Final = Impact.READS | Impact.SAVEPOINT | Impact.UNDOES | Impact.SETS_SESSION | Impact.ADVISORY_LOCK
 """The kinds of work that do not depend on when the database transaction ends."""
 
-_MUST_CONTINUE: Final = (
+_SELECT_MUST_CONTINUE: Final = (
     "SELECT pg_current_xact_id_if_assigned() IS NOT NULL OR current_setting('transaction_isolation') <> 'read "
     "committed' OR EXISTS (SELECT FROM pg_cursors WHERE name <> '' AND NOT is_holdable)"
 )
 """A query for whether an open transaction in PostgreSQL has writes, a snapshot or a cursor to preserve."""
 
-_SELECT_IDENTITY: Final = "SELECT current_setting('search_path'), current_user::text, session_user::text"
+_SELECT_PATH_AND_ROLES: Final = "SELECT current_setting('search_path'), current_user::text, session_user::text"
 """A query for the search path and the roles, which an application may have changed to select a tenant."""
 
 _LOST_TENANT: Final = (
@@ -61,16 +55,16 @@ def mark_atomic_requests(view: View, atomic_aliases: list[str]) -> View:
 
     @wraps(view)
     def watched(*arguments: Any, **options: Any) -> Any:
-        connections = [each for each in map(Connection.of_thread, atomic_aliases) if not each.depth]
+        connections = [each for each in map(Connection.of_thread, atomic_aliases) if not each.atomic_depth]
         for connection in connections:
-            connection.is_in_view = True
-            connection.has_changes = False
+            connection.is_in_atomic_request = True
+            connection.request_has_changes = False
             connection.locked_table = ""
         try:
             return view(*arguments, **options)
         finally:
             for connection in connections:
-                connection.is_in_view = False
+                connection.is_in_atomic_request = False
 
     return watched
 
@@ -96,7 +90,7 @@ def take_over(resource: AliasResource, connection: Connection, transaction: Curr
 
     Raise `UsageError` if that transaction cannot safely be ended early, or if any other `atomic()` block is open.
     """
-    if not connection.is_in_view or connection.depth > 1:
+    if not connection.is_in_atomic_request or connection.atomic_depth > 1:
         raise UsageError(
             f"an atomic() block of {resource.alias!r} is around this transaction, and they cannot commit together: "
             "begin the transaction first, or remove that block"
@@ -126,38 +120,39 @@ def try_to_commit_early(resource: AliasResource, connection: Connection) -> bool
     rollback.
 
     Also return False if the commit turns out to have reset the search path or the role, which a stored function may
-    have set for that transaction only. The request has then lost its tenant. We cannot restore it, because other
-    variables may have been lost too and cannot be listed, so the request is marked for rollback.
+    have set for that transaction only. The request has then lost its *tenant*, the customer whose data it was set to
+    use. We cannot restore that, because other variables may have been lost too and cannot be listed, so the request is
+    marked for rollback.
     """
-    if connection.has_changes or connection.needs_rollback:
+    if connection.request_has_changes or connection.needs_rollback:
         return False
     adapter = resource.adapter
-    driver = connection.driver_connection
-    with connection.internal_use(), watching_driver(adapter, driver):
+    driver_connection = connection.driver_connection
+    with connection.internal_use(), watching_driver(adapter, driver_connection):
         if SERVER_KINDS[resource.driver] == "mysql":
-            must_continue = cast("MariaDB", adapter).may_have_snapshot(driver)
-        elif driver.info.transaction_status == TransactionStatus.IDLE:
+            must_continue = cast("MariaDB", adapter).may_have_snapshot(driver_connection)
+        elif driver_connection.info.transaction_status == TransactionStatus.IDLE:
             return True  # no statement has run yet, so PostgreSQL has nothing to commit
         else:
-            with driver.cursor() as cursor:
-                cursor.execute(_MUST_CONTINUE)
+            with driver_connection.cursor() as cursor:
+                cursor.execute(_SELECT_MUST_CONTINUE)
                 (must_continue,) = cursor.fetchone()
         if must_continue:
             return False
-        identity = _read_identity(resource, driver)
-        driver.commit()
-        if _read_identity(resource, driver) == identity:
+        path_and_roles = _read_path_and_roles(resource, driver_connection)
+        driver_connection.commit()
+        if _read_path_and_roles(resource, driver_connection) == path_and_roles:
             return True
-        with driver.cursor() as cursor:
+        with driver_connection.cursor() as cursor:
             # The mark for rollback below does not stop `copy()` or the driver's own cursors from writing.
             cursor.execute("SET TRANSACTION READ ONLY")
     connection.mark_for_rollback(UsageError(_LOST_TENANT))
     return False
 
 
-def _read_identity(resource: AliasResource, driver: Any) -> object:
+def _read_path_and_roles(resource: AliasResource, driver_connection: Any) -> object:
     """Return the search path and roles on PostgreSQL. Return None on MariaDB, where a commit resets no settings."""
     adapter = resource.adapter
     if not isinstance(adapter, PostgreSQLBase):
         return None
-    return adapter.run(adapter.wrap(driver).execute(_SELECT_IDENTITY))
+    return adapter.run(adapter.wrap(driver_connection).execute(_SELECT_PATH_AND_ROLES))

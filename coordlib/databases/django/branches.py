@@ -13,16 +13,9 @@ from functools import partial
 from typing import Final
 
 from coordlib.databases.django.internals import Connection
-from coordlib.databases.django.registered import (
-    AliasResource,
-    watching_driver,
-)
+from coordlib.databases.django.registered import AliasResource, watching_driver
 from coordlib.databases.django.tenants import SettingsRecorder
-from coordlib.databases.orm import (
-    Ending,
-    OrmBranch,
-    connect_within,
-)
+from coordlib.databases.orm import Ending, OrmBranch, connect_within
 from coordlib.databases.pools import CONNECT_S
 from coordlib.errors import UsageError
 from coordlib.operations.request import Do
@@ -63,18 +56,18 @@ class DjangoBranch(OrmBranch[AliasResource]):
     ) -> None:
         super().__init__(resource, connection.wrapper, transaction.gtid, bqual, remaining_s)
         self._connection = connection
-        self._begun_in = transaction
+        self._first_transaction = transaction
         self._thread = threading.current_thread()
         self._was_autocommit = connection.is_autocommit
         self._impact = Impact.NONE
         self.settings = SettingsRecorder(connection, is_callee=transaction.is_callee)
-        connection.enter_block(self._ensure_begun, self._capture_origin)
+        connection.enter_branch_block(self._ensure_begun_in_database, self._capture_origin)
         connection.owner = self
         try:
             # The database transaction normally begins when Django first needs the connection. But if that is already
             # open, the application could use the driver's connection without Django noticing, so begin now.
             if connection.driver_connection is not None:
-                self._begin()
+                self._begin_in_database()
         except BaseException:
             self.abandon()
             raise
@@ -82,16 +75,16 @@ class DjangoBranch(OrmBranch[AliasResource]):
     @property
     def _transaction(self) -> CurrentTransaction:
         """The transaction as the running call sees it. A service's branch outlives the call that began it."""
-        if self._begun_in.is_service:
+        if self._first_transaction.is_service:
             current = self.resource.find_transaction()
             if current is not None and current.find_branch(self.resource) is self:
                 return current
-        return self._begun_in
+        return self._first_transaction
 
     def _capture_origin(self) -> Origin:
         return self._transaction.capture_origin()
 
-    def before(self, statement: Statement) -> None:
+    def before_statement(self, statement: Statement) -> None:
         """Record the impact of a statement that is about to run in the branch."""
         if statement is PLAIN_READ:
             return
@@ -108,30 +101,6 @@ class DjangoBranch(OrmBranch[AliasResource]):
         if statement.impact & Impact.ANY_ADVISORY:
             self._transaction.before_lock_statement(statement, self.connection)
 
-    def _ensure_begun(self) -> None:
-        if self._branch is not None:
-            return
-        try:
-            self._begin()
-        except UsageError as error:
-            # Prevent the commit even if the application catches this error. We cannot leave that to Django, which marks
-            # the connection for rollback after some failed statements, but not after others.
-            self._transaction.refuse("cannot-join", str(error))
-            raise as_refusal("cannot-join", error) from error.__cause__
-
-    def _begin(self) -> None:
-        connection = self._connection
-        adapter = self.resource.adapter
-        with connection.internal_use():
-            try:
-                connection.begin(
-                    partial(connect_within, CONNECT_S, self.resource.driver), partial(watching_driver, adapter)
-                )
-                self._branch = adapter.enlist(connection.driver_connection, self.gtid, self.bqual, self._remaining_s)
-            except BaseException:
-                connection.discard()
-                raise
-
     def check_durable_block(self) -> None:
         """Raise `UsageError` unless the application accepts that its durable blocks commit with the transaction."""
         if not getattr(conf.settings, "COORDLIB_ALLOW_DURABLE", False):
@@ -140,6 +109,34 @@ class DjangoBranch(OrmBranch[AliasResource]):
                 "atomic(durable=True) promises a commit at the end of its block, but inside a distributed transaction "
                 "the block can still be rolled back later. To accept that, set COORDLIB_ALLOW_DURABLE = True",
             )
+
+    # -- beginning
+
+    def _ensure_begun_in_database(self) -> None:
+        if self._branch is not None:
+            return
+        try:
+            self._begin_in_database()
+        except UsageError as error:
+            # Prevent the commit even if the application catches this error. We cannot leave that to Django, which marks
+            # the connection for rollback after some failed statements, but not after others.
+            self._transaction.refuse("cannot-join", str(error))
+            raise as_refusal("cannot-join", error) from error.__cause__
+
+    def _begin_in_database(self) -> None:
+        connection = self._connection
+        adapter = self.resource.adapter
+        with connection.internal_use():
+            try:
+                connection.open_without_autocommit(
+                    partial(connect_within, CONNECT_S, self.resource.driver), partial(watching_driver, adapter)
+                )
+                self._branch = adapter.enlist(connection.driver_connection, self.gtid, self.bqual, self._remaining_s)
+            except BaseException:
+                connection.discard()
+                raise
+
+    # -- committing and rolling back
 
     def flush_step(self) -> Do | None:
         """Return a step that collects the hooks and their settings before the commit, if there are any."""
@@ -172,7 +169,7 @@ class DjangoBranch(OrmBranch[AliasResource]):
 
     def _check(self) -> None:
         # The branch's own block counts as one, so any other depth means that the application's blocks are unbalanced.
-        if self._connection.needs_rollback or self._connection.depth != 1:
+        if self._connection.needs_rollback or self._connection.atomic_depth != 1:
             cause = self._connection.rollback_cause
             why = f"set_rollback(True) or close() was called, or an atomic() block has not ended. {DECORATOR_ADVICE}"
             if cause is not None:
@@ -186,7 +183,7 @@ class DjangoBranch(OrmBranch[AliasResource]):
     def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
         connection = self._connection
         # The connection of a hosted service, or of a thread that has exited, would never be used again.
-        will_be_reused = self._thread.is_alive() and not self._begun_in.is_service
+        will_be_reused = self._thread.is_alive() and not self._first_transaction.is_service
         try:
             if not (is_usable and will_be_reused):
                 connection.discard()
@@ -194,13 +191,13 @@ class DjangoBranch(OrmBranch[AliasResource]):
                 with connection.internal_use(), watching_driver(self.resource.adapter, connection.driver_connection):
                     if ending is Ending.ROLLED_BACK:
                         # A backend such as that of django-tenants must learn that its SET statements are undone.
-                        self.connection.rollback()
-                    self.connection.set_autocommit(self._was_autocommit)
+                        connection.wrapper.rollback()
+                    connection.wrapper.set_autocommit(self._was_autocommit)
         except BaseException:
             connection.discard()
             raise
         finally:
-            connection.leave_block()
+            connection.leave_branch_block()
             connection.owner = None
 
 
@@ -214,11 +211,11 @@ class SavepointBranch(FrameworkBranch):
     def __init__(self, resource: AliasResource, connection: Connection, bqual: bytes) -> None:
         super().__init__(resource, bqual, connection.wrapper)
         self._connection = connection
-        self._end: Callable[[bool], None] | None = connection.begin_savepoint()
+        self._end_savepoint: Callable[[bool], None] | None = connection.begin_savepoint()
         self._may_have_written = False
         connection.owner = self
 
-    def before(self, statement: Statement) -> None:
+    def before_statement(self, statement: Statement) -> None:
         """Judge a statement by its text, because the server cannot tell this branch's writes from the test's."""
         # A query that only applies an unknown function to a table's rows rarely writes, so it counts as a read.
         if statement.impact & Impact.CHANGES and not statement.is_table_query:
@@ -239,13 +236,13 @@ class SavepointBranch(FrameworkBranch):
         self.commit()
 
     def commit(self) -> None:
-        self._finish(commit=True)
+        self._end_once(commit=True)
 
     def rollback(self) -> None:
-        self._finish(commit=False)
+        self._end_once(commit=False)
 
-    def _finish(self, *, commit: bool) -> None:
-        end, self._end = self._end, None
+    def _end_once(self, *, commit: bool) -> None:
+        end, self._end_savepoint = self._end_savepoint, None
         if end is not None:
             self._connection.owner = None
             end(commit)
@@ -254,7 +251,7 @@ class SavepointBranch(FrameworkBranch):
 def allows_durable_block(connection: Connection) -> bool:
     """Return True if a durable block may begin although a branch surrounds it, and False if Django should decide."""
     # At a depth of 1, the only open block is the branch's own.
-    if not isinstance(connection.owner, DjangoBranch) or connection.depth != 1:
+    if not isinstance(connection.owner, DjangoBranch) or connection.atomic_depth != 1:
         return False
     connection.owner.check_durable_block()
     return True

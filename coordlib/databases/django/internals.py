@@ -1,13 +1,10 @@
 """
-Everything that depends on the internals of Django, so that `resource` can use its connections in transactions.
+`Connection`, which lets a distributed transaction run on one of Django's connections. It uses Django's internals.
 
-A *branch* is a distributed transaction's work in one database. It runs on one of Django's own connections, and Django
-must neither commit it nor run a statement that coordlib has not seen. `Connection` arranges both. It makes Django
-behave as in an `atomic()` block while the branch lasts, and it passes each statement to a *guard*, which is a function
-that may refuse the statement. What the guard allows, and when a branch begins, is decided in `resource`.
-
-The functions after that class install the *patches*, which are the replacements of Django's methods that `catalogue`
-declares. A patch *fits* if the installed version of Django has everything that the patch relies on.
+A *branch* is a distributed transaction's work in one database. Django must neither commit it nor run a statement that
+coordlib has not seen. So `Connection` makes Django behave as in an `atomic()` block while the branch lasts, and passes
+each statement to a *guard*, which is a function that may refuse it. `lookup` decides what the guard allows, and when a
+branch begins.
 
 Three objects could be called a connection here. `Connection` is ours, `wrapper` is Django's `DatabaseWrapper`, and the
 *driver's connection* is the one that Django has opened, such as that of psycopg.
@@ -65,7 +62,7 @@ class Connection:
 
     Three operations temporarily replace Django's record of its `atomic()` blocks:
 
-    * `enter_block` and `leave_block` add a pretended block for as long as a branch lasts.
+    * `enter_branch_block` and `leave_branch_block` add a pretended block for as long as a branch lasts.
     * `internal_use` hides all blocks while coordlib runs statements of its own.
     * `suspending_request` hides the block of `ATOMIC_REQUESTS` while the application's code runs in autocommit mode.
 
@@ -75,8 +72,8 @@ class Connection:
         guard: Returns a context manager for each of the application's statements. It is given the statement's SQL, or
             None if that is not available.
         is_internal: Whether the connection is in an `internal_use` block, in which statements bypass the guard.
-        is_in_view: Whether the outermost `atomic()` block was opened by `ATOMIC_REQUESTS`.
-        has_changes: Whether the block of `ATOMIC_REQUESTS` may have done anything other than read.
+        is_in_atomic_request: Whether the outermost `atomic()` block was opened by `ATOMIC_REQUESTS`.
+        request_has_changes: Whether the block of `ATOMIC_REQUESTS` may have done anything other than read.
         locked_table: A table whose rows coordlib has locked in that block for `COORDLIB_LOCKED_TABLES`, or "" if none.
         parameters: The parameters of the statement that is being executed, if any.
     """
@@ -86,11 +83,11 @@ class Connection:
         self.owner: object = None
         self.guard: Guard | None = None
         self.is_internal = False
-        self.is_in_view = False
-        self.has_changes = False
+        self.is_in_atomic_request = False
+        self.request_has_changes = False
         self.locked_table = ""
         self.parameters: Any = None
-        self._outer: AtomicState | None = None  # Django's state from before `enter_block`
+        self._state_before_branch: AtomicState | None = None
         # The context, such as the tenant, in which each `on_commit` hook was registered. Django stores a hook as the
         # tuple (set of savepoint ids, function, robust). The same function can be registered twice, and Django rebuilds
         # the tuples after a rollback to a savepoint, so the key is the `id()` of the set.
@@ -99,7 +96,7 @@ class Connection:
     @classmethod
     def of(cls, wrapper: BaseDatabaseWrapper) -> Connection:
         """Return the object that watches the statements of `wrapper`, creating it if necessary."""
-        return vars(wrapper).get("coordlib") or cls(wrapper)._attach()
+        return vars(wrapper).get("coordlib") or cls(wrapper)._install_guard()
 
     @classmethod
     def peek(cls, alias: str) -> Connection:
@@ -112,17 +109,31 @@ class Connection:
         """Return the current thread's connection, without enlisting it as `connections[alias]` would."""
         return cls.of(BaseConnectionHandler.__getitem__(db.connections, alias))
 
-    def _attach(self) -> Connection:
+    @property
+    def driver_connection(self) -> Any:
+        """The driver's connection, or None if it is not open."""
+        return self.wrapper.connection
+
+    @property
+    def is_autocommit(self) -> bool:
+        """True if the connection is in autocommit mode. Unlike Django's `get_autocommit()`, this does not connect."""
+        if self.wrapper.connection is None:
+            return bool(self.wrapper.settings_dict["AUTOCOMMIT"])
+        return bool(self.wrapper.autocommit)
+
+    # -- guarding statements
+
+    def _install_guard(self) -> Connection:
         """Route the statements of Django's connection through the guard, and return `self`."""
         wrapper = self.wrapper
         wrapper.coordlib = self
         if catalogue.DJANGO_CURSOR.fits(wrapper):
             # Insert at the front, because Django's `execute_wrapper()` block removes the last wrapper when it ends.
-            wrapper.execute_wrappers.insert(0, self._execute)
+            wrapper.execute_wrappers.insert(0, self._execute_guarded)
             catalogue.DJANGO_CURSOR.apply(wrapper, partial(self._prepare_cursor, wrapper._prepare_cursor))
         return self
 
-    def _execute(self, execute: Callable[..., T], sql: object, parameters: object, *arguments: object) -> T:
+    def _execute_guarded(self, execute: Callable[..., T], sql: object, parameters: object, *arguments: object) -> T:
         self.parameters = parameters
         try:
             with self._guarding(sql):
@@ -156,26 +167,14 @@ class Connection:
         with self._guarding(sql):
             return getattr(cursor, name)(*arguments, **options)
 
-    @property
-    def driver_connection(self) -> Any:
-        """The driver's connection, or None if it is not open."""
-        return self.wrapper.connection
-
-    @property
-    def is_autocommit(self) -> bool:
-        """True if the connection is in autocommit mode. Unlike Django's `get_autocommit()`, this does not connect."""
-        if self.wrapper.connection is None:
-            return bool(self.wrapper.settings_dict["AUTOCOMMIT"])
-        return bool(self.wrapper.autocommit)
-
-    # -- atomic() blocks
+    # -- the state of Django's transaction
 
     @property
     def is_in_test_case(self) -> bool:
         return any(block._from_testcase for block in self.wrapper.atomic_blocks)
 
     @property
-    def depth(self) -> int:
+    def atomic_depth(self) -> int:
         """The number of open `atomic()` blocks, not counting those of `TestCase`."""
         return sum(not block._from_testcase for block in self.wrapper.atomic_blocks)
 
@@ -218,7 +217,9 @@ class Connection:
         entries, self.wrapper.run_on_commit = self.wrapper.run_on_commit, []
         return [(hook, self._origins.pop(id(savepoint_ids), None)) for savepoint_ids, hook, *_ in entries]
 
-    def enter_block(self, before_use: Callable[[], None], capture_origin: Callable[[], Origin]) -> None:
+    # -- replacing that state
+
+    def enter_branch_block(self, before_use: Callable[[], None], capture_origin: Callable[[], Origin]) -> None:
         """
         Make Django behave as if a new outermost `atomic()` block had begun, without connecting to the database.
 
@@ -246,18 +247,18 @@ class Connection:
 
         block = transaction.atomic(wrapper.alias)
         in_block = AtomicState(in_atomic_block=True, atomic_blocks=[block], savepoint_ids=[], run_on_commit=[])
-        self._outer = self._swap(in_block)
+        self._state_before_branch = self._swap_state(in_block)
         catalogue.DJANGO_ENSURE_CONNECTION.apply(wrapper, ensure_connection)
         # Django's own `temporary_connection` closes a connection that it had to open, which would end the branch.
         catalogue.DJANGO_TEMPORARY_CONNECTION.apply(wrapper, wrapper.cursor)
         catalogue.DJANGO_ON_COMMIT.apply(wrapper, on_commit)
         wrapper.inc_thread_sharing()  # another thread may commit or roll back the branch
 
-    def leave_block(self) -> None:
-        """Undo `enter_block`. An enclosing block continues, unless the connection was discarded."""
+    def leave_branch_block(self) -> None:
+        """Undo `enter_branch_block`. An enclosing block continues, unless the connection was discarded."""
         wrapper = self.wrapper
-        assert self._outer is not None
-        self._swap(self._outer)
+        assert self._state_before_branch is not None
+        self._swap_state(self._state_before_branch)
         if wrapper.in_atomic_block and wrapper.connection is None:
             # Leave the state that Django's own `close()` leaves inside a block, so that the enclosing block fails.
             wrapper.closed_in_transaction = True
@@ -276,14 +277,14 @@ class Connection:
         Otherwise Django's `connect()` would discard the blocks, and `set_autocommit()` would fail.
         """
         no_blocks = AtomicState(in_atomic_block=False, atomic_blocks=[], savepoint_ids=[], run_on_commit=[])
-        blocks = self._swap(no_blocks)
+        hidden_state = self._swap_state(no_blocks)
         self.is_internal = True
         try:
             with self.wrapper.wrap_database_errors:
                 yield
         finally:
             self.is_internal = False
-            self._swap(blocks)
+            self._swap_state(hidden_state)
 
     @contextmanager
     def suspending_request(self) -> Iterator[None]:
@@ -294,8 +295,8 @@ class Connection:
         """
         wrapper = self.wrapper
         no_blocks = AtomicState(in_atomic_block=False, atomic_blocks=[], savepoint_ids=[], run_on_commit=[])
-        request = self._swap(no_blocks)
-        self.is_in_view = False
+        request_state = self._swap_state(no_blocks)
+        self.is_in_atomic_request = False
         try:
             wrapper.set_autocommit(True)
             yield
@@ -304,13 +305,13 @@ class Connection:
                 wrapper.set_autocommit(False)
             except BaseException:
                 # The remaining statements of the view must not be committed one by one.
-                request = request._replace(needs_rollback=True)
+                request_state = request_state._replace(needs_rollback=True)
                 raise
             finally:
-                self.is_in_view = True
-                self._swap(request)
+                self.is_in_atomic_request = True
+                self._swap_state(request_state)
 
-    def _swap(self, new: AtomicState) -> AtomicState:
+    def _swap_state(self, new: AtomicState) -> AtomicState:
         """Replace the transaction state of Django's connection, and return the old one."""
         old = AtomicState(*_read_state(self.wrapper))
         vars(self.wrapper).update(zip(new._fields, new, strict=True))
@@ -341,7 +342,9 @@ class Connection:
 
     # -- opening and closing
 
-    def begin(self, connect: Callable[..., Any], watch: Callable[[Any], AbstractContextManager[None]]) -> None:
+    def open_without_autocommit(
+        self, connect: Callable[..., Any], watch: Callable[[Any], AbstractContextManager[None]]
+    ) -> None:
         """
         Open the connection if necessary, and turn autocommit off.
 

@@ -20,19 +20,11 @@ from typing import Final
 
 from coordlib.databases.django import patching
 from coordlib.databases.django.atomic_requests import is_harmless
-from coordlib.databases.django.branches import (
-    DjangoBranch,
-    SavepointBranch,
-)
+from coordlib.databases.django.branches import DjangoBranch, SavepointBranch
 from coordlib.databases.django.internals import Connection, Guard
-from coordlib.databases.django.registered import (
-    FindTransaction,
-    attached,
-)
+from coordlib.databases.django.registered import FindTransaction, attached
 from coordlib.databases.django.settings import configured_aliases
-from coordlib.databases.orm import (
-    watching_if_open,
-)
+from coordlib.databases.orm import watching_if_open
 from coordlib.databases.outside import OutsideConnection, beside_batch, refusal
 from coordlib.databases.pools import CONNECT_S
 from coordlib.frameworks import independent_aliases
@@ -59,7 +51,11 @@ The connections on which a coroutine's `sync_to_async` calls last ran, by alias.
 The lookup sets this on the worker thread, and asgiref copies the change back to the coroutine when the call returns.
 """
 used_by_callback: ContextVar[set[Connection] | None] = ContextVar("coordlib_django_callback", default=None)
-"""The connections that the running callback has looked up, or None outside a callback."""
+"""
+The connections that the running callback has looked up, or None outside a callback.
+
+A *callback* is a function that coordlib calls outside a web request, such as the handler of an event.
+"""
 
 
 @cache
@@ -107,6 +103,7 @@ def _connection_for(own: Connection) -> Connection:
         UsageError: The transaction uses the database on another thread, or another transaction is using `own`.
     """
     alias = own.wrapper.alias
+    # The application can exempt an alias from transactions with `coordlib.independent`.
     resources = () if alias in independent_aliases else attached
     for resource in resources:
         if resource.alias != alias:
@@ -163,11 +160,11 @@ def _guard(find_any_transaction: FindTransaction, connection: Connection, sql: o
         why = "this connection is not that of the current transaction: look it up again in django.db.connections"
         raise refusal(find_any_transaction(), why, "wrong-context")
     if connection.owner is None:
-        if connection.is_in_view and not is_harmless(connection, _describe(connection, sql)):
-            connection.has_changes = True
+        if connection.is_in_atomic_request and not is_harmless(connection, _describe(connection, sql)):
+            connection.request_has_changes = True
         return _guard_outside(find_any_transaction, connection, sql)
     if isinstance(connection.owner, DjangoBranch | SavepointBranch):
-        connection.owner.before(_describe(connection, sql))
+        connection.owner.before_statement(_describe(connection, sql))
     return nullcontext()
 
 

@@ -8,11 +8,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final
 
-from coordlib.databases.orm import (
-    Adapter,
-    OrmResource,
-    watching_if_open,
-)
+from coordlib.databases.orm import Adapter, OrmResource, watching_if_open
 from coordlib.databases.pools import CONNECT_S
 from coordlib.txn.frameworks import CurrentTransaction
 
@@ -29,7 +25,7 @@ SERVER_KINDS: Final = {"psycopg": "postgresql", "psycopg2": "postgresql", "pymys
 
 class AliasResource(OrmResource[BaseDatabaseWrapper]):
     """
-    The interface of `coordlib.databases.Django` for the modules that it imports, and which so cannot import it.
+    The part of `Django` that its branches and the lookup use. They cannot import that class, which imports them.
 
     Attributes:
         alias: The database's key in `DATABASES`.

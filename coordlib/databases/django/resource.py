@@ -18,12 +18,7 @@ from typing import Any, Final
 from coordlib.databases.base import cleaning_up, explain_repeatable_read
 from coordlib.databases.django import patching
 from coordlib.databases.django.atomic_requests import mark_atomic_requests, take_over, try_to_commit_early
-from coordlib.databases.django.branches import (
-    DECORATOR_ADVICE,
-    DjangoBranch,
-    SavepointBranch,
-    allows_durable_block,
-)
+from coordlib.databases.django.branches import DECORATOR_ADVICE, DjangoBranch, SavepointBranch, allows_durable_block
 from coordlib.databases.django.internals import Connection, Guard
 from coordlib.databases.django.lookup import (
     CONNECTION_IN_USE,
@@ -32,21 +27,10 @@ from coordlib.databases.django.lookup import (
     used_by_callback,
     watching_idle,
 )
-from coordlib.databases.django.registered import (
-    SERVER_KINDS,
-    AliasResource,
-    FindTransaction,
-    aliases_of,
-    attached,
-)
+from coordlib.databases.django.registered import SERVER_KINDS, AliasResource, FindTransaction, aliases_of, attached
 from coordlib.databases.django.tenants import capture_tenant
 from coordlib.databases.django.thread_locals import THREAD_LOCALS
-from coordlib.databases.orm import (
-    Adapter,
-    check_driver,
-    connect_within,
-    make_adapter,
-)
+from coordlib.databases.orm import Adapter, check_driver, connect_within, make_adapter
 from coordlib.databases.pools import CONNECT_S
 from coordlib.errors import ConfigError, UsageError
 from coordlib.frameworks import HookContext, frameworks, independent_aliases
@@ -101,7 +85,7 @@ class Django(AliasResource):
         self._has_markers = has_markers
         self._adapter_lock = fork.PerProcess(threading.RLock)
         # The cluster's tag and the database's name for which `_adapter` was made.
-        self._adapted: tuple[bytes, str] | None = None
+        self._adapter_made_for: tuple[bytes, str] | None = None
 
     @property
     def _settings(self) -> dict[str, Any]:
@@ -169,7 +153,7 @@ class Django(AliasResource):
         That bypasses the lookup, so no branch is created that could prevent the commit.
         """
         connection = Connection.of_thread(self.alias)
-        if connection.is_in_view and connection.owner is None and connection.needs_rollback:
+        if connection.is_in_atomic_request and connection.owner is None and connection.needs_rollback:
             return f"the request was marked for rollback in {self.alias!r}. {DECORATOR_ADVICE}"
         return ""
 
@@ -195,10 +179,10 @@ class Django(AliasResource):
         """
         connection = Connection.of_thread(self.alias)
         # The block of ATOMIC_REQUESTS must be the only open one, and no branch may have taken its place.
-        is_in_request = connection.is_in_view and connection.depth == 1 and connection.owner is None
+        can_suspend = connection.is_in_atomic_request and connection.atomic_depth == 1 and connection.owner is None
         # The hook must run even if the connection is broken.
         with suppress(db.Error):
-            if is_in_request and self.driver in SERVER_KINDS and try_to_commit_early(self, connection):
+            if can_suspend and self.driver in SERVER_KINDS and try_to_commit_early(self, connection):
                 return connection.suspending_request()
         return nullcontext()
 
@@ -207,7 +191,7 @@ class Django(AliasResource):
         """
         Replace broken connections when a callback first uses them, and apply `CONN_MAX_AGE` to them afterwards.
 
-        `_look_up` checks each connection at its first use, because a coroutine's statements run on another thread,
+        The lookup checks each connection at its first use, because a coroutine's statements run on another thread,
         whose connection is not known before then. That connection is not closed afterwards, because other tasks share
         it.
         """
@@ -229,7 +213,7 @@ class Django(AliasResource):
         if connection.owner is None:
             connection.discard()
 
-    # -- the adapter
+    # -- the adapter, which runs the statements of two-phase commit
 
     @property
     def adapter(self) -> Adapter:
@@ -238,12 +222,12 @@ class Django(AliasResource):
         wanted = self.cluster, self._settings["NAME"]
         # Without the lock, simultaneous first requests would replace each other's adapter, whose connections then leak.
         with self._adapter_lock.get():
-            if self._adapter is None or self._adapted != wanted:
+            if self._adapter is None or self._adapter_made_for != wanted:
                 adapter = self._make_adapter()
                 adapter.open(self.cluster)
                 previous = self._adapter
                 self._adapter = adapter
-                self._adapted = wanted
+                self._adapter_made_for = wanted
                 if previous is not None:
                     previous.close()
             return self._adapter
@@ -322,7 +306,7 @@ class Django(AliasResource):
             raise transaction.refuse("connection-in-use", CONNECTION_IN_USE.format(self.alias))
         if connection.is_in_test_case:
             return SavepointBranch(self, connection, bqual)
-        if connection.depth:
+        if connection.atomic_depth:
             take_over(self, connection, transaction)
         elif not connection.is_autocommit:
             raise UsageError(f"autocommit of {self.alias!r} is off: turn it on before the transaction")
@@ -348,7 +332,7 @@ def explain_early_release(aliases: Iterable[str]) -> str:
     """
     for alias in aliases:
         connection = callers_connection(alias)
-        if connection is not None and connection.owner is None and connection.depth:
+        if connection is not None and connection.owner is None and connection.atomic_depth:
             return (
                 f"this lock would pass on before the enclosing atomic() block of {alias!r} commits, so its next holder "
                 "could read stale rows. Take the lock outside of that block; with ATOMIC_REQUESTS, decorate the view "

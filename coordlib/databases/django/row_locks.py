@@ -150,14 +150,14 @@ def _lock_and_execute(execute: Callable[..., Any], sql: object, parameters: Any,
     if block is not None and tables is not None and isinstance(sql, str):
         if many and isinstance(parameters, Iterator):
             parameters = list(parameters)  # both the locks and the statement may need them
-        tables.before(block, _OrmConnection(Connection.of(wrapper)), sql, parameters, is_many=many)
+        tables.before_statement(block, _OrmConnection(Connection.of(wrapper)), sql, parameters, is_many=many)
     return execute(sql, parameters, many, context)
 
 
 def _note_object(sender: Any, instance: Any, **_: object) -> None:
     """Remember a new object if it may come from a query that could not lock its table. See `_check_object`."""
     block = current_block.get()
-    if block is not None and block.last_unlocked and block.last_unlocked & _tables_of(sender):
+    if block is not None and block.last_unlocked_tables and block.last_unlocked_tables & _tables_of(sender):
         block.unlocked_objects[id(instance)] = instance
 
 
@@ -173,10 +173,10 @@ def _check_object(sender: Any, instance: Any, using: str, **_: object) -> None:
         return
     if instance._state.adding or instance.pk is None:
         del block.unlocked_objects[id(instance)]  # saving it inserts a new row, which erases nothing
-    elif block.unlocked.isdisjoint(_tables_of(sender)) and not db.connections.settings[using]["ATOMIC_REQUESTS"]:
-        # While the table is still in `block.unlocked`, the check of statements refuses the write, so this is only
-        # needed once the table has been read again. With ATOMIC_REQUESTS, that second read is accepted, so that a view
-        # can refresh and save an object that a middleware has loaded.
+    elif block.unlocked_tables.isdisjoint(_tables_of(sender)) and not db.connections.settings[using]["ATOMIC_REQUESTS"]:
+        # While the table is still in `block.unlocked_tables`, the check of statements refuses the write, so this is
+        # only needed once the table has been read again. With ATOMIC_REQUESTS, that second read is accepted, so that a
+        # view can refresh and save an object that a middleware has loaded.
         raise UsageError(
             f"this {sender.__name__} was read in autocommit mode or from a replica, where a row cannot stay locked, so "
             "saving it could erase another request's change. Load it in the atomic() block or the transaction that "

@@ -405,9 +405,9 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         else:
             connection = self._call_connect(self._custom_connect, self._parameters)
         session = session_of(connection)
-        # `_lost` is the error class by which the pool recognises a broken connection. The application's `connect` may
-        # use a driver other than `_DEFAULT_DRIVER`, so take the class from the connection.
-        self._lost = session.connection.OperationalError
+        # The application's `connect` may use a driver other than `_DEFAULT_DRIVER`, so take the class from the
+        # connection.
+        self._lost_error_class = session.connection.OperationalError
         try:
             with watching(session.descriptor, ANSWER_S):
                 # XA START fails inside a transaction, and without autocommit any SELECT begins one.
@@ -485,7 +485,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
     A transaction branch that runs as an XA transaction on one connection.
 
     The commit protocol calls either `commit_one_phase`, or `prepare` followed by `commit`. It calls `rollback` to
-    abort. Once the branch has ended, the base class calls `_release`, which restores the connection.
+    abort. Once the branch has ended, the base class calls `_release_connection`, which restores the connection.
 
     The branch holds a named lock (`GET_LOCK`), its *connection lock*. The server frees that when the connection closes,
     so other connections can tell from it whether the branch's session still exists, and which one it is.
@@ -521,7 +521,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         try:
             self._start_xa()
         except BaseException:
-            self._unwatch()
+            self._cancel_timer()
             raise
         self._statements = StatementWatch(self._session, self.has_written)
         self._killer: Killer | None = None
@@ -577,7 +577,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         """
         invariant(self.phase is Phase.PREPARED, "cannot detach: branch is %s", self.phase)
         if self._kind.DETACHES:
-            self._release()
+            self._release_connection()
             self._is_detached = True
             return self.is_connected
         session = self._session
@@ -688,7 +688,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         except self._session.Error as exc:
             self._rollback_unprepared()
             if may_have_written and code_of(exc) not in error_codes.ROLLED_BACK:
-                raise self._unknown(text_of_error(exc)) from exc
+                raise self._unknown_commit_error(text_of_error(exc)) from exc
             raise BranchFailed(f"{self.resource.name!r} did not commit: {text_of_error(exc)}") from exc
         self._end()
 
@@ -704,7 +704,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             finish = self.resource.finish_on(self._session, self.gtid, self.bqual, commit)
         else:
             finish = self.resource.finish(PreparedBranch(self.gtid, self.bqual, self._xid), commit)
-        self._end_as(finish, commit)
+        self._end_and_check_outcome(finish, commit)
 
     def _rollback_unprepared(self) -> None:
         """Roll back a branch that is not prepared. If that fails, close the connection, which has the same effect."""
@@ -735,7 +735,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             f"@coordlib = {lock_call}"
         )
 
-    def _release(self) -> None:
+    def _release_connection(self) -> None:
         """Restore the session's timeouts, release the connection lock, and give back a pooled connection."""
         if self._is_detached:
             return  # `detach` has already done this
@@ -744,7 +744,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         except self._session.Error:
             self._session.disconnect()
         finally:
-            self._unwatch()
+            self._cancel_timer()
         if self._give_back is not None:
             self._restore_options()
             if self.is_connected:

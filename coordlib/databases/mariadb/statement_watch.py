@@ -77,7 +77,7 @@ class StatementWatch:
                 self._explain_refusal(exc)
             self._note_failure(exc)
             raise
-        self._failures.statement(text)
+        self._failures.note_success(text)
         return result
 
     def _explain_refusal(self, refusal: Exception) -> None:
@@ -97,4 +97,4 @@ class StatementWatch:
     def _note_failure(self, error: Exception) -> None:
         if code_of(error) == error_codes.NO_SUCH_TABLE and self._latest_sql.startswith("DESCRIBE "):
             return  # this is how SQLAlchemy asks whether a table exists
-        self._failures.note(error)
+        self._failures.note_failure(error)

@@ -407,7 +407,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
 
     A branch starts with `begin_gen`. The commit protocol then runs either `_commit_one_phase_gen`, or `_prepare_gen`
     followed by `_commit_gen`. It runs `_rollback_gen` to abort. Once the branch has ended, the base class calls
-    `_release`, which restores the connection.
+    `_release_connection`, which restores the connection.
 
     On psycopg 3, a branch takes four round trips: BEGIN with its settings, a check that also reads the evidence,
     PREPARE, and COMMIT PREPARED. An ORM can save the second one with `PostgreSQLBranch.select_with_evidence`.
@@ -503,7 +503,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             else:
                 rows = yield from connection.begin(sql)
         except BaseException as error:
-            self._unwatch()
+            self._cancel_timer()
             if not isinstance(error, ConfigError):
                 connection.close()  # the transaction may have begun
             raise
@@ -696,7 +696,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             is_unknown = has_written and not self.is_connected
             yield from self._rollback_unprepared_gen()
             if is_unknown:
-                raise self._unknown(text_of_error(exc)) from exc
+                raise self._unknown_commit_error(text_of_error(exc)) from exc
             raise BranchFailed(f"{self.resource.name!r} did not commit: {text_of_error(exc)}") from exc
         self._end()
 
@@ -729,7 +729,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             # The answer to PREPARE was lost, so the transaction number may never have reached the disk. After a crash
             # it may belong to another transaction, whose status says nothing about this branch.
             finish = Finish.HAZARD
-        self._end_as(finish, commit)
+        self._end_and_check_outcome(finish, commit)
 
     def _rollback_unprepared_gen(self) -> Flow[None]:
         """
@@ -747,8 +747,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             connection.close()
         self._end()
 
-    def _release(self) -> None:
-        self._unwatch()
+    def _release_connection(self) -> None:
+        self._cancel_timer()
         if not self._is_detached:
             self._connection.observe(None)
         if self._give_back is not None:
@@ -766,7 +766,7 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
         Always return True, to indicate that the application can continue to use its connection.
         """
         invariant(self.phase is Phase.PREPARED, "cannot detach: branch is %s", self.phase)
-        self._unwatch()
+        self._cancel_timer()
         self._connection.observe(None)
         self._is_detached = True
         return True

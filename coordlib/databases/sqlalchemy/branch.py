@@ -194,7 +194,7 @@ class AsyncSQLAlchemyBranch(LoopBranch, SQLAlchemyBranch):
         self._loop = asyncio.get_running_loop()
 
     def flush_step(self) -> Do | None:
-        return Do(partial(self._wait, self.aflush), self.aflush) if self.needs_flush else None
+        return Do(partial(self._run_in_loop, self.aflush), self.aflush) if self.needs_flush else None
 
     def commit(self) -> None:
         # A service that has joined another process's transaction returns its connection to the pool when it votes. Its

@@ -105,7 +105,7 @@ class BridgedPostgreSQL(PostgreSQLBase):
             adapted = loop.run_until_complete(greenlet_spawn(self._connect_in_greenlet))
         except Exception as error:
             loop.close()
-            raise self._lost(f"cannot connect to {self.name!r}: {error!r}") from error
+            raise self._lost_error_class(f"cannot connect to {self.name!r}: {error!r}") from error
         return _OwnConnection(self.wrap(adapted), loop, self.run)
 
 

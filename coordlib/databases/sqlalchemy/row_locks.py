@@ -83,10 +83,10 @@ def _add_listeners(engine: Engine, tables: LockedTables) -> None:
         may_wait_for_itself = orm_connection.dialect is Dialect.POSTGRESQL and _held_by_others(block, connection, sql)
         if may_wait_for_itself and not orm_connection.is_distributed:
             connection.exec_driver_sql(_SHORTEN_WAIT)
-        locked = tables.before(block, orm_connection, sql, parameters, is_many=many)
+        locked = tables.before_statement(block, orm_connection, sql, parameters, is_many=many)
         if locked:
             # Remember which database transaction has locked which tables, for `_held_by_others` and `explain`.
-            block.holders.setdefault(connection.get_transaction(), set()).update(locked)
+            block.tables_by_transaction.setdefault(connection.get_transaction(), set()).update(locked)
 
     @event.listens_for(engine, "handle_error")
     def explain(context: ExceptionContext) -> None:
@@ -99,7 +99,7 @@ def _add_listeners(engine: Engine, tables: LockedTables) -> None:
             if held:
                 error.add_note(_OWN_LOCK_NOTE.format(min(held)))
         elif context.is_disconnect and Dialect.named(engine.dialect.name) is Dialect.POSTGRESQL:
-            locked = block.holders.get(context.connection.get_transaction())
+            locked = block.tables_by_transaction.get(context.connection.get_transaction())
             if locked:
                 error.add_note(_IDLE_HOLDER_NOTE.format(min(locked)))
 
@@ -176,12 +176,12 @@ def _held_by_others(block: LockingBlock, connection: Connection, sql: str) -> se
     """
     Return the tables in which other open sessions of `block` have locked rows, and whose names occur in `sql`.
 
-    This also removes the database transactions that have ended from `block.holders`.
+    This also removes the database transactions that have ended from `block.tables_by_transaction`.
     """
     held: set[str] = set()
-    for transaction, tables in block.holders.copy().items():
+    for transaction, tables in block.tables_by_transaction.copy().items():
         if not transaction.is_active:
-            block.holders.pop(transaction, None)
+            block.tables_by_transaction.pop(transaction, None)
         elif transaction.connection is not connection:
             held.update(table for table in tables.copy() if table in sql)
     return held

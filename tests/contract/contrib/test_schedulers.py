@@ -195,8 +195,8 @@ def test_the_wait_for_the_cluster_blocks_no_scheduler_and_uses_no_grace_time(
     cluster: coordlib.Cluster, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     executor, is_back = OnceExecutor(cluster), threading.Event()
-    read = executor._runs.read
-    monkeypatch.setattr(executor._runs, "read", lambda jobs: is_back.wait(WAIT_SECONDS) and read(jobs))
+    read = executor._records.read
+    monkeypatch.setattr(executor._records, "read", lambda jobs: is_back.wait(WAIT_SECONDS) and read(jobs))
     scheduler = start(executor)
     job = scheduler.add_job(int, "cron", second="*", id="job", misfire_grace_time=3600)
     submit(job, datetime.now(UTC) - timedelta(minutes=30))
@@ -258,7 +258,7 @@ def test_a_run_whose_claim_fails_is_claimed_again(
 ) -> None:
     monkeypatch.setattr("coordlib.contrib.apscheduler.RETRY_SECONDS", 0.01)
     executor = OnceExecutor(cluster)
-    monkeypatch.setattr(executor._runs, "claim", Mock(wraps=executor._runs.claim, side_effect=[failure, DEFAULT]))
+    monkeypatch.setattr(executor._records, "claim", Mock(wraps=executor._records.claim, side_effect=[failure, DEFAULT]))
     scheduler = start(executor)
     submit(scheduler.add_job(int, id="job"), START)
     assert outcome(scheduler) == events.EVENT_JOB_EXECUTED

@@ -168,9 +168,9 @@ def test_only_savepoints_from_before_the_first_failure_clear_it(statements: list
     failures = Failures()
     for statement in statements:
         if statement == "!":
-            failures.note(ValueError("x"))
+            failures.note_failure(ValueError("x"))
         else:
-            failures.statement(statement)
+            failures.note_success(statement)
     assert (failures.problem() is None) == can_commit
 
 
