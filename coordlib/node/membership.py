@@ -10,7 +10,7 @@ A member is identified by its name and its *disk id*. If it comes back with anot
 its log, and must not be taken for the same member.
 
 A member's own settings determine its *endpoint*, or network address, so the endpoint in its record may be out of date.
-Up to three endpoints are therefore distinguished for each member (`disk_log.peers` decides when to try another):
+Up to three endpoints are therefore distinguished for each member (`EndpointSearch` decides when to try another):
 
 * The *listed* endpoint is the one in its record, or if that is empty, in this node's settings.
 * The *dialed* endpoint is the one at which this node is currently trying to reach it.

@@ -19,18 +19,12 @@ recorded for its name. Only messages from trusted peers reach consensus.
 While the version is 0, a node stops if an announcement lists another disk for its name. After that, a `MemberList`
 precedes every announcement, and only the newest list determines which disk is right. Otherwise, a member that has
 missed the replacement of a disk would make the new disk stop.
-
-Two members have two connections, one opened by each of them. A member that has moved to a new endpoint can still
-connect to the others, but they cannot connect to it. It therefore sends them a `MemberList`, which has the endpoint
-from its own settings. They try that endpoint too, and once the member has answered there, the leader records it in the
-log. An endpoint that works is never given up, because it may be that of a proxy.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
-from typing import Final
 
 from coordlib import cbor
 from coordlib.errors import MemberRemoved, StartError
@@ -41,9 +35,6 @@ from coordlib.node.membership import Membership
 from coordlib.wire.messages import Announce, Form, MemberList, MemberStatus, Profile, Refusal
 
 __all__ = ["Peer", "Peers"]
-
-SEARCH_SECONDS: Final = 3
-"""How long each of a member's possible endpoints is tried before switching to the next."""
 
 
 class Peer:
@@ -173,73 +164,6 @@ class Peers:
                 is_new_member = name in links and links[name].is_new_member
                 links[name] = Redirect(endpoint, is_new_member)
         return gone
-
-    def search(self) -> None:
-        """
-        Try other endpoints for unreachable members, and send this node's endpoint to those that have not found it.
-
-        Called once a second.
-        """
-        membership = self.membership
-        for name, peer in self.known.items():
-            # The peer is reachable but has not connected back, so it may be looking for this node at an old endpoint.
-            if self.is_formed and peer.is_up and peer.is_one_way:
-                self._out.send(name, membership.member_list)
-            peer.missed_seconds = 0 if peer.is_up else peer.missed_seconds + 1
-            if peer.missed_seconds > SEARCH_SECONDS:
-                peer.missed_seconds = 1
-                self._dial_next_endpoint(name, peer)
-
-    def _dial_next_endpoint(self, name: str, peer: Peer) -> None:
-        """Switch to the next of the endpoints at which an unreachable peer might be, trying them in rotation."""
-        # A peer that has connected to this node may have sent its new endpoint.
-        claimed = peer.reported_endpoints.get(name) if peer.is_one_way else None
-        possible = [claimed, *self.membership.candidates(name)]
-        endpoints = [endpoint for endpoint in dict.fromkeys(possible) if endpoint]  # without duplicates
-        if not endpoints:
-            return
-        next_place = 0
-        if peer.endpoint in endpoints:
-            next_place = (endpoints.index(peer.endpoint) + 1) % len(endpoints)
-        self.membership.dial(name, endpoints[next_place])
-
-    def take_endpoints(self, name: str, member_list: MemberList) -> None:
-        """Remember the addresses that the peer `name` uses. If its own address is new, try to reach it there."""
-        peer = self.known[name]
-        endpoints = dict(member_list.endpoints)
-        has_moved = endpoints.get(name) != peer.reported_endpoints.get(name)
-        peer.reported_endpoints = endpoints
-        if has_moved and not peer.is_up and name in self.membership.records:
-            # Give the present endpoint its full time again, because a connection to it may be about to succeed.
-            peer.missed_seconds = 1
-            # Switch immediately only if the settings or the log also have the new address. Otherwise `search` tries it.
-            if endpoints.get(name) in self.membership.candidates(name):
-                self.membership.dial(name, endpoints[name])
-
-    def note_answer(self, name: str) -> None:
-        """Record where the trusted peer `name` has answered. If the address is new, confirm it to the peer."""
-        if self.membership.note_answer(name, self.known[name].endpoint):
-            self._out.send(name, self.membership.member_list)
-
-    def unrecorded_endpoints(self) -> list[tuple[str, bytes, str]]:
-        """
-        Return the (name, disk id, endpoint) of the members that have moved without the log knowing it.
-
-        A member has moved if it has been reached at the endpoint in its own settings, and the member list has a
-        different endpoint for it. The leader appends these endpoints to the log.
-        """
-        membership = self.membership
-        node_id = self.membership.node_id
-        connected = {name: peer for name, peer in self.known.items() if peer.is_up and peer.is_trusted}
-        # Find the members that have been reached at the endpoint that they claim: first the peers, then this node.
-        confirmed = [name for name, peer in connected.items() if peer.reported_endpoints.get(name) == peer.endpoint]
-        if any(peer.reported_endpoints.get(node_id) == membership.dialed.get(node_id) for peer in connected.values()):
-            confirmed.append(node_id)
-        return [
-            (name, disk_id, membership.dialed[name])
-            for name, disk_id in membership.disks.items()
-            if name in confirmed and membership.dialed[name] != membership.listed_endpoint(name)
-        ]
 
     def take_member_list(self, member_list: MemberList) -> bool:
         """Merge another node's member list into ours. Return True if ours has information that the other node lacks."""

@@ -19,7 +19,8 @@ polls one member, which polls it back.
 The modules, in reading order:
 
 * `exchange`: the polling and answering that clients and members share.
-* `client`: how a client chooses its member, downloads a map that it opens, and waits for a flush.
+* `client`: how a client chooses its member, and downloads a map that it opens.
+* `flushes`: the flushes that are waiting in a client.
 * `member`: how a member answers many peers, and completes their flushes.
 * `saving`: which changes a member has written to its disk.
 * `horizon`: when a replica may forget that a key was deleted.

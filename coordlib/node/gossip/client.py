@@ -25,14 +25,14 @@ refuses the replies of a member that may have missed such a deletion, because th
 
 from __future__ import annotations
 
-import heapq
 from typing import Final
 
 from coordlib.config.model import Tuning
-from coordlib.errors import CommitTimeout, CoordError
+from coordlib.errors import CoordError
 from coordlib.eventual.replica import Replica, Usage
 from coordlib.node.actions import Actions, Source
 from coordlib.node.gossip.exchange import BEGINNING, REPLY_SIZE_BYTES, Gossip, GossipPeer
+from coordlib.node.gossip.flushes import PendingFlushes
 from coordlib.node.gossip.horizon import Horizon
 from coordlib.node.network.calls import CallNode
 from coordlib.node.timers import NEVER
@@ -87,10 +87,7 @@ class ClientGossip(Gossip):
         self._downloading: tuple[bytes, ...] = ()  # the maps that our last query downloads; empty if it is a poll
         self._loaded_maps: set[bytes] = set()  # the maps that have been read completely at least once
 
-        # Flushes.
-        self._flushes: list[Request] = []  # the flushes that are waiting
-        self._flush_deadlines: list[int] = []  # a heap
-        self._has_flush_timed_out = False  # stays True after the first timeout
+        self._flushes = PendingFlushes(out)
 
     # -- choosing a member ---------------------------------------------------------------------------------
 
@@ -218,8 +215,7 @@ class ClientGossip(Gossip):
         new = tuple(id for id in missing if id not in peer.downloads)
         if new:
             return new
-        # The body of a flush request is the id of the map that it waits for.
-        awaited = sorted({request.body for request in self._flushes}.intersection(missing))
+        awaited = sorted(self._flushes.awaited_maps().intersection(missing))
         if awaited:
             turn = self.replica.download_replies % len(awaited)
             return (awaited[turn],)
@@ -254,7 +250,7 @@ class ClientGossip(Gossip):
             self.replica.elsewhere = reply.elsewhere
             peer.cursor = reply.since
             self._record_progress(self._member, reply)
-        self._complete_flushes()
+        self._flushes.complete(self._own_safe_up_to, self._loaded_maps)
         self._pass_on_and_ask_again(source, reply, now)
         if source == self._member:
             self._leave_if_cut_off(peer, reply, now)
@@ -337,16 +333,15 @@ class ClientGossip(Gossip):
         first use of a map does.
         """
         is_for_a_read = not request.sequence
-        if is_for_a_read and self._has_flush_timed_out and not any(self._node.reachable_members()):
+        if is_for_a_read and self._flushes.has_any_timed_out and not any(self._node.reachable_members()):
             # No member is reachable, and an earlier caller has already waited in vain. Let this one use the local copy.
             request.reply = b""
             self._out.completed.append(request)
             return
         self.reschedule()
-        self._flushes.append(request)
-        heapq.heappush(self._flush_deadlines, request.deadline_ms)
+        self._flushes.add(request)
         self._flush_target = max(self._flush_target, request.sequence)
-        self._complete_flushes()
+        self._flushes.complete(self._own_safe_up_to, self._loaded_maps)
         if self._member:
             self._answer(self._member, now)
 
@@ -364,52 +359,21 @@ class ClientGossip(Gossip):
 
     def fail_all(self, error: CoordError) -> None:
         """Fail all waiting flushes, because the node is stopping."""
-        for request in self._flushes:
-            request.error = error
-            self._out.completed.append(request)
-        self._flushes.clear()
-        self._flush_deadlines.clear()
+        self._flushes.fail_all(error)
         self._timers.clear()
-
-    def _complete_flushes(self) -> None:
-        waiting, self._flushes = self._flushes, []
-        for request in waiting:
-            is_loaded = not request.body or request.body in self._loaded_maps
-            if is_loaded and request.sequence <= self._own_safe_up_to:
-                request.reply = b""
-                self._out.completed.append(request)
-            else:
-                self._flushes.append(request)
-
-    def _expire_flushes(self, now: int) -> None:
-        while self._flush_deadlines and self._flush_deadlines[0] <= now:
-            heapq.heappop(self._flush_deadlines)
-        waiting, self._flushes = self._flushes, []
-        for request in waiting:
-            if request.deadline_ms > now:
-                self._flushes.append(request)
-                continue
-            self._has_flush_timed_out = True
-            request.error = CommitTimeout(
-                "the latest writes to eventual maps are not on a disk yet. They are kept in this "
-                "process, and will be saved as soon as a member with a working disk or etcd can be "
-                "reached. Check `coordlib status`"
-            )
-            self._out.completed.append(request)
 
     # -- time ----------------------------------------------------------------------------------------------
 
     @property
     def deadline(self) -> int:
-        flush_deadline = self._flush_deadlines[0] if self._flush_deadlines else NEVER
-        return min(super().deadline, self._silence_deadline, flush_deadline)
+        return min(super().deadline, self._silence_deadline, self._flushes.deadline)
 
     def tick(self, now: int) -> None:
         if now >= self._silence_deadline:
             self._avoid_member(now)
         super().tick(now)
-        if self._flush_deadlines and now >= self._flush_deadlines[0]:
-            self._expire_flushes(now)
+        if now >= self._flushes.deadline:
+            self._flushes.expire(now)
         # Forget old deletions. A client never raises its horizon itself, but adopts that of its member.
         horizon = self.horizon
         if now >= horizon.next_checkpoint_ms and horizon.add_checkpoint(now, self._acknowledged.values()):

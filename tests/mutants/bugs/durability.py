@@ -183,7 +183,7 @@ MUTANTS = (
         scenario("snapshots-an-old-one-is-ignored"),
         [
             Edit(
-                "coordlib.node.disk_log.snapshot_transfer:SnapshotReceiver.receive",
+                "coordlib.node.disk_log.snapshot_receiver:SnapshotReceiver.receive",
                 "if chunk.meta.index <= self._raft.commit_index:",
                 "if chunk.meta.index <= self._raft.commit_index and not _mutant_hit():",
             ),

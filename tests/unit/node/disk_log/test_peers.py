@@ -14,7 +14,8 @@ from coordlib.errors import MemberRemoved, StartError
 from coordlib.machine.members import MemberRecord
 from coordlib.node.actions import Actions, Redirect
 from coordlib.node.disk_log.disk_identity import OwnDisk
-from coordlib.node.disk_log.peers import SEARCH_SECONDS, Peers
+from coordlib.node.disk_log.endpoint_search import SEARCH_SECONDS, EndpointSearch
+from coordlib.node.disk_log.peers import Peers
 from coordlib.node.membership import Membership
 from coordlib.storage.base import DiskIdentity
 from coordlib.wire.messages import Announce, Form, MemberList, Refusal
@@ -139,9 +140,10 @@ def test_a_members_other_endpoint_is_tried_only_while_it_stays_unreachable(is_up
     peers = member(A, B._replace(endpoint="moved", since=4), C)
     peers.known["b"].is_up = is_up
     peers._out.links.clear()
+    endpoints = EndpointSearch(peers, peers._out)
     for _ in range(SEARCH_SECONDS + 1):
         assert peers._out.links == {}
-        peers.search()
+        endpoints.search()
         peers.follow()
     assert peers._out.links == ({} if is_up else {"b": Redirect("moved", is_new_member=False)})
 
@@ -152,9 +154,10 @@ def test_a_members_own_endpoint_is_tried_only_if_it_has_not_answered_since_its_s
 ) -> None:
     peers = member()
     peers.known["b"].incarnation, peers.known["b"].reached_incarnation = 7, reached_incarnation
-    peers.take_endpoints("b", LIST._replace(endpoints=(("b", "behind a proxy"),)))
+    endpoints = EndpointSearch(peers, peers._out)
+    endpoints.take_endpoints("b", LIST._replace(endpoints=(("b", "behind a proxy"),)))
     for _ in range(SEARCH_SECONDS):
-        peers.search()
+        endpoints.search()
     assert (peers.membership.dialed["b"], peers.membership.endpoints["b"]) == (endpoint, "at b")
 
 

@@ -23,7 +23,8 @@ from coordlib.node.actions import (
     WriteSnapshot,
 )
 from coordlib.node.disk_log.replicated_log import ReplicatedLog
-from coordlib.node.disk_log.snapshot_transfer import HOLE_MS, SILENCE_MS_MAX, SnapshotReceiver, SnapshotSenders
+from coordlib.node.disk_log.snapshot_receiver import SnapshotReceiver
+from coordlib.node.disk_log.snapshot_senders import HOLE_MS, SILENCE_MS_MAX, SnapshotSenders
 from coordlib.raft.messages import Configuration, SnapshotMeta, SnapshotStatus
 from coordlib.raft.rawnode import RawNode
 from coordlib.storage.memory import MemoryEvents

@@ -1,0 +1,158 @@
+"""
+The follower's side of a snapshot transfer, whose steps `snapshot_senders` describes. This module performs no I/O.
+
+`ReplicatedLog` passes in one chunk per iteration of the node's loop, so that heartbeats are never delayed.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from coordlib.errors import CoordError
+from coordlib.machine.snapshots import SnapshotSink
+from coordlib.node.actions import (
+    RECEIVED,
+    AbortSnapshot,
+    Actions,
+    BeginSnapshot,
+    FinishSnapshot,
+    WriteSnapshot,
+)
+from coordlib.raft.messages import InstallSnapshot, SnapshotMeta
+from coordlib.raft.rawnode import RawNode
+from coordlib.storage.base import EventStorage
+from coordlib.wire.messages import EventsChunk, SnapshotAck, SnapshotChunk
+
+__all__ = ["SnapshotReceiver"]
+
+
+class SnapshotReceiver:
+    """
+    Receives a snapshot on a follower, writing each chunk to disk and loading it into a new state at the same time.
+
+    The new state replaces the old one only when the file is durable *and* the core accepts the snapshot. Before that,
+    the follower fetches any events of the new state that it lacks, so that every member that counts towards a quorum
+    has all events.
+    """
+
+    def __init__(
+        self, raft: RawNode, out: Actions, begin_restore: Callable[[], SnapshotSink], events: EventStorage
+    ) -> None:
+        self._raft = raft
+        self._events = events
+        self._out = out
+        self._begin_restore = begin_restore
+        self._reset()
+
+    def _reset(self) -> None:
+        self._sender = ""
+        self._meta: SnapshotMeta | None = None
+        self._term = 0
+        self._size = 0
+        self._offset = 0  # the number of bytes received so far
+        self._is_finishing = False  # everything has arrived, and the file is being made durable
+        self._sink: SnapshotSink | None = None  # builds the new state
+
+    def receive(self, sender: str, chunk: SnapshotChunk) -> SnapshotAck | None:
+        """
+        Process a chunk of a snapshot from the leader.
+
+        Return an acknowledgement with the next expected offset, or None if the reply must wait until the snapshot is
+        durable.
+        """
+        disk = self._out.disk
+        if chunk.term < self._raft.term:
+            return _ack(chunk, 0, is_refused=True)
+        if chunk.meta.index <= self._raft.commit_index:
+            # This node already has everything in the snapshot.
+            # A refusal would make the leader restart the transfer for ever.
+            self._abort()
+            return _ack(chunk, chunk.size)
+        if self._is_finishing:
+            return None
+        is_other_snapshot = self._meta != chunk.meta or self._sender != sender
+        has_restarted = chunk.offset == 0 and self._offset > 0
+        if is_other_snapshot or has_restarted:
+            if chunk.offset != 0:
+                return _ack(chunk, 0)  # ask for the beginning
+            self._abort()
+            self._sender = sender
+            self._meta = chunk.meta
+            self._size = chunk.size
+            self._sink = self._begin_restore()
+            disk.append(BeginSnapshot(RECEIVED, chunk.meta))
+        self._term = chunk.term
+        if chunk.offset != self._offset:
+            return self._acknowledge_or_finish()  # a chunk was lost or duplicated
+        assert self._sink is not None
+        try:
+            self._sink.feed(chunk.data)
+        except CoordError as error:
+            text = f"the snapshot from {sender!r} cannot be read: {error}"
+            self._out.log(logging.ERROR, "snapshot.unreadable", text, peer=sender)
+            self._abort()
+            return _ack(chunk, 0, is_refused=True)
+        disk.append(WriteSnapshot(RECEIVED, chunk.data))
+        self._offset += len(chunk.data)
+        return self._acknowledge_or_finish()
+
+    def receive_events(self, sender: str, chunk: EventsChunk) -> SnapshotAck | None:
+        """Store a chunk of the events that the incoming snapshot needs, and return any acknowledgement to send."""
+        if self._meta is None or (sender, chunk.index) != (self._sender, self._meta.index):
+            return SnapshotAck(chunk.term, chunk.index, offset=0, is_refused=False)  # restart the transfer
+        if self._is_finishing:
+            return None
+        if chunk.position == self._first_lacking:
+            self._events.append(chunk.position, chunk.events)
+        return self._acknowledge_or_finish()
+
+    @property
+    def _first_lacking(self) -> int:
+        """The position of the first event that the received snapshot needs but this member lacks, or 0 for none."""
+        assert self._sink is not None
+        first, end = self._sink.events()
+        position = max(first, self._events.next)
+        return position if position < end else 0
+
+    def _acknowledge_or_finish(self) -> SnapshotAck | None:
+        """
+        Return an acknowledgement that requests the next missing data.
+
+        If nothing is missing, finish the file and return None. The acknowledgement is then sent once the file is
+        durable.
+        """
+        assert self._meta is not None
+        if self._offset < self._size:
+            return SnapshotAck(self._term, self._meta.index, self._offset, is_refused=False)
+        if self._first_lacking:
+            return SnapshotAck(self._term, self._meta.index, self._offset, is_refused=False, lacks=self._first_lacking)
+        self._is_finishing = True
+        self._out.disk.append(FinishSnapshot(RECEIVED, self._meta))
+        return None
+
+    def stored(self, meta: SnapshotMeta) -> None:
+        """Pass a received snapshot to the Raft core once its file is durable, and acknowledge it to the leader."""
+        if not self._is_finishing:
+            return  # the transfer was aborted, because this node has committed the snapshot's entries in the meantime
+        self._is_finishing = False
+        self._raft.step(self._sender, InstallSnapshot(self._term, meta))
+        self._out.send(self._sender, SnapshotAck(self._term, meta.index, self._size, is_refused=False))
+
+    def take_state(self, meta: SnapshotMeta) -> SnapshotSink:
+        """Return the state built from the received snapshot that the Raft core accepted, and reset the receiver."""
+        sink = self._sink
+        assert sink is not None and self._meta is not None and self._meta.index == meta.index
+        self._reset()
+        text = f"installed a snapshot at index {meta.index}"
+        self._out.log(logging.INFO, "snapshot.installed", text, index=meta.index, term=meta.term)
+        return sink
+
+    def _abort(self) -> None:
+        if self._meta is not None and not self._is_finishing:
+            self._out.disk.append(AbortSnapshot(RECEIVED))
+        self._reset()
+
+
+def _ack(chunk: SnapshotChunk, offset: int, *, is_refused: bool = False) -> SnapshotAck:
+    return SnapshotAck(chunk.term, chunk.meta.index, offset, is_refused)
