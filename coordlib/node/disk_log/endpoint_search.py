@@ -40,25 +40,25 @@ class EndpointSearch:
             # The peer is reachable but has not connected back, so it may be looking for this node at an old endpoint.
             if self._peers.is_formed and peer.is_up and peer.is_one_way:
                 self._out.send(name, membership.member_list)
-            peer.missed_seconds = 0 if peer.is_up else peer.missed_seconds + 1
-            if peer.missed_seconds > SEARCH_SECONDS:
-                peer.missed_seconds = 1
+            peer.dialing_second = 0 if peer.is_up else peer.dialing_second + 1
+            if peer.dialing_second > SEARCH_SECONDS:
+                peer.dialing_second = 1
                 self._dial_next_endpoint(name, peer)
 
     def _dial_next_endpoint(self, name: str, peer: Peer) -> None:
         """Switch to the next of the endpoints at which an unreachable peer might be, trying them in rotation."""
-        # A peer that has connected to this node may have sent its new endpoint.
+        # A peer that has connected to this node, but cannot be reached by it, may have sent its new endpoint.
         claimed = peer.reported_endpoints.get(name) if peer.is_one_way else None
         possible = [claimed, *self._membership.candidates(name)]
         endpoints = [endpoint for endpoint in dict.fromkeys(possible) if endpoint]  # without duplicates
         if not endpoints:
             return
-        next_place = 0
+        next_index = 0
         if peer.endpoint in endpoints:
-            next_place = (endpoints.index(peer.endpoint) + 1) % len(endpoints)
-        self._membership.dial(name, endpoints[next_place])
+            next_index = (endpoints.index(peer.endpoint) + 1) % len(endpoints)
+        self._membership.dial(name, endpoints[next_index])
 
-    def take_endpoints(self, name: str, member_list: MemberList) -> None:
+    def note_reported_endpoints(self, name: str, member_list: MemberList) -> None:
         """Remember the addresses that the peer `name` uses. If its own address is new, try to reach it there."""
         peer = self._peers.known[name]
         endpoints = dict(member_list.endpoints)
@@ -66,7 +66,7 @@ class EndpointSearch:
         peer.reported_endpoints = endpoints
         if has_moved and not peer.is_up and name in self._membership.records:
             # Give the present endpoint its full time again, because a connection to it may be about to succeed.
-            peer.missed_seconds = 1
+            peer.dialing_second = 1
             # Switch immediately only if the settings or the log also have the new address. Otherwise `search` tries it.
             if endpoints.get(name) in self._membership.candidates(name):
                 self._membership.dial(name, endpoints[name])
@@ -84,7 +84,7 @@ class EndpointSearch:
         different endpoint for it. The leader appends these endpoints to the log.
         """
         membership = self._membership
-        node_id = self._membership.node_id
+        node_id = membership.node_id
         connected = {name: peer for name, peer in self._peers.known.items() if peer.is_up and peer.is_trusted}
         # Find the members that have been reached at the endpoint that they claim: first the peers, then this node.
         confirmed = [name for name, peer in connected.items() if peer.reported_endpoints.get(name) == peer.endpoint]

@@ -108,7 +108,7 @@ class Formation:
     def receive(self, name: str, message: Any, now: int) -> bool:
         """Handle a formation message from the member `name`. Return False for any other kind of message."""
         if type(message) is Announce:
-            is_compatible = self._peers.record_announcement(name, message)
+            is_compatible = self._peers.store_announcement(name, message)
             # Once the membership has changed, only the member list says which disk is right (see `members_changed`).
             if is_compatible and message.cluster_uuid and not self._peers.membership.version:
                 self._check_disk(message.known_disks)
@@ -131,7 +131,7 @@ class Formation:
             self._enter(membership.cluster_uuid, membership.founders, "joined the cluster")
             # Save the member list in the same write of the identity file. Without it, this node would take the founders
             # for the current members after a restart.
-            self._peers.record_members()
+            self._peers.save_members()
         elif record is not None and record.removal != REPLACED:
             # The list has another disk for this name, or none yet. Another disk is an error, unless it is being
             # replaced, in which case this node may be its successor.

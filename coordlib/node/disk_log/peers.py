@@ -1,24 +1,14 @@
 """
-Tracks the other members (the *peers*): their connections, their announcements, and whether they have the right disks.
+Tracks the other members (the *peers*), and decides which of them to trust. This module performs no I/O.
 
 A disk that was wiped, copied or swapped may have lost votes and entries that other members rely on, so it must not take
 part in Raft. Each disk therefore has a random id, and the cluster *records* one disk id for each member's name. On
 every new connection, a member sends an *announcement* with its cluster id, its disk id and the position of its log.
 `Formation` and `ReplicatedLog` pass the announcements here, and the member's kernel reports connections and member
-lists. This module performs no I/O.
-
-* A *position* is the (term, index) of a log's last entry.
-* A *run* is one lifetime of a member's process, and is identified by a random *incarnation* number.
-* A node is *formed* once it belongs to a cluster. Until then, its cluster id is b"".
-* The *founders* are the members that formed the cluster. `Membership.version` is 0 until their list first changes.
-* The *identity file* is where a disk stores its own id, its cluster id and the members that it knows.
+lists.
 
 Invariant: a peer is *trusted* only if the current run of its process has announced this cluster's id and the disk
 recorded for its name. Only messages from trusted peers reach consensus.
-
-While the version is 0, a node stops if an announcement lists another disk for its name. After that, a `MemberList`
-precedes every announcement, and only the newest list determines which disk is right. Otherwise, a member that has
-missed the replacement of a disk would make the new disk stop.
 """
 
 from __future__ import annotations
@@ -38,18 +28,23 @@ __all__ = ["Peer", "Peers"]
 
 
 class Peer:
-    """This node's information about another member. A position is the (term, index) of a log's last entry."""
+    """
+    This node's information about another member.
+
+    A *position* is the (term, index) of a log's last entry. A *run* is one lifetime of the member's process, and is
+    identified by a random *incarnation* number.
+    """
 
     __slots__ = (
         "acknowledged",
         "acknowledged_by",
         "announce",
+        "dialing_second",
         "endpoint",
         "incarnation",
         "is_behind",
         "is_trusted",
         "is_up",
-        "missed_seconds",
         "offered_disk",
         "own_announced_position",
         "problem",
@@ -67,7 +62,7 @@ class Peer:
         self.endpoint = endpoint  # where this node tries to reach the peer
         self.reported_endpoints: dict[str, str] = {}  # the peer's addresses for all members, including itself
         # 0 while the peer is connected. Otherwise, which second of trying `endpoint` this is, counting from 1.
-        self.missed_seconds = 0
+        self.dialing_second = 0
         self.is_up = False  # this node's connection to the peer is established
         self.incarnation = 0  # the run of the peer that last connected to this node
         self.reached_incarnation = 0  # the run of the peer to which this node last connected
@@ -90,6 +85,11 @@ class Peer:
         self.status_ms = 0  # when `status` arrived
 
     @property
+    def is_founder(self) -> bool:
+        """True if the peer is one of the members that formed the cluster, rather than one that was added later."""
+        return self.since == 0
+
+    @property
     def is_one_way(self) -> bool:
         """True if a connection with the peer's latest run has been made in only one direction."""
         return self.incarnation != self.reached_incarnation
@@ -104,13 +104,9 @@ class Peers:
     """
     Tracks the other members, exchanges announcements with them, and decides which of them to trust.
 
-    The methods form three groups: those that follow changes of members and endpoints, those that send this node's
-    announcement, and those that evaluate a peer's. `record_announcement` stores an announcement, `compare_position`
-    looks for lost log entries, and `judge` decides on trust.
-
     Attributes:
         known: All the other members, by name.
-        is_formed: True if this node belongs to a cluster.
+        is_formed: True if this node belongs to a cluster. Until then, the cluster id that it announces is b"".
         wants_bootstrap: True if the settings allow forming a cluster without waiting for all members (see `Formation`).
     """
 
@@ -122,7 +118,12 @@ class Peers:
         self.wants_bootstrap = False
         self.profile: Profile | None = None  # this node's features and fitness to lead; sent with each announcement
         self._out = out
-        self.follow()
+        self.match_member_list()
+
+    @property
+    def has_list_changed(self) -> bool:
+        """False while the member list is still the one with which the founders formed the cluster."""
+        return self.membership.version != 0
 
     def enter_cluster(self) -> None:
         """Mark this node as belonging to a cluster, and load the members and their disks from its identity file."""
@@ -135,11 +136,11 @@ class Peers:
             version, records, endpoints = cbor.decode(identity.member_list)
             self.membership.learn(version, map(MemberRecord._make, records))
             self.membership.learn_endpoints(endpoints)
-        self.follow()
+        self.match_member_list()
 
-    # -- membership changes
+    # -- the member list ---------------------------------------------------------------------------------
 
-    def follow(self) -> list[str]:
+    def match_member_list(self) -> list[str]:
         """
         Update the peers and their connections to match the member list.
 
@@ -149,8 +150,10 @@ class Peers:
         links = self._out.links
         records = membership.records
         # A different `since` means that the member was replaced, and that a new member now has its name.
-        gone = [name for name, peer in self.known.items() if name not in records or records[name].since != peer.since]
-        for name in gone:
+        removed = [
+            name for name, peer in self.known.items() if name not in records or records[name].since != peer.since
+        ]
+        for name in removed:
             del self.known[name]
             links[name] = Redirect("", is_new_member=True)  # disconnect
         for name, endpoint in membership.dialed.items():
@@ -163,9 +166,9 @@ class Peers:
                 # This replaces any redirect that is still queued, so it has to keep that one's flag.
                 is_new_member = name in links and links[name].is_new_member
                 links[name] = Redirect(endpoint, is_new_member)
-        return gone
+        return removed
 
-    def take_member_list(self, member_list: MemberList) -> bool:
+    def merge_member_list(self, member_list: MemberList) -> bool:
         """Merge another node's member list into ours. Return True if ours has information that the other node lacks."""
         membership = self.membership
         is_other_cluster = self.disk.identity.cluster_uuid not in (b"", member_list.cluster_uuid)
@@ -180,7 +183,60 @@ class Peers:
         missing_endpoints = dict(membership.member_list.endpoints).keys() - dict(member_list.endpoints).keys()
         return self.is_formed and (is_outdated or bool(missing_endpoints))
 
-    def take_offer(self, name: str, announce: Announce) -> bool:
+    def check_membership(self) -> None:
+        """
+        Check that this node is still a member of the cluster.
+
+        Raises:
+            MemberRemoved: This node has been removed from the cluster, or replaced by another disk.
+        """
+        name = self.membership.node_id
+        record = self.membership.records.get(name)
+        if not self.has_list_changed:
+            return
+        if record is None:
+            raise MemberRemoved(
+                f"member {name!r} was removed from the cluster. To use this machine again, empty its data_dir and run "
+                "`coordlib members add`, or make it a client with COORDLIB_MODE=client",
+                node=name,
+            )
+        is_unrecorded_founder = not record.disk_id and record.since == 0
+        if record.disk_id != self.disk.identity.disk_id and not is_unrecorded_founder:
+            raise MemberRemoved(
+                f"member {name!r} was replaced, and the cluster has given up this data_dir. Unless another machine has "
+                "taken its place, start it on an empty directory",
+                node=name,
+            )
+
+    def save_members(self) -> None:
+        """
+        Save the current member list, if it has changed, in the identity file, which also has this disk's own id.
+
+        Without this, a restart before the next snapshot would make this node forget the newer members, whose votes may
+        be needed for a majority.
+        """
+        identity = self.disk.identity
+        membership = self.membership
+        has_unconfigured_members = bool(membership.records.keys() - membership.configured.keys())
+        if self.has_list_changed or has_unconfigured_members:
+            member_list = membership.member_list
+            # Save only the endpoints that the records do not contain already.
+            endpoints = [
+                (name, endpoint) for name, endpoint in member_list.endpoints if not membership.records[name].endpoint
+            ]
+            data = cbor.encode((member_list.version, member_list.records, endpoints))
+            if data != identity.member_list:
+                self.disk.change(member_list=data)
+            return
+        # The members are still the founders, so save only the disks that were unknown when the cluster formed.
+        founding_disks = dict(identity.disks)
+        recorded = {name: disk for name, disk in membership.disks.items() if disk != founding_disks.get(name)}
+        if recorded != dict(identity.recorded):
+            self.disk.change(recorded=tuple(sorted(recorded.items())))
+
+    # -- the disks of joining members --------------------------------------------------------------------
+
+    def accept_offered_disk(self, name: str, announce: Announce) -> bool:
         """
         Remember the disk id announced by a node that wants to join as the member `name`.
 
@@ -191,38 +247,21 @@ class Peers:
             return False
         # A disk that already belongs to a cluster is accepted only from a founder of this cluster, because only a
         # founder can join before its disk is recorded. Any other such disk has been removed or replaced.
-        is_own_founder = not peer.since and announce.cluster_uuid == self.membership.cluster_uuid
+        is_own_founder = peer.is_founder and announce.cluster_uuid == self.membership.cluster_uuid
         if announce.cluster_uuid and not is_own_founder:
             return False
         peer.offered_disk = announce.disk_id
         return True
 
-    def check_membership(self) -> None:
-        """
-        Check that this node is still a member of the cluster.
+    def unrecorded_disks(self) -> list[tuple[str, bytes]]:
+        """Return the (name, disk id) pairs of the joining members whose disks are not in the member list yet."""
+        return [
+            (name, peer.offered_disk)
+            for name, peer in self.known.items()
+            if peer.offered_disk and name not in self.membership.disks
+        ]
 
-        Raises:
-            MemberRemoved: This node has been removed from the cluster, or replaced by another disk.
-        """
-        name = self.membership.node_id
-        record = self.membership.records.get(self.membership.node_id)
-        if not self.membership.version:
-            return  # the members have never changed, so none can have been removed
-        if record is None:
-            raise MemberRemoved(
-                f"member {name!r} was removed from the cluster. To use this machine again, empty its data_dir and run "
-                "`coordlib members add`, or make it a client with COORDLIB_MODE=client",
-                node=name,
-            )
-        is_unrecorded_founder = not record.disk_id and not record.since
-        if record.disk_id != self.disk.identity.disk_id and not is_unrecorded_founder:
-            raise MemberRemoved(
-                f"member {name!r} was replaced, and the cluster has given up this data_dir. Unless another machine has "
-                "taken its place, start it on an empty directory",
-                node=name,
-            )
-
-    # -- what this node announces
+    # -- sending this node's announcement ----------------------------------------------------------------
 
     def announcement(self, name: str) -> Announce:
         """Return this node's announcement for the peer `name`, and remember which log position it reports."""
@@ -255,24 +294,27 @@ class Peers:
         """
         # A peer that receives a member list with missing endpoints answers with its own list.
         lacks_endpoints = not all(self.membership.endpoints.values())
-        if self.is_formed and (self.membership.version or lacks_endpoints):
+        if self.is_formed and (self.has_list_changed or lacks_endpoints):
             self._out.send(name, self.membership.member_list)
-        if self.is_formed or self._out.identity is None:
+        has_unwritten_identity = self._out.identity is not None
+        if self.is_formed or not has_unwritten_identity:
             if self.profile is not None:
                 self._out.send(name, self.profile)
             self._out.send(name, self.announcement(name))
 
-    def announce_to_all(self, *, only_unheard: bool = False) -> None:
+    def announce_to_all(self, *, only_unformed: bool = False) -> None:
         """Announce this node to all connected peers, or only to those that have not announced a cluster yet."""
         for name, peer in self.known.items():
-            if peer.is_up and not (only_unheard and peer.is_formed):
+            if only_unformed and peer.is_formed:
+                continue
+            if peer.is_up:
                 self.announce(name)
 
-    # -- what peers announce
+    # -- evaluating a peer's announcement ----------------------------------------------------------------
 
-    def record_announcement(self, name: str, announce: Announce) -> bool:
+    def store_announcement(self, name: str, announce: Announce) -> bool:
         """
-        Record a peer's announcement, and stop trusting the peer until `judge` has evaluated it.
+        Store a peer's announcement, and stop trusting the peer until `decide_trust` has evaluated it.
 
         Return False if both nodes are forming a cluster but have different member lists.
         """
@@ -294,14 +336,14 @@ class Peers:
         self._out.log(logging.ERROR, "members.differ", peer.problem, peer=name)
         return False
 
-    def compare_position(self, name: str, announce: Announce) -> None:
+    def detect_lost_entries(self, name: str, announce: Announce) -> None:
         """Check whether a peer's log is now shorter than what it acknowledged, and mark the peer as behind if so."""
         peer = self.known[name]
         term, index = peer.acknowledged
         # A disk can only lose entries across a restart. If the acknowledgement came from the peer's current run, a
         # lower position only means that the announcement was sent before that acknowledgement.
-        is_late = peer.acknowledged_by == peer.incarnation
-        peer.is_behind = (announce.last_term, announce.last_index) < peer.acknowledged and not is_late
+        is_same_run = peer.acknowledged_by == peer.incarnation
+        peer.is_behind = (announce.last_term, announce.last_index) < peer.acknowledged and not is_same_run
         if peer.is_behind:
             self._out.log(
                 logging.ERROR,
@@ -311,7 +353,7 @@ class Peers:
                 peer=name,
             )
 
-    def judge(self, name: str) -> Refusal | Form | MemberList | None:
+    def decide_trust(self, name: str) -> Refusal | Form | MemberList | None:
         """
         Decide whether the peer `name` is trusted, and return the reply to its announcement, if any.
 
@@ -325,23 +367,25 @@ class Peers:
         if not self.check_cluster(name, announce.cluster_uuid):
             # Another cluster's disk records are irrelevant here, and must not stop a healthy member.
             return None
-        if announce.cluster_uuid and not self.membership.version:
+        # Once the list has changed, a `MemberList` precedes every announcement, and only the newest list determines
+        # which disk is right. Otherwise, a peer that has missed the replacement of this node's disk would stop it.
+        if peer.is_formed and not self.has_list_changed:
             self.check_own_disk(announce.known_disks)
         recorded_disk = self.membership.disks.get(name)
         if recorded_disk is None:
-            self.take_offer(name, announce)
+            self.accept_offered_disk(name, announce)
             peer.problem = f"the disk of member {name!r} is new and not recorded yet"
         elif recorded_disk != announce.disk_id:
-            peer.problem = _wrong_disk(name, recorded_disk, announce.disk_id)
+            peer.problem = _describe_wrong_disk(name, recorded_disk, announce.disk_id)
             self._out.log(logging.ERROR, "disk.differs", peer.problem, peer=name)
             return Refusal("disk-differs", peer.problem)
         else:
             peer.problem = ""
-            peer.is_trusted = announce.cluster_uuid != b""
-        if announce.cluster_uuid:
+            peer.is_trusted = peer.is_formed
+        if peer.is_formed:
             return None
         # The peer belongs to no cluster yet, so send it what it needs to join this one.
-        if self.membership.version:
+        if self.has_list_changed:
             return self.membership.member_list
         return Form(identity.cluster_uuid, identity.disks)
 
@@ -371,7 +415,7 @@ class Peers:
         disk_id = self.disk.identity.disk_id
         known = dict(disks).get(node_id, b"")
         if known and known != disk_id:
-            raise StartError(_wrong_disk(node_id, known, disk_id))
+            raise StartError(_describe_wrong_disk(node_id, known, disk_id))
 
     def knows_this_disk(self, name: str) -> bool:
         """Return True if the peer `name` belongs to this cluster and has this node's current disk id on record."""
@@ -384,42 +428,8 @@ class Peers:
             and (self.membership.node_id, identity.disk_id) in announce.known_disks
         )
 
-    def record_members(self) -> None:
-        """
-        Save the current member list in the identity file, if it has changed.
 
-        Without this, a restart before the next snapshot would make this node forget the newer members, whose votes may
-        be needed for a majority.
-        """
-        identity = self.disk.identity
-        membership = self.membership
-        has_unconfigured_members = bool(membership.records.keys() - membership.configured.keys())
-        if membership.version or has_unconfigured_members:
-            member_list = membership.member_list
-            # Save only the endpoints that the records do not contain already.
-            endpoints = [
-                (name, endpoint) for name, endpoint in member_list.endpoints if not membership.records[name].endpoint
-            ]
-            data = cbor.encode((member_list.version, member_list.records, endpoints))
-            if data != identity.member_list:
-                self.disk.change(member_list=data)
-            return
-        # The members are still the founders, so save only the disks that were unknown when the cluster formed.
-        founding_disks = dict(identity.disks)
-        recorded = {name: disk for name, disk in membership.disks.items() if disk != founding_disks.get(name)}
-        if recorded != dict(identity.recorded):
-            self.disk.change(recorded=tuple(sorted(recorded.items())))
-
-    def unrecorded_disks(self) -> list[tuple[str, bytes]]:
-        """Return the (name, disk id) pairs of the joining members whose disks are not in the member list yet."""
-        return [
-            (name, peer.offered_disk)
-            for name, peer in self.known.items()
-            if peer.offered_disk and name not in self.membership.disks
-        ]
-
-
-def _wrong_disk(name: str, known: bytes, found: bytes) -> str:
+def _describe_wrong_disk(name: str, known: bytes, found: bytes) -> str:
     return (
         f"member {name!r} came with disk {found.hex()[:12]}, but this cluster knows it by disk {known.hex()[:12]}: its "
         "data_dir was wiped, copied or swapped. It may lack votes and entries that the other members rely on. "

@@ -2,29 +2,16 @@
 An `OrderedLog` that the members keep themselves, using Raft and their own disks. This module performs no I/O.
 
 It owns the consensus *core* (`RawNode`) and provides everything that the core needs from a node: the ordering of writes
-and messages, trust in the other members' disks, and the transfer of snapshots. It has three callers. The member's
-*group* (`ConsensusGroup`) proposes entries and applies the committed ones, its *kernel* delivers messages and the time,
-and its *driver* performs the writes and reports when they are durable.
+and messages, trust in the other members' disks (see `peers`), and the transfer of snapshots. It has three callers. The
+member's group (`ConsensusGroup`) proposes entries and applies the committed ones, its kernel delivers messages and the
+time, and its driver performs the writes and reports when they are durable.
 
-* A *position* is the (term, index) of a log's last entry.
-* An *announcement* is the message in which a member states its cluster, its disk's id and its position. A peer is
-  *trusted* if it has announced this cluster and the disk that the member list records for its name.
-* A member is *barred* from voting while its log is below a position that it once acknowledged to a peer.
-* A *stall* is a period in which the node thread is blocked, here by a slow write or a long computation. After stalls,
-  the members wait longer before they start an election, up to a limit. That extra time is their *patience*.
+A *position* is the (term, index) of a log's last entry.
 
 Invariant: a message that depends on a write is sent only after `persisted`. The core holds such messages back.
 
-Invariant: a disk's votes and acknowledgements count only in configurations that refer to that disk.
-
-The second invariant needs care, because configurations contain only names, and when a member is replaced, its name
-passes to an empty disk. The new member is then a *namesake* of the old one. Each of the other nodes is in one of two
-situations:
-
-* Its log lacks the entry that added the new member. The name may still refer to the old disk, so the node ignores the
-  new disk's answers (`_is_namesake`).
-* Its log has a configuration that refers to the new disk. That entry also carries the member list, so the node stops
-  trusting the old disk.
+Invariant: a disk's votes and acknowledgements count only in configurations that refer to that disk. `_is_namesake`
+explains how.
 """
 
 from __future__ import annotations
@@ -178,12 +165,12 @@ class ReplicatedLog:
         self.propose = raft.propose
         self.confirm_read = raft.request_read
 
-        # Snapshots. One chunk is saved and one is loaded in each iteration of the node's loop, so that input is not
-        # kept waiting. `continue_saving` makes an exception.
+        # Snapshots. Only one chunk is saved and one is loaded in each iteration of the node's loop, so that input is
+        # not kept waiting. `continue_saving` allows more while the snapshot falls behind the log.
         self.is_disk_low = False  # set by the kernel while the disk is nearly full
         self._saver = SnapshotSaver(out, tuning.chunk_size_bytes)
         self._is_own_chunk_due = False  # `advance` should save the next chunk of this member's own snapshot
-        self._stall_ended_ms: int | None = None  # when this member's last stall ended
+        self._stall_ended_ms: int | None = None  # when this member's last stall ended; see `was_busy`
         # The received chunks that have yet to be loaded, with their senders. The leader resends any that are dropped.
         self._received_chunks: deque[tuple[str, SnapshotChunk]] = deque(maxlen=4 * CHUNKS_IN_FLIGHT_MAX)
         self._senders = SnapshotSenders(raft, out, tuning.chunk_size_bytes)
@@ -194,17 +181,18 @@ class ReplicatedLog:
                 self.restored.feed(piece)
 
         # Membership and trust.
-        self._was_barred = False  # this member has been barred, and has not yet announced that it has caught up
-        self._known_revision = membership.revision  # the value of this change counter at the last `_membership_changed`
+        self._must_announce_catch_up = False  # set by `_bar_until`
+        self._handled_revision = membership.revision  # differs from `membership.revision` after a change
+        self._handled_configuration = raft.log.configuration
         # The newest version of the member list that a configuration in this log has carried. A version is a log index,
         # so this log has the committed entries up to it.
-        self._listed_index = 0
-        self._configuration_changed()
+        self._logged_list_version = 0
+        self._learn_members_from_log()
         for name, peer in peers.known.items():
             if peer.announce is not None:
-                self._handle_announcement(name, peer.announce, is_repeated=True)
+                self._handle_announcement(name, peer.announce, is_reevaluation=True)
 
-    # -- for the group
+    # -- for the group -----------------------------------------------------------------------------------
 
     @property
     def term(self) -> int:
@@ -242,7 +230,7 @@ class ReplicatedLog:
         self.is_saving_snapshot = True
         self._saver.begin(SnapshotMeta(index, log.term_at(index), log.configuration_at(index)), state)
 
-    # -- timers, and the output of the Raft core
+    # -- time --------------------------------------------------------------------------------------------
 
     @property
     def deadline(self) -> int:
@@ -250,7 +238,7 @@ class ReplicatedLog:
         deadline = self.raft.deadline
         if self._senders.transfers:
             deadline = min(deadline, self._senders.deadline)
-        if self._saver.source is not None:
+        if self._saver.is_writing:
             deadline = min(deadline, self._next_own_chunk_ms)
         return 0 if self._received_chunks else deadline  # received chunks are due immediately
 
@@ -259,22 +247,24 @@ class ReplicatedLog:
         """
         The earliest time at which `tick` schedules the next chunk of this member's own snapshot.
 
-        On a slow disk, each chunk can cause a stall. That must delay neither an election nor the *pause* in which a
-        leader stops writing after a stall so that it can confirm reads, because clients' sessions wait for both. No
-        chunk is therefore scheduled during a pause, or for an election timeout after a stall. If there is no
-        established leader, the rest lasts as long as the members' greatest patience.
+        On a slow disk, each chunk can cause a stall (see `was_busy`). Clients' sessions wait for elections and for
+        confirmed reads, so a chunk must delay neither:
+
+        * After a stall, a leader pauses its writes in order to confirm reads. No chunk is scheduled during that pause.
+        * After a stall, no chunk is scheduled for an election timeout. If there is no established leader, the delay is
+          the longest that members ever wait before they start an election.
         """
         raft = self.raft
         if raft.is_pausing:
             return NEVER
         if self._stall_ended_ms is None:
             return 0
-        rest_ms = raft.config.patience_ticks_max if raft.is_between_leaders else raft.config.election_ticks_max
-        return self._stall_ended_ms + rest_ms
+        delay_ms = raft.config.patience_ticks_max if raft.is_between_leaders else raft.config.election_ticks_max
+        return self._stall_ended_ms + delay_ms
 
     def tick(self, now: int) -> None:
         """Schedule a chunk of this member's snapshot, load a chunk of a received one, and run Raft's timers."""
-        self._is_own_chunk_due = self._saver.source is not None and now >= self._next_own_chunk_ms
+        self._is_own_chunk_due = self._saver.is_writing and now >= self._next_own_chunk_ms
         if self._received_chunks:
             name, chunk = self._received_chunks.popleft()
             ack = self._receiver.receive(name, chunk)
@@ -284,14 +274,17 @@ class ReplicatedLog:
 
     def was_busy(self, busy_ms: int, now: int) -> None:
         """
-        Record that one iteration of the node's loop took `busy_ms`. An election timeout or more is a stall.
+        Record that one iteration of the node's loop took `busy_ms`. An election timeout or more is a *stall*.
 
         A request that blocks this member blocks the leader too, and would block any new leader. The core is told of the
-        stall so that it waits longer for the leader, instead of starting a useless election.
+        stall so that it waits longer for the leader, instead of starting a useless election. That extra time is its
+        *patience*, and has a limit.
         """
         if busy_ms >= self.raft.config.election_ticks_min:
             self.raft.report_stall(self.raft.node_id, busy_ms, now)
             self._stall_ended_ms = now
+
+    # -- the output of the Raft core ---------------------------------------------------------------------
 
     def advance(self, now: int) -> bool:
         """
@@ -301,18 +294,18 @@ class ReplicatedLog:
         """
         raft = self.raft
         out = self._out
-        if raft.log.configuration is not self._configuration:
-            self._configuration_changed()
-        if self._known_revision != self._peers.membership.revision:
-            self._membership_changed()
-        if self._was_barred and not raft.is_barred:
-            self._was_barred = False
+        if raft.log.configuration is not self._handled_configuration:
+            self._learn_members_from_log()
+        if self._handled_revision != self._peers.membership.revision:
+            self._save_members_and_update_trust()
+        if self._must_announce_catch_up and not raft.is_barred:
+            self._must_announce_catch_up = False
             self._peers.announce_to_all()  # the peers ignore this member's votes until they learn that it has caught up
         if not raft.has_ready():
             # Snapshots advance only when Raft has nothing more urgent to do.
             if self._is_own_chunk_due:
                 self._is_own_chunk_due = False
-                self._saver.step()
+                self._saver.write_next_chunk()
             if self._senders.transfers:
                 self._senders.step(now)
             return False
@@ -346,7 +339,7 @@ class ReplicatedLog:
             self.persisted()  # there is nothing to write
         return True
 
-    # -- reports from the disk
+    # -- reports from the disk ---------------------------------------------------------------------------
 
     def persisted(self) -> None:
         """Send the messages and release the committed entries that were waiting for the last write to be durable."""
@@ -373,7 +366,7 @@ class ReplicatedLog:
         # `_next_own_chunk_ms` postpones the snapshot after a stall, so a member that stalls all the time would never
         # finish it. Save a chunk after each slow write, unless two such writes could exhaust the others' patience.
         has_time = 2 * duration_ms < self.raft.config.patience_ticks_max
-        self._is_own_chunk_due = self._saver.source is not None and has_time and not self.raft.is_between_leaders
+        self._is_own_chunk_due = self._saver.is_writing and has_time and not self.raft.is_between_leaders
         return True
 
     def continue_saving(self) -> None:
@@ -419,7 +412,7 @@ class ReplicatedLog:
         """
         self._senders.stop(follower)
 
-    # -- other members
+    # -- connections and messages ------------------------------------------------------------------------
 
     def peer_up(self, name: str, *, is_same_run: bool) -> None:
         """
@@ -431,7 +424,7 @@ class ReplicatedLog:
         self._peers.announce(name)
         if is_same_run and peer.announce is not None:
             # The answers to its announcement could not be sent while there was no connection.
-            self._handle_announcement(name, peer.announce, is_repeated=True)
+            self._handle_announcement(name, peer.announce, is_reevaluation=True)
         self.raft.report_reachable(name)
 
     def peer_down(self, name: str) -> None:
@@ -441,12 +434,12 @@ class ReplicatedLog:
     def remind(self) -> None:
         """Repeat this node's announcement to the peers that may not have received it. Called once a second."""
         membership = self._peers.membership
-        # Normally, announce only to the peers that have not announced a cluster. Announce to all of them if their
-        # answers may have news: a member without a leader may have been removed (possible only once the member list has
-        # a version above 0), and a member that lacks endpoints learns them from its peers' member lists.
-        may_be_removed = membership.version and not self.leader
+        may_be_removed = self._peers.has_list_changed and not self.leader
         lacks_endpoints = not all(membership.endpoints.values())
-        self._peers.announce_to_all(only_unheard=not (may_be_removed or lacks_endpoints))
+        if may_be_removed or lacks_endpoints:
+            self._peers.announce_to_all()  # any peer may answer with a member list that tells this node more
+        else:
+            self._peers.announce_to_all(only_unformed=True)
 
     def receive(self, name: str, message: Any, now: int) -> bool:
         """
@@ -487,26 +480,27 @@ class ReplicatedLog:
             self.raft.step(name, message)
         return True
 
-    def _handle_announcement(self, name: str, announce: Announce, *, is_repeated: bool = False) -> None:
+    # -- announcements, and disks that have lost entries -------------------------------------------------
+
+    def _handle_announcement(self, name: str, announce: Announce, *, is_reevaluation: bool = False) -> None:
         """
         Process and answer a peer's announcement of its cluster id, disk id and log position.
 
         This decides whether the peer is trusted, and notifies the Raft core if either node has lost log entries.
 
         Args:
-            is_repeated: True if the announcement was received earlier, and is being re-evaluated with current
-                information.
+            is_reevaluation: True if the announcement has not just arrived, but was stored earlier.
         """
         peers = self._peers
         raft = self.raft
-        peer = self._peers.known[name]
-        peers.record_announcement(name, announce)
-        if not is_repeated:
-            peers.compare_position(name, announce)
-        answer = peers.judge(name)
+        peer = peers.known[name]
+        peers.store_announcement(name, announce)
+        if not is_reevaluation:
+            peers.detect_lost_entries(name, announce)
+        answer = peers.decide_trust(name)
         if answer is not None:
             self._out.send(name, answer)
-        if not is_repeated and (announce.wants_answer or peer.is_behind):
+        if not is_reevaluation and (announce.wants_answer or peer.is_behind):
             # A peer that seems to be behind is answered too, because the answer has the position that this node
             # remembers. With that, the peer either bars itself or corrects its announcement (`_check_own_position`).
             peers.announce(name)
@@ -514,7 +508,7 @@ class ReplicatedLog:
             return
         self._check_own_position(name, announce)
         raft.report_reachable(name)
-        if peer.is_behind and not is_repeated:
+        if peer.is_behind and not is_reevaluation:
             raft.report_lost(name, announce.last_index)
         # Learn the disks that the peer has on record. That is safe, because a trusted member announces only committed
         # records. Waiting for them to arrive in the log could take for ever: if the leader's own disk was recorded
@@ -522,13 +516,13 @@ class ReplicatedLog:
         membership = peers.membership
         unknown_disks = [(member, disk) for member, disk in announce.known_disks if member not in membership.disks]
         if membership.learn_disks(unknown_disks):
-            self._membership_changed()
+            self._save_members_and_update_trust()
 
     def _check_own_position(self, name: str, announce: Announce) -> None:
         """Compare this disk's log with the position that the peer `name` remembers it acknowledging."""
         peers = self._peers
         remembered = (announce.remembered_term, announce.remembered_index)
-        if peers.membership.version and not peers.knows_this_disk(name):
+        if peers.has_list_changed and not peers.knows_this_disk(name):
             remembered = (0, 0)  # the position belongs to an earlier disk with this name
         if remembered > self._disk.reached:
             self._bar_until(remembered)
@@ -537,11 +531,11 @@ class ReplicatedLog:
             peers.announce(name)
 
     def _bar_until(self, remembered: tuple[int, int]) -> None:
-        """Stop this member from voting until its log reaches `remembered`, because its disk has lost data."""
+        """Bar this member from voting until its log reaches `remembered`, because its disk has lost data."""
         raft = self.raft
         raft.bar_until(*remembered)
-        if raft.is_barred and not self._was_barred:
-            self._was_barred = True
+        if raft.is_barred and not self._must_announce_catch_up:
+            self._must_announce_catch_up = True
             term, index = remembered
             self._out.log(
                 logging.ERROR,
@@ -551,17 +545,19 @@ class ReplicatedLog:
                 remembered_index=index,
             )
 
-    def _configuration_changed(self) -> None:
+    # -- changes of the member list ----------------------------------------------------------------------
+
+    def _learn_members_from_log(self) -> None:
         """Update the member list from the newest Raft configuration in the log."""
         log = self.raft.log
         membership = self._peers.membership
-        self._configuration = log.configuration
+        self._handled_configuration = log.configuration
         index = log.configuration_index
         # If the snapshot covers the configuration's entry, the member list comes from the snapshot's state instead.
         if index > log.snapshot.index:
             (entry,) = log.slice(after=index - 1, to=index)
             logged = ConfigurationEntry.decode(entry.data)
-            self._listed_index = max(self._listed_index, logged.version)
+            self._logged_list_version = max(self._logged_list_version, logged.version)
             membership.learn(logged.version, logged.records)
         record = membership.records.get(membership.node_id)
         # This node must not campaign while its name in the configuration may refer to an earlier member.
@@ -571,23 +567,29 @@ class ReplicatedLog:
         """
         Return True if the Raft configuration may be older than the member that was added at log index `since`.
 
-        In that case, the member's name in the configuration may still refer to an earlier member with the same name.
-        """
-        return since > max(self.raft.commit_index, self._listed_index)
+        A configuration contains only names, and when a member is replaced, its name passes to an empty disk. The new
+        member is then a *namesake* of the old one. No node confuses the two disks:
 
-    def _membership_changed(self) -> None:
+        * If its log lacks the entry that added the new member, the name may still refer to the old disk. This method
+          returns True, and the node ignores the new disk's answers.
+        * If its log has a configuration that refers to the new disk, that entry also carries the member list, so the
+          node stops trusting the old disk.
+        """
+        return since > max(self.raft.commit_index, self._logged_list_version)
+
+    def _save_members_and_update_trust(self) -> None:
         """Save a changed membership to disk, and start trusting the peers whose disks are now recorded."""
         peers = self._peers
-        self._known_revision = peers.membership.revision
-        peers.record_members()
+        self._handled_revision = peers.membership.revision
+        peers.save_members()
         for name, peer in peers.known.items():
             announce = peer.announce
             disk_id = peers.membership.disks.get(name)
             is_awaiting_trust = peer.is_formed and not peer.is_trusted
             if is_awaiting_trust and announce is not None and announce.disk_id == disk_id:
-                self._handle_announcement(name, announce, is_repeated=True)
+                self._handle_announcement(name, announce, is_reevaluation=True)
 
-    # -- status
+    # -- status ------------------------------------------------------------------------------------------
 
     def problems(self) -> list[str]:
         return [peer.problem for peer in self._peers.known.values() if peer.problem]

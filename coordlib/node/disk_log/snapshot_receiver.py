@@ -49,9 +49,9 @@ class SnapshotReceiver:
         self._sender = ""
         self._meta: SnapshotMeta | None = None
         self._term = 0
-        self._size = 0
-        self._offset = 0  # the number of bytes received so far
-        self._is_finishing = False  # everything has arrived, and the file is being made durable
+        self._size_bytes = 0
+        self._received_bytes = 0
+        self._is_becoming_durable = False  # everything has arrived, and `stored` has yet to be called
         self._sink: SnapshotSink | None = None  # builds the new state
 
     def receive(self, sender: str, chunk: SnapshotChunk) -> SnapshotAck | None:
@@ -69,21 +69,21 @@ class SnapshotReceiver:
             # A refusal would make the leader restart the transfer for ever.
             self._abort()
             return _ack(chunk, chunk.size)
-        if self._is_finishing:
+        if self._is_becoming_durable:
             return None
         is_other_snapshot = self._meta != chunk.meta or self._sender != sender
-        has_restarted = chunk.offset == 0 and self._offset > 0
+        has_restarted = chunk.offset == 0 and self._received_bytes > 0
         if is_other_snapshot or has_restarted:
             if chunk.offset != 0:
                 return _ack(chunk, 0)  # ask for the beginning
             self._abort()
             self._sender = sender
             self._meta = chunk.meta
-            self._size = chunk.size
+            self._size_bytes = chunk.size
             self._sink = self._begin_restore()
             disk.append(BeginSnapshot(RECEIVED, chunk.meta))
         self._term = chunk.term
-        if chunk.offset != self._offset:
+        if chunk.offset != self._received_bytes:
             return self._acknowledge_or_finish()  # a chunk was lost or duplicated
         assert self._sink is not None
         try:
@@ -94,21 +94,21 @@ class SnapshotReceiver:
             self._abort()
             return _ack(chunk, 0, is_refused=True)
         disk.append(WriteSnapshot(RECEIVED, chunk.data))
-        self._offset += len(chunk.data)
+        self._received_bytes += len(chunk.data)
         return self._acknowledge_or_finish()
 
     def receive_events(self, sender: str, chunk: EventsChunk) -> SnapshotAck | None:
         """Store a chunk of the events that the incoming snapshot needs, and return any acknowledgement to send."""
         if self._meta is None or (sender, chunk.index) != (self._sender, self._meta.index):
             return SnapshotAck(chunk.term, chunk.index, offset=0, is_refused=False)  # restart the transfer
-        if self._is_finishing:
+        if self._is_becoming_durable:
             return None
-        if chunk.position == self._first_lacking:
+        if chunk.position == self._first_missing_event:
             self._events.append(chunk.position, chunk.events)
         return self._acknowledge_or_finish()
 
     @property
-    def _first_lacking(self) -> int:
+    def _first_missing_event(self) -> int:
         """The position of the first event that the received snapshot needs but this member lacks, or 0 for none."""
         assert self._sink is not None
         first, end = self._sink.events()
@@ -123,21 +123,24 @@ class SnapshotReceiver:
         durable.
         """
         assert self._meta is not None
-        if self._offset < self._size:
-            return SnapshotAck(self._term, self._meta.index, self._offset, is_refused=False)
-        if self._first_lacking:
-            return SnapshotAck(self._term, self._meta.index, self._offset, is_refused=False, lacks=self._first_lacking)
-        self._is_finishing = True
+        if self._received_bytes < self._size_bytes:
+            return SnapshotAck(self._term, self._meta.index, self._received_bytes, is_refused=False)
+        missing_event = self._first_missing_event
+        if missing_event:
+            return SnapshotAck(
+                self._term, self._meta.index, self._received_bytes, is_refused=False, lacks=missing_event
+            )
+        self._is_becoming_durable = True
         self._out.disk.append(FinishSnapshot(RECEIVED, self._meta))
         return None
 
     def stored(self, meta: SnapshotMeta) -> None:
         """Pass a received snapshot to the Raft core once its file is durable, and acknowledge it to the leader."""
-        if not self._is_finishing:
+        if not self._is_becoming_durable:
             return  # the transfer was aborted, because this node has committed the snapshot's entries in the meantime
-        self._is_finishing = False
+        self._is_becoming_durable = False
         self._raft.step(self._sender, InstallSnapshot(self._term, meta))
-        self._out.send(self._sender, SnapshotAck(self._term, meta.index, self._size, is_refused=False))
+        self._out.send(self._sender, SnapshotAck(self._term, meta.index, self._size_bytes, is_refused=False))
 
     def take_state(self, meta: SnapshotMeta) -> SnapshotSink:
         """Return the state built from the received snapshot that the Raft core accepted, and reset the receiver."""
@@ -149,7 +152,7 @@ class SnapshotReceiver:
         return sink
 
     def _abort(self) -> None:
-        if self._meta is not None and not self._is_finishing:
+        if self._meta is not None and not self._is_becoming_durable:
             self._out.disk.append(AbortSnapshot(RECEIVED))
         self._reset()
 

@@ -37,58 +37,70 @@ SILENCE_MS_MAX: Final = 10_000
 RETRY_MS: Final = 20
 """The delay before retrying a chunk that did not fit into the send queue. An immediate retry would fail too."""
 
-HOLE_MS: Final = 200
+LOST_CHUNK_MS: Final = 200
 """The minimum interval between resends of a lost chunk, since the reply to every later chunk reports the same loss."""
 
 # How long a transfer may go without progress before all unacknowledged chunks are resent. The timeout starts at
-# RESEND_MS, and falls towards RESEND_MS_MIN if the follower answers quickly.
+# RESEND_MS_MAX, and falls towards RESEND_MS_MIN if the follower answers quickly.
 RESEND_MS_MIN: Final = 500
-RESEND_MS: Final = 3000
+RESEND_MS_MAX: Final = 3000
+
+_NO_EVENT: Final = 0  # lower than the position of any event
 
 
 class _Transfer:
     """The leader's progress in sending a snapshot to one follower."""
 
     __slots__ = (
-        "acked",
-        "events_sent",
-        "events_wanted",
+        "acked_offset",
         "last_heard_ms",
+        "last_progress_ms",
         "meta",
-        "offset",
-        "patience_ms",
-        "progress_ms",
-        "retry_ms",
-        "size",
+        "next_offset",
+        "paused_until_ms",
+        "resend_timeout_ms",
+        "sent_event_position",
+        "size_bytes",
+        "wanted_event_position",
     )
 
     def __init__(self, now: int) -> None:
-        self.meta: SnapshotMeta | None = None  # known once the first chunk was read
-        # The snapshot's size in bytes. Until the first chunk reveals it, the placeholder 1 lets that chunk be sent.
-        self.size = 1
-        self.offset = 0  # the next byte to send
-        self.acked = 0  # the number of bytes that the follower has acknowledged
-        # Once the follower has the whole snapshot, the position of the first event that it lacks. 0 until then.
-        self.events_wanted = 0
-        self.events_sent = 0  # the position of the events that were sent last
-        self.retry_ms = 0  # send nothing before this time; 0 means send now
+        # The snapshot's metadata and size are unknown until its first chunk has been read and sent.
+        self.meta: SnapshotMeta | None = None
+        self.size_bytes = 0
+
+        # Step 1: the chunks.
+        self.next_offset = 0  # the next byte to send
+        self.acked_offset = 0  # the number of bytes that the follower has acknowledged
+
+        # Step 2: the events.
+        self.wanted_event_position = _NO_EVENT  # the first event that the follower lacks, once it has all chunks
+        self.sent_event_position = _NO_EVENT  # the first event of the last message
+
         self.last_heard_ms = now
-        self.progress_ms = now  # when the transfer last advanced or was rewound
-        self.patience_ms = RESEND_MS  # rewind after this long without progress
+        self.last_progress_ms = now  # when the transfer last advanced or was rewound
+        self.resend_timeout_ms = RESEND_MS_MAX  # rewind after this long without progress
+        self.paused_until_ms: int | None = None  # set after a chunk did not fit into the send queue
 
     def note_progress(self, now: int) -> None:
         """Record progress, and adapt the resend timeout so that losses are detected sooner on a fast connection."""
         # Allow four times as long as the last step of the transfer took, on top of the minimum.
-        self.patience_ms = min(RESEND_MS, RESEND_MS_MIN + 4 * (now - self.progress_ms))
-        self.progress_ms = now
+        self.resend_timeout_ms = min(RESEND_MS_MAX, RESEND_MS_MIN + 4 * (now - self.last_progress_ms))
+        self.last_progress_ms = now
+
+    def rewind(self, now: int) -> None:
+        """Go back, so that everything that is unacknowledged is sent again."""
+        self.next_offset = self.acked_offset
+        self.sent_event_position = _NO_EVENT
+        self.last_progress_ms = now
 
     @property
     def deadline(self) -> int:
         """When the transfer next has to retry, resend or give up."""
-        if self.retry_ms:
-            return self.retry_ms
+        if self.paused_until_ms is not None:
+            return self.paused_until_ms
         give_up_ms = self.last_heard_ms + SILENCE_MS_MAX + 1
-        resend_ms = self.progress_ms + self.patience_ms
+        resend_ms = self.last_progress_ms + self.resend_timeout_ms
         return min(give_up_ms, resend_ms)
 
 
@@ -108,15 +120,15 @@ class SnapshotSenders:
 
     def stop(self, follower: str) -> None:
         """Abort the transfer to `follower`, if there is one, and report the failure to the Raft core."""
-        if self._end(follower):
+        if self._discard(follower):
             self._raft.report_snapshot(follower, SnapshotStatus(index=0, is_success=False))
 
     def stop_all(self) -> None:
         """Abort all transfers after a change of leadership. The Raft core no longer expects a report on them."""
         for follower in list(self.transfers):
-            self._end(follower)
+            self._discard(follower)
 
-    def _end(self, follower: str) -> bool:
+    def _discard(self, follower: str) -> bool:
         """Forget the transfer to `follower` and close its file. Return False if there was none."""
         if self.transfers.pop(follower, None) is None:
             return False
@@ -128,7 +140,7 @@ class SnapshotSenders:
         transfer = self.transfers.get(follower)
         if transfer is not None:
             transfer.meta = chunk.meta
-            transfer.size = chunk.size
+            transfer.size_bytes = chunk.size
 
     def acknowledged(self, follower: str, ack: SnapshotAck, now: int) -> None:
         """Advance, rewind or finish the transfer to `follower`, according to its acknowledgement."""
@@ -139,31 +151,24 @@ class SnapshotSenders:
         if ack.is_refused:
             self.stop(follower)
         elif ack.lacks:  # it has the whole snapshot, but needs events
-            if ack.lacks > transfer.events_wanted:
-                transfer.events_wanted = ack.lacks
+            if ack.lacks > transfer.wanted_event_position:
+                transfer.wanted_event_position = ack.lacks
                 transfer.note_progress(now)
-        elif ack.offset >= transfer.size:
-            self._end(follower)
+        elif ack.offset >= transfer.size_bytes:
+            self._discard(follower)
             self._raft.report_snapshot(follower, SnapshotStatus(transfer.meta.index, is_success=True))
-        elif ack.offset > transfer.acked:
-            transfer.acked = ack.offset
+        elif ack.offset > transfer.acked_offset:
+            transfer.acked_offset = ack.offset
             transfer.note_progress(now)
-        elif ack.offset == transfer.acked and ack.offset:
+        elif ack.offset == transfer.acked_offset and ack.offset != 0:
             # The chunk at this offset was lost, and a later one arrived.
-            if now - transfer.progress_ms >= HOLE_MS:
-                self._go_back(transfer, now)
-        elif ack.offset < transfer.acked or ack.offset == 0:
+            if now - transfer.last_progress_ms >= LOST_CHUNK_MS:
+                transfer.rewind(now)
+        elif ack.offset < transfer.acked_offset or ack.offset == 0:
             # The receiver has started over.
-            transfer.acked = ack.offset
-            transfer.events_wanted = 0
-            self._go_back(transfer, now)
-
-    @staticmethod
-    def _go_back(transfer: _Transfer, now: int) -> None:
-        """Rewind a transfer, so that everything that is unacknowledged is sent again."""
-        transfer.offset = transfer.acked
-        transfer.events_sent = 0
-        transfer.progress_ms = now
+            transfer.acked_offset = ack.offset
+            transfer.wanted_event_position = _NO_EVENT
+            transfer.rewind(now)
 
     def step(self, now: int) -> None:
         """Queue the next chunks of each snapshot transfer for sending, and abort the transfers that have timed out."""
@@ -171,42 +176,44 @@ class SnapshotSenders:
             if now - transfer.last_heard_ms > SILENCE_MS_MAX:
                 self.stop(follower)
                 continue
-            if now < transfer.retry_ms:
+            if transfer.paused_until_ms is not None and now < transfer.paused_until_ms:
                 continue
-            if now - transfer.progress_ms >= transfer.patience_ms:
-                transfer.patience_ms = RESEND_MS
-                self._go_back(transfer, now)
-            transfer.retry_ms = 0
-            if transfer.events_wanted:
-                self._send_events(follower, transfer)
-            else:
+            if now - transfer.last_progress_ms >= transfer.resend_timeout_ms:
+                transfer.resend_timeout_ms = RESEND_MS_MAX
+                transfer.rewind(now)
+            transfer.paused_until_ms = None
+            if transfer.wanted_event_position == _NO_EVENT:
                 self._send_chunks(follower, transfer)
+            else:
+                self._send_events(follower, transfer)
+
+    def _send_chunks(self, follower: str, transfer: _Transfer) -> None:
+        chunk_bytes = self._chunk_size_bytes
+        if transfer.meta is None:
+            end_offset = chunk_bytes  # send only the first chunk, which reveals the snapshot's size
+        else:
+            end_offset = min(transfer.size_bytes, transfer.acked_offset + CHUNKS_IN_FLIGHT_MAX * chunk_bytes)
+        while transfer.next_offset < end_offset:
+            self._out.disk.append(SendChunk(follower, self._raft.term, transfer.next_offset, chunk_bytes))
+            transfer.next_offset += chunk_bytes
 
     def _send_events(self, follower: str, transfer: _Transfer) -> None:
         # Send one message at a time, because only the answer shows how many events it contained.
-        position = transfer.events_wanted
-        if transfer.events_sent == position:
+        position = transfer.wanted_event_position
+        if transfer.sent_event_position == position:
             return
-        transfer.events_sent = position
+        transfer.sent_event_position = position
         assert transfer.meta is not None
         action = SendEvents(follower, self._raft.term, transfer.meta.index, position, self._chunk_size_bytes)
         self._out.disk.append(action)
-
-    def _send_chunks(self, follower: str, transfer: _Transfer) -> None:
-        size = self._chunk_size_bytes
-        # The first chunk is sent alone, because the snapshot's size is unknown until it has been read.
-        chunks_max = 1 if transfer.meta is None else CHUNKS_IN_FLIGHT_MAX
-        while transfer.offset < transfer.size and transfer.offset - transfer.acked < chunks_max * size:
-            self._out.disk.append(SendChunk(follower, self._raft.term, transfer.offset, size))
-            transfer.offset += size
 
     def chunk_failed(self, follower: str, now: int) -> None:
         """Rewind a transfer to its last acknowledged offset and retry shortly, because a chunk could not be sent."""
         transfer = self.transfers.get(follower)
         if transfer is not None:
-            transfer.offset = transfer.acked
-            transfer.events_sent = 0
-            transfer.retry_ms = now + RETRY_MS
+            transfer.next_offset = transfer.acked_offset
+            transfer.sent_event_position = _NO_EVENT
+            transfer.paused_until_ms = now + RETRY_MS
 
     @property
     def deadline(self) -> int:

@@ -2,8 +2,7 @@
 A gRPC client that executes the requests of the module `requests` on real etcd servers, from its own thread.
 
 It knows nothing about the log. A member's driver calls `EtcdClient.send`, which does not block, while commands such as
-`coordlib move` call the blocking `ask` and `run`. `EtcdClient` chooses a server, and a `EtcdConnection` holds the connection
-to each one. In error messages, `log` is the setting that holds the address of etcd.
+`coordlib move` call the blocking `ask` and `run`.
 
 Requests go to a single server, preferably etcd's leader. If that server fails or times out, the next request goes to
 another one. The client also polls every server for its status. This detects dead connections, on which a watch would
@@ -52,7 +51,7 @@ for _name in ("hpack.hpack", "hpack.table"):
     logging.getLogger(_name).addFilter(lambda record: record.threadName != THREAD_NAME)
 
 
-class _Loop(asyncio.SelectorEventLoop):
+class _LookupLoop(asyncio.SelectorEventLoop):
     """
     An event loop that resolves host names on plain threads rather than in an executor.
 
@@ -63,7 +62,7 @@ class _Loop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         super().__init__()
-        self._lookups: dict[tuple[Any, Any], Future[Any]] = {}  # by host and port: lookups whose caller timed out
+        self._abandoned_lookups: dict[tuple[Any, Any], Future[Any]] = {}  # by host and port
 
     async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
         def look_up() -> None:
@@ -72,8 +71,9 @@ class _Loop(asyncio.SelectorEventLoop):
             except Exception as error:
                 lookup.set_exception(error)
 
-        lookup = self._lookups.pop((host, port), None) or Future()
-        if not (lookup.running() or lookup.done()):  # the lookup is new
+        lookup = self._abandoned_lookups.pop((host, port), None) or Future()
+        is_new = not (lookup.running() or lookup.done())
+        if is_new:
             lookup.set_running_or_notify_cancel()  # so that a caller's timeout does not cancel the lookup
             try:
                 CriticalThread(look_up, name="coordlib-etcd-lookup").start()
@@ -82,7 +82,7 @@ class _Loop(asyncio.SelectorEventLoop):
         try:
             return await asyncio.wrap_future(lookup)
         except asyncio.CancelledError:
-            self._lookups[host, port] = lookup
+            self._abandoned_lookups[host, port] = lookup
             raise
 
 
@@ -107,12 +107,12 @@ class EtcdClient:
         self._timeout_seconds = timeout_seconds
         id_check = ClusterIdCheck(address)
         self._servers = [EtcdConnection(address, number, id_check) for number in range(len(address.servers))]
-        self._preferred = self._servers  # all servers, in order of preference
+        self._servers_by_preference = self._servers
         self._counters = {"requests": 0, "failures": 0, "requests_ms": 0.0}
         self._tasks: set[asyncio.Task[None]] = set()  # the event loop keeps only weak references to its tasks
-        self._watch: asyncio.Task[None] | None = None  # the task of the latest watch
+        self._watch_task: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
-        self._loop = _Loop()  # independent of the application's event loop policy
+        self._loop = _LookupLoop()  # independent of the application's event loop policy
         self._thread = CriticalThread(self._main, name=THREAD_NAME)
         fork.register(self)
         self._thread.start()
@@ -159,7 +159,7 @@ class EtcdClient:
     def has_all_history(self) -> bool:
         """Return True if etcd can still serve a read at its first revision, which means that it was never compacted."""
         first = pb.Txn(operations=[{"get": {"key": self.address.prefix, "revision": 1}}])
-        call = self._preferred[0].call("KV/Txn", first, pb.TxnReply, self._timeout_seconds)
+        call = self._servers_by_preference[0].call("KV/Txn", first, pb.TxnReply, self._timeout_seconds)
         return asyncio.run_coroutine_threadsafe(call, self._loop).exception() is None
 
     def close(self) -> None:
@@ -215,19 +215,19 @@ class EtcdClient:
         """Start a task for `request`. A new watch cancels the previous one."""
         task = self._spawn(self._run_request(request, on_reply))
         if isinstance(request, WatchRange):
-            if self._watch is not None:
-                self._watch.cancel()
-            self._watch = task
+            if self._watch_task is not None:
+                self._watch_task.cancel()
+            self._watch_task = task
 
     async def _run_request(self, request: EtcdRequest, on_reply: Callable[[EtcdReply], None]) -> None:
         """Execute `request`, update the counters, and pass the final reply to `on_reply`."""
-        begin = self._loop.time()
+        start_seconds = self._loop.time()
         reply = await self._try_servers(request, on_reply)
         if not isinstance(request, WatchRange):
             self._counters["requests"] += 1
             if isinstance(reply, Failed):
                 self._counters["failures"] += 1
-            self._counters["requests_ms"] += (self._loop.time() - begin) * 1000
+            self._counters["requests_ms"] += (self._loop.time() - start_seconds) * 1000
         on_reply(reply)
 
     async def _try_servers(self, request: EtcdRequest, on_reply: Callable[[EtcdReply], None]) -> EtcdReply:
@@ -237,17 +237,17 @@ class EtcdClient:
         Once the request may have been sent, try no other server, because etcd could then execute it twice.
         """
         failures = []
-        for server in self._preferred:
-            is_sent = False
+        for server in self._servers_by_preference:
+            may_be_sent = False
             try:
-                await server.prepare()
-                is_sent = True
+                await server.ensure_ready()
+                may_be_sent = True
                 execute = partial(server.execute, request, on_reply, self._timeout_seconds)
-                return await server.with_login(execute)
+                return await server.retry_after_login(execute)
             except Exception as error:
                 # Errors can come from sockets, TLS, HTTP/2, gRPC or protobuf, and every request must get a reply.
                 failure = self._note_failure(server, error)
-                if is_sent:
+                if may_be_sent:
                     return failure
                 failures.append(failure)
         reasons = "; ".join(sorted({failure.reason for failure in failures}))
@@ -256,8 +256,9 @@ class EtcdClient:
     def _note_failure(self, server: EtcdConnection, error: Exception) -> Failed:
         """Return the `Failed` reply for `error`. If the server has a problem, prefer the other servers from now on."""
         failure = server.handle_error(error)
-        if "problem" in server.status:
-            self._preferred = sorted(self._preferred, key=lambda other: other is server)  # move it to the end
+        if server.has_problem:
+            others = [other for other in self._servers_by_preference if other is not server]
+            self._servers_by_preference = [*others, server]
         return failure
 
     async def _poll_status(self, server: EtcdConnection) -> None:
@@ -268,8 +269,8 @@ class EtcdClient:
     async def _fetch_status(self, server: EtcdConnection) -> None:
         get_status = partial(server.call, "Maintenance/Status", pb.Number(), pb.Status, REQUEST_SECONDS)
         try:
-            await server.prepare()
-            status = await server.with_login(get_status)
+            await server.ensure_ready()
+            status = await server.retry_after_login(get_status)
         except Exception as error:
             # If etcd shows its status only to its root user, the refusal is harmless, and the status stays empty.
             server.status = {}
@@ -285,4 +286,5 @@ class EtcdClient:
             "alarms": alarms,
         }
         if is_leader:
-            self._preferred = sorted(self._preferred, key=lambda other: other is not server)  # move it to the front
+            others = [other for other in self._servers_by_preference if other is not server]
+            self._servers_by_preference = [server, *others]

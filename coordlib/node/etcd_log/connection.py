@@ -51,7 +51,12 @@ _NO_SPACE: Final = (
 )
 # etcd's errors can be told apart only by their text. Source: rpctypes/error.go.
 # These mean that the auth token is no longer accepted.
-_LOG_IN_AGAIN: Final = ("invalid auth token", "user name is empty", "auth store is old", "revision in header is old")
+_OLD_TOKEN_ERRORS: Final = (
+    "invalid auth token",
+    "user name is empty",
+    "auth store is old",
+    "revision in header is old",
+)
 # These mean that the settings are wrong. Each has the advice to give instead.
 _ADVICE_BY_ERROR: Final = {
     "authentication failed": "etcd refuses the user or the password: correct them in `log`",
@@ -77,25 +82,29 @@ class ClusterIdCheck:
     """
 
     def __init__(self, address: EtcdAddress) -> None:
-        self.cluster_id = 0  # 0 until a server has answered
-        self._ids = dict.fromkeys(address.names, 0)  # the id that each server last reported
+        self._expected_id = 0  # 0 until a server has answered
+        self._id_by_server = dict.fromkeys(address.names, 0)  # the id that each server last reported
+
+    @property
+    def has_any_answered(self) -> bool:
+        return self._expected_id != 0
 
     def check(self, server: str, cluster_id: int) -> None:
         """Record the id that `server` reports. Raise `_WrongSetting` if it is unexpected and has no majority."""
-        self._ids[server] = cluster_id
-        if self.cluster_id not in (0, cluster_id):
-            agreeing = list(self._ids.values()).count(cluster_id)
-            if 2 * agreeing <= len(self._ids):
+        self._id_by_server[server] = cluster_id
+        if self._expected_id not in (0, cluster_id):
+            agreeing = list(self._id_by_server.values()).count(cluster_id)
+            if 2 * agreeing <= len(self._id_by_server):
                 raise _WrongSetting("it belongs to another etcd cluster than the other servers: correct `log`")
-        self.cluster_id = cluster_id
+        self._expected_id = cluster_id
 
 
 class EtcdConnection:
     """
     The connection to one etcd server.
 
-    Call `prepare` first. `execute` then runs a request, by means of `call`, which makes a single gRPC call. Wrap either
-    of them in `with_login` to renew an expired auth token, and pass any exception to `handle_error`.
+    Call `ensure_ready` first. `execute` then runs a request, by means of `call`, which makes a single gRPC call. Wrap
+    either of the two in `retry_after_login` to renew an expired auth token, and pass any exception to `handle_error`.
 
     Attributes:
         status: The server's last status, or {"problem": text} after a failure, or empty if it is unknown. Other threads
@@ -112,20 +121,26 @@ class EtcdConnection:
         self._id_check = id_check
         self._channel: Channel | None = None
         self._token: str | None = None if address.user else ""  # None: must log in; "": no login is needed
-        self._preparing: asyncio.Task[None] | None = None
+        self._ready_task: asyncio.Task[None] | None = None
+
+    @property
+    def has_problem(self) -> bool:
+        return "problem" in self.status
+
+    # -- connecting --------------------------------------------------------------------------------------
 
     @property
     def _is_connected(self) -> bool:
         return self.transport is not None and not self.transport.is_closing()
 
-    async def prepare(self) -> None:
+    async def ensure_ready(self) -> None:
         """Connect and log in, if that has not been done yet. Concurrent callers share a single attempt."""
         if not self._is_connected or self._token is None:
-            if self._preparing is None or self._preparing.done():
-                self._preparing = asyncio.create_task(self._prepare())
-            await asyncio.shield(self._preparing)
+            if self._ready_task is None or self._ready_task.done():
+                self._ready_task = asyncio.create_task(self._connect_and_log_in())
+            await asyncio.shield(self._ready_task)
 
-    async def _prepare(self) -> None:
+    async def _connect_and_log_in(self) -> None:
         address = self._address
         if not self._is_connected:
             self.disconnect()
@@ -137,7 +152,7 @@ class EtcdConnection:
                 self.transport = (await channel.__connect__()).connection._transport
             self._channel = channel
         if self._token is None:
-            login = pb.Login(user=address.user, password=_password(address))
+            login = pb.Login(user=address.user, password=_read_password(address))
             try:
                 self._token = (await self.call("Auth/Authenticate", login, pb.Token, LOGIN_SECONDS)).token
             except GRPCError as error:
@@ -154,7 +169,9 @@ class EtcdConnection:
         self._channel = None
         self.transport = None
 
-    def _open(self, method: str, message: Any, reply_class: Any) -> Stream[Any, Any]:
+    # -- requests ----------------------------------------------------------------------------------------
+
+    def _open_stream(self, method: str, message: Any, reply_class: Any) -> Stream[Any, Any]:
         """Return a stream for the gRPC `method`. A call with a single request and reply is also sent as a stream."""
         if self._channel is None or not self._is_connected:
             raise ConnectionError("the connection was lost")
@@ -168,7 +185,7 @@ class EtcdConnection:
 
     async def call(self, method: str, message: Any, reply_class: Any, seconds: float) -> Any:
         """Call the gRPC `method` with one message, and return its reply within `seconds`."""
-        async with asyncio.timeout(seconds), self._open(method, message, reply_class) as stream:
+        async with asyncio.timeout(seconds), self._open_stream(method, message, reply_class) as stream:
             await stream.send_message(message, end=True)
             reply = await stream.recv_message()
         if reply is None:
@@ -176,18 +193,20 @@ class EtcdConnection:
         self._id_check.check(self.name, reply.header.cluster_id)
         return reply
 
-    async def with_login(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def retry_after_login(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Return the result of `attempt()`. If etcd rejects the auth token, log in again and retry once."""
         token = self._token
         try:
             return await attempt()
         except GRPCError as error:
-            is_token_old = error.status is Status.UNAUTHENTICATED or any(text in str(error) for text in _LOG_IN_AGAIN)
+            is_token_old = error.status is Status.UNAUTHENTICATED or any(
+                text in str(error) for text in _OLD_TOKEN_ERRORS
+            )
             if not self._address.user or not is_token_old:
                 raise
         if self._token == token:  # otherwise a concurrent request is already replacing the rejected token
             self._token = None
-        await self.prepare()
+        await self.ensure_ready()
         return await attempt()
 
     async def execute(self, request: EtcdRequest, on_reply: Callable[[EtcdReply], None], seconds: float) -> EtcdReply:
@@ -218,13 +237,13 @@ class EtcdConnection:
         """Pass the changes that etcd reports to `on_reply`, until etcd cancels the watch or the connection fails."""
         prefix = self._address.prefix
         message = pb.Watch(new={"key": prefix + watch.key, "end": prefix + watch.end, "revision": watch.revision})
-        async with self._open("Watch/Watch", message, pb.Changes) as stream:
+        async with self._open_stream("Watch/Watch", message, pb.Changes) as stream:
             await stream.send_message(message)
             is_first_reply = True
             async for changes in stream:
                 if changes.is_cancelled:
-                    # If etcd refuses the watch from the start, raise an error that makes `with_login` log in again. Do
-                    # so whatever the reason, because etcd 3.4 reports even an expired token as "permission denied".
+                    # If etcd refuses the watch from the start, raise an error that `retry_after_login` handles. Do so
+                    # whatever the reason, because etcd 3.4 reports even an expired token as "permission denied".
                     if is_first_reply and changes.reason:
                         raise GRPCError(Status.UNAUTHENTICATED, changes.reason)
                     await stream.cancel()
@@ -233,6 +252,8 @@ class EtcdConnection:
                 if changes.events:
                     on_reply(WatchReply(decode_items((event.item for event in changes.events), prefix)))
             raise ConnectionError("etcd has ended the watch")
+
+    # -- failures ----------------------------------------------------------------------------------------
 
     def handle_error(self, error: Exception) -> Failed:
         """
@@ -243,20 +264,20 @@ class EtcdConnection:
         is_final = isinstance(error, _WrongSetting | ssl.SSLCertVerificationError)
         if isinstance(error, GRPCError):
             text = error.message or error.status.name
-            for part, advice in _ADVICE_BY_ERROR.items():
-                if part in text:
+            for error_text, advice in _ADVICE_BY_ERROR.items():
+                if error_text in text:
                     return Failed(advice.format(prefix=self._address.prefix.decode()), is_final=True)
             if "database space exceeded" in text:
                 return Failed(_NO_SPACE, is_full=True)
             if error.status is Status.NOT_FOUND:  # a lease has expired, which is not a fault of this server
                 return Failed(text)
         else:
-            text = self._describe(error)
+            text = self._describe_failure(error)
             self.disconnect()
         self.status = {"problem": text}
         return Failed(f"etcd at {self.name}: {text}", is_final)
 
-    def _describe(self, error: Exception) -> str:
+    def _describe_failure(self, error: Exception) -> str:
         """Describe a failure that is not an error response from the server, with advice where there is any."""
         if isinstance(error, _WrongSetting):
             return str(error)
@@ -267,7 +288,7 @@ class EtcdConnection:
         if isinstance(error, ConnectionRefusedError):
             return "it refuses connections: is it running?"
         text = str(error) or type(error).__name__
-        if self._id_check.cluster_id or isinstance(error, socket.gaierror):
+        if self._id_check.has_any_answered or isinstance(error, socket.gaierror):
             return text
         # No server has ever answered, so the two sides may disagree about TLS.
         if self._address.has_tls:
@@ -285,20 +306,20 @@ def _tls_context(address: EtcdAddress) -> ssl.SSLContext:
 
     The files are read again for each connection, so renewed certificates take effect without a restart.
     """
-    names = f"ca_file {address.ca_file}"
+    files = f"ca_file {address.ca_file}"
     try:
         context = ssl.create_default_context(cafile=address.ca_file or None)
         if address.cert_file:
-            names = f"cert_file {address.cert_file} or its key_file"
+            files = f"cert_file {address.cert_file} or its key_file"
             # Without a password argument, OpenSSL would prompt on the terminal if the key is encrypted.
             context.load_cert_chain(address.cert_file, address.key_file or None, password="")
     except OSError as error:
-        raise _WrongSetting(f"cannot use {names}: {error.strerror}. Give an unencrypted PEM file") from error
+        raise _WrongSetting(f"cannot use {files}: {error.strerror}. Give an unencrypted PEM file") from error
     context.set_alpn_protocols(["h2"])
     return context
 
 
-def _password(address: EtcdAddress) -> str:
+def _read_password(address: EtcdAddress) -> str:
     try:
         return address.password or Path(address.password_file).read_text("utf-8", "replace").rstrip("\r\n")
     except OSError as error:

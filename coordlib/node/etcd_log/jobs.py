@@ -40,7 +40,7 @@ class Job:
             must then be safe to repeat.
 
     Attributes:
-        number: The number of the request in flight, or 0 if there is none.
+        request_number: The number of the request in flight, or 0 if there is none.
         problem: The reason for the last failure, or "" if the operation has finished or was cancelled since.
     """
 
@@ -53,7 +53,7 @@ class Job:
         *,
         is_long: bool = False,
     ) -> None:
-        self.number = 0
+        self.request_number = 0
         self.problem = ""
         self._send = send
         self._on_damage = on_damage
@@ -68,7 +68,7 @@ class Job:
     @property
     def deadline(self) -> int:
         """The time at which `run` should next be called."""
-        if self.number:
+        if self.request_number:
             return NEVER  # the reply will continue the job
         if self._request is not None:
             return self._paused_until_ms  # the request failed, and is resent after the pause
@@ -79,12 +79,12 @@ class Job:
         if self._request is None:
             self._step(self._begin(), None, now)
         else:
-            self.number = self._send(self._request)
+            self.request_number = self._send(self._request)
 
     def replied(self, reply: EtcdReply, now: int) -> None:
         """Continue the operation with the reply to the request in flight, or back off if that request failed."""
         assert self._operation is not None
-        self.number = 0
+        self.request_number = 0
         if isinstance(reply, Failed):
             if not self._is_long:
                 self.cancel()
@@ -103,7 +103,7 @@ class Job:
             self._operation.close()
         self._operation = None
         self._request = None
-        self.number = 0
+        self.request_number = 0
         self.problem = ""
 
     def _step(self, operation: EtcdGen[None], reply: EtcdReply | None, now: int) -> None:
@@ -120,6 +120,6 @@ class Job:
             self._on_damage(error)
             self._pause(error.message, now)
         else:
-            self.number = self._send(request)
+            self.request_number = self._send(request)
             self._operation = operation
             self._request = request

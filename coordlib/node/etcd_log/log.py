@@ -2,26 +2,11 @@
 A replicated log that is stored in etcd, for members that have no disk.
 
 This module performs no I/O. It emits the requests of the module `requests`, which the member's driver sends to etcd,
-and consumes their replies. The member's *group* (`ConsensusGroup`) proposes entries and applies the committed ones.
+and consumes their replies. The member's group (`ConsensusGroup`) proposes entries and applies the committed ones.
 
 The log is a series of numbered *records* in etcd, each of which holds a batch of entries, and the key `tail` says where
-it ends. The leader is the member that is named in the key `leader`. Its *guard* is the condition that this key still
-has the value that it wrote, and its *backlog* holds the entries that it has yet to write. Each member holds a *lease*,
-and etcd deletes the member's registration and its claim to `leader` when that lease expires. The newest snapshot and
-the eventual maps are each stored as an *archive*, which is a large value that spans many keys. `layout` lists the keys.
-
-The work is divided into `Job`s that run side by side. One reads and appends records, one renews this member's lease,
-and one loads the archives. On the leader, three more confirm reads, save snapshots and save the eventual maps. Each job
-has a `_due_ms` method that says when it should run, and a `_gen` method that yields requests and receives the replies.
-
-A member *polls* etcd with a single linearizable read that returns the members, the leader and the next records. It
-polls at regular intervals, when its watch reports a change, and after any write that was refused or went unanswered. It
-then takes the first of these steps that is still needed:
-
-1. If etcd has no cluster, create one.
-2. If this member is behind, load the archives and read the records.
-3. Register under `members/`, which makes this member a follower.
-4. If there is no leader, *campaign*: try to write this member's name to `leader`.
+it ends. The leader is the member that is named in the key `leader`, and it alone appends records. Every member *polls*
+etcd for what is new. Read `layout` first, which lists the keys.
 
 Invariant: a record is written only if `tail` equals the position that the writer has read up to. The log therefore has
 no gaps or forks, and a request that arrives late or twice has no effect.
@@ -31,8 +16,6 @@ entries.
 
 Invariant: a leader writes, and confirms reads, only if `leader` still holds its value. Safety never depends on clocks
 or leases.
-
-While etcd is full, the leader refuses new entries but continues to confirm reads, so sessions stay alive.
 """
 
 from __future__ import annotations
@@ -126,12 +109,14 @@ RECORDS_DELETED_MAX: Final = 1000
 WARN_EVERY_MS: Final = 60_000
 """The shortest interval between two warnings about failed requests."""
 
-_EMPTY: Final = b"(empty)"
-"""
-A placeholder for an empty value in etcd, which only another program would write.
+_ABSENT: Final = b""
+"""The value of a key that does not exist, both in this module and in a `Compare`."""
 
-It is needed because this module uses b"" to mean that a key is absent.
-"""
+_EMPTY: Final = b"(empty)"
+"""Replaces an empty value in etcd, which only another program would write, so that it differs from `_ABSENT`."""
+
+_NO_LEASE: Final = 0
+_NO_WATCH: Final = 0  # requests are numbered from 1
 
 
 class _PendingSnapshot(NamedTuple):
@@ -149,8 +134,11 @@ class EtcdLog:
     It implements `OrderedLog` for the group and `MemberLog` for the kernel. The driver sends the requests that
     `take_requests` returns, and passes their replies to `replied`.
 
-    The methods that other objects call come first. They are followed by the jobs: polling and appending, leadership,
-    the lease, and the archives.
+    The methods that other objects call come first. The rest is divided into `Job`s that run side by side, each with a
+    `_due_ms` method that says when it should run, and a `_gen` method that yields requests and receives the replies:
+
+    * Every member polls and appends, renews its lease, and loads the snapshot and the eventual maps.
+    * The leader also confirms reads, saves snapshots, and saves the eventual maps.
     """
 
     def __init__(
@@ -196,31 +184,36 @@ class EtcdLog:
         self.peer_down = peers.peer_down
         self.receive = peers.receive
 
-        # Reading.
+        # Polling.
         self._next_poll_ms = AT_ONCE  # when the next poll is due
         self._last_poll_ms = now  # when a poll was last answered
         self._leader_seen_ms = now  # when a poll last found a leader
         self._revision = 0  # etcd's revision at the last poll
-        self._records_read_max = RECORDS_READ_MIN  # the number of records that the next poll asks for
-        self._must_load = False  # the snapshot or the eventual maps must be loaded before polling continues
-        self._watch_number = 0  # the number of the watch's request, or 0 if no watch is running
+        self._records_per_poll = RECORDS_READ_MIN
+        self._must_load_archive = False  # polling waits until the snapshot or the eventual maps have been loaded
+
+        # The watch, which reports changes between two polls.
+        self._watch_request_number = _NO_WATCH
         self._watch_has_records = False  # whether the latest watch covers the records too
         self._watched_changes: list[Item] = []  # changes that the watch has delivered, and that are not processed yet
 
-        # Membership.
-        self._lease = 0  # the id of this member's lease, or 0 if it has none
+        # Membership. When the lease expires, etcd deletes this member's registration and its claim to `leader`.
+        self._lease_id = _NO_LEASE
         self._next_renewal_ms = 0  # when the lease is next renewed
         # A failover takes as long as the leader's lease, so the lease plays the part of Raft's election timeout.
         election_seconds = -(-settings.timing.election_ms_max // 1000)  # rounded up
-        self._lease_ms = 1000 * max(LEASE_SECONDS_MIN, election_seconds)
+        self._lease_ttl_ms = 1000 * max(LEASE_SECONDS_MIN, election_seconds)
         self._has_joined = False  # stays True once this member has been registered
         self._is_leaving = False  # `leave` has been called
 
         # Leading.
-        self._guard = Compare(LEADER, b"")  # a placeholder until this member first leads
-        self._backlog = Backlog(0, self._piece_size_bytes)
-        self._etcd_full_reason = ""  # the error text while etcd is too full for the backlog, or ""
-        self._reads: list[object] = []  # the reads that wait for confirmation
+        # The condition that `leader` still has the value that this member wrote. A placeholder until it first leads.
+        self._leader_guard = Compare(LEADER, _ABSENT)
+        self._backlog = Backlog(0, self._piece_size_bytes)  # the entries that have yet to be written; false if empty
+        # The error text while etcd is too full for the backlog, or "". The leader then refuses new entries, but
+        # continues to confirm reads, so sessions stay alive.
+        self._etcd_full_reason = ""
+        self._unconfirmed_reads: list[object] = []
         self._pending_snapshot: _PendingSnapshot | None = None
         self._successor = ""  # the member to which the leadership is being handed over, or ""
         self._not_isolated_ms = now  # when this member was last a follower, or could reach half of the members
@@ -232,18 +225,18 @@ class EtcdLog:
         self._replies: list[tuple[int, EtcdReply]] = []
 
         # Each job has a function that says when it is due, and the operation that it then runs.
-        job = partial(Job, self._send, self._note_damage)
-        self._log_job = job(self._log_due_ms, self._log_gen)
+        job = partial(Job, self._send, self._handle_damage)
+        self._poll_and_append_job = job(self._poll_and_append_due_ms, self._poll_and_append_gen)
         self._lease_job = job(self._lease_due_ms, self._lease_gen)
         self._leader_jobs = (
-            job(self._confirm_due_ms, self._confirm_gen),
+            job(self._confirm_reads_due_ms, self._confirm_reads_gen),
             job(self._save_snapshot_due_ms, self._save_snapshot_gen, is_long=True),
             job(self._save_maps_due_ms, self._save_maps_gen, is_long=True),
         )
         load_job = job(self._load_due_ms, self._load_gen, is_long=True)
-        self._jobs = (self._log_job, self._lease_job, load_job, *self._leader_jobs)
+        self._jobs = (self._poll_and_append_job, self._lease_job, load_job, *self._leader_jobs)
 
-    # -- for the group -------------------------------------------------------------------------------------
+    # -- for the group -----------------------------------------------------------------------------------
 
     @property
     def last_index(self) -> int:
@@ -270,7 +263,7 @@ class EtcdLog:
 
     def confirm_read(self, read: object, *, by_quorum: bool = False) -> None:
         self._check_leader()
-        self._reads.append(read)
+        self._unconfirmed_reads.append(read)
 
     def _check_leader(self) -> None:
         if not self.is_leader:
@@ -278,8 +271,9 @@ class EtcdLog:
 
     def hand_over(self) -> bool:
         if self.is_leader and not self._successor:
-            first_candidate = next(iter(self.successors(index=0)), "")  # the index is irrelevant here
-            self.transfer_leadership(first_candidate)
+            candidates = self._peers.connected()
+            if candidates:
+                self.transfer_leadership(candidates[0])
         return self._successor != ""
 
     def save_snapshot(self, index: int, state: SnapshotSource) -> None:
@@ -288,7 +282,7 @@ class EtcdLog:
         notes = SnapshotNotes(index, term, position.number, position.tag)
         self._pending_snapshot = _PendingSnapshot(notes, state, blocks)
 
-    # -- for `Leadership`, which chooses the next leader ---------------------------------------------------
+    # -- for `Leadership`, which chooses the next leader -------------------------------------------------
 
     @property
     def is_transferring(self) -> bool:
@@ -324,9 +318,9 @@ class EtcdLog:
         if not self._is_leaving:
             self._is_leaving = True
             self._maps_must_save_up_to = self._maps.replica.log.last
-        return not self._lease or self._lease_job.problem != ""
+        return self._lease_id == _NO_LEASE or self._lease_job.problem != ""
 
-    # -- for the driver and the kernel ---------------------------------------------------------------------
+    # -- for the driver and the kernel -------------------------------------------------------------------
 
     def take_requests(self) -> list[tuple[int, EtcdRequest]]:
         requests, self._requests = self._requests, []
@@ -353,7 +347,7 @@ class EtcdLog:
 
         It then stops reporting a leader, so that its clients try other members.
         """
-        return self._last_poll_ms + POLL_MS + self._lease_ms if self.leader else NEVER
+        return self._last_poll_ms + POLL_MS + self._lease_ttl_ms if self.leader else NEVER
 
     def remind(self) -> None:
         """
@@ -367,7 +361,7 @@ class EtcdLog:
         unreachable = sorted(peers.members.keys() - {self.node_id, *peers.connected()})
         if not self.is_leader or 2 * len(unreachable) <= len(peers.members):
             self._not_isolated_ms = self._now
-        elif self._now - self._not_isolated_ms >= 2 * self._lease_ms:
+        elif self._now - self._not_isolated_ms >= 2 * self._lease_ttl_ms:
             # A crashed member would have lost its lease and its registration by now, so the unreachable members are
             # alive, and it is this member that is isolated. The term varies the choice among them.
             text = f"this member cannot reach {', '.join(unreachable)}, so it hands over the leadership"
@@ -390,7 +384,7 @@ class EtcdLog:
         self._now = now
         replies, self._replies = self._replies, []
         for number, reply in replies:
-            self._take_reply(number, reply)
+            self._dispatch_reply(number, reply)
         if now >= self._cut_off_ms:
             self._become_follower()
         for job in self._jobs:
@@ -398,40 +392,40 @@ class EtcdLog:
                 job.run(now)
         return False
 
-    def _take_reply(self, number: int, reply: EtcdReply) -> None:
+    def _dispatch_reply(self, number: int, reply: EtcdReply) -> None:
         """Pass a reply to the job or the watch that sent request `number`."""
         if isinstance(reply, Failed):
-            self._note_failure(number, reply)
-        if number != self._watch_number:
+            self._handle_failure(number, reply)
+        if number != self._watch_request_number:
             # The reply is for a job. If that job was cancelled, no job has the number, and the reply is dropped.
             for job in self._jobs:
-                if job.number == number:
+                if job.request_number == number:
                     job.replied(reply, self._now)
         elif not isinstance(reply, WatchReply):
             # The watch has ended. The next poll reads what was missed, and starts a new watch.
-            self._watch_number = 0
+            self._watch_request_number = _NO_WATCH
         elif len(self._watched_changes) < RECORDS_READ_MAX:
-            # An item without a value is a deletion. That of an old record is of no interest, but that of `leader` or
-            # of a member is, and those keys sort before the records.
+            # Keep everything except the deletions of old records. A deletion is an item without a value, and the other
+            # watched keys, such as `leader` and those of the members, sort before RECORDS.
             self._watched_changes += [item for item in reply.items if item.value or item.key < RECORDS]
         else:
             self._next_poll_ms = AT_ONCE  # too many changes are queued, so drop these and let a poll read them
 
-    def _note_failure(self, number: int, failure: Failed) -> None:
+    def _handle_failure(self, number: int, failure: Failed) -> None:
         """Count and report the failure of request `number`. Wrong settings stop a member that is still starting."""
         self.counters["etcd_failures"] += 1
         if failure.is_final and not self._has_joined:
             raise StartError(failure.reason)
-        if number != self._watch_number:
+        if number != self._watch_request_number:
             self._warn(failure.reason)
-        if number == self._log_job.number:
+        if number == self._poll_and_append_job.request_number:
             # A failed write may have taken effect, which a poll will show. A failed read may have been too large.
             self._next_poll_ms = AT_ONCE
-            self._records_read_max = RECORDS_READ_MIN
+            self._records_per_poll = RECORDS_READ_MIN
             if failure.is_full and self._backlog:
                 self._etcd_full_reason = failure.reason
 
-    def _note_damage(self, error: DamagedValue) -> None:
+    def _handle_damage(self, error: DamagedValue) -> None:
         """Stop a member that is still starting. One that has joined only warns, and waits for a repair."""
         if not self._has_joined:
             raise error
@@ -442,146 +436,104 @@ class EtcdLog:
             self._next_warning_ms = self._now + WARN_EVERY_MS
             self._out.log(logging.WARNING, "etcd.failed", f"a request is tried again: {reason}")
 
-    # -- polling and appending, which are one job so that they never overlap -------------------------------
+    # -- polling and appending, which are one job so that they never overlap -----------------------------
 
-    def _log_due_ms(self) -> int:
+    def _poll_and_append_due_ms(self) -> int:
         if self._backlog:
             return self._backlog.due_ms(self._now)
         if self.is_leader:
             has_work = self._may_resign
-        elif self._must_load or len(self.committed) > self._settings.tuning.committed_entries_max:
+        elif self._must_load_archive or len(self.committed) > self._settings.tuning.committed_entries_max:
             return NEVER  # read no more until the load has finished, or the group has applied some entries
         else:
             # If callers have begun to wait for new entries, the watch must be extended to the records.
             has_work = self._has_joined and self.wants_commits and not self._watch_has_records
         return AT_ONCE if has_work or self._watched_changes else self._next_poll_ms
 
-    def _log_gen(self) -> EtcdGen[None]:
+    def _poll_and_append_gen(self) -> EtcdGen[None]:
         """Read what is new in etcd. On the leader, then append one record or resign."""
         if self._watched_changes:
-            self._take_watched()
+            self._process_watched_changes()
         if self._now >= self._next_poll_ms:
             yield from self._poll_gen()
         else:
             self._keep_watching(must_restart=False)
         if self._backlog:
-            yield from self._append_gen(self.term, self._backlog, (self._guard,))
+            yield from self._append_gen(self.term, self._backlog, (self._leader_guard,))
         elif self._may_resign:
             yield from self._resign_gen()
 
-    def _take_watched(self) -> None:
+    def _append_gen(self, term: int, backlog: Backlog, conditions: Sequence[Compare], *also: PutOp) -> EtcdGen[bool]:
         """
-        Process the changes that the etcd watch has delivered.
+        Write the next piece of `backlog` as a record, if `conditions` hold. Return True if it was appended.
 
-        New log records are decoded directly. Any other change only triggers a poll, so that decisions are always based
-        on a linearizable read.
+        The operations in `also` are part of the same transaction.
         """
-        items, self._watched_changes = self._watched_changes, []
-        for key, value in items:
-            if RECORDS < key < self._records.next_key:
-                continue  # this record has been read already
-            is_taken = False
-            # Once an immediate poll is due, leave the records to that poll. A damaged record is left to it as well.
-            if self._next_poll_ms != AT_ONCE and key == self._records.next_key:
-                with suppress(DamagedValue):
-                    is_taken = self._take_record(value)
-            if not is_taken:
-                self._next_poll_ms = AT_ONCE
-
-    def _keep_watching(self, *, must_restart: bool) -> None:
-        """
-        Start a new watch if `must_restart` is true, or if the latest one covers the wrong keys.
-
-        The watch always covers the keys from `closed` to the members. It also covers the records while this member is a
-        follower whose callers are waiting for new entries.
-        """
-        has_records = self.wants_commits and not self.is_leader
-        if must_restart or has_records != self._watch_has_records:
-            end = REPLICA if has_records else RECORDS  # REPLICA is the first key after the records
-            self._watch_number = self._send(WatchRange(CLOSED, end, self._revision + 1))
-            self._watch_has_records = has_records
-
-    def _take_record(self, value: bytes) -> bool:
-        """Process the next record of the log. Return False if it does not follow the previous one."""
-        committed = self.committed
-        old_length = len(committed)
-        if not self._records.take(value):
+        records = self._records
+        value = records.seal(term, *backlog.next_piece())
+        reply = yield Txn(
+            (*conditions, Compare(TAIL, records.position.encode())),
+            (*also, PutOp(records.next_key, value), PutOp(TAIL, records.position.after(value).encode())),
+        )
+        if not reply.is_done:
+            self._next_poll_ms = AT_ONCE
             return False
-        # Only commands count as received, and not the empty entry that starts a term.
-        if any(committed[offset].data for offset in range(old_length, len(committed))):
-            self.received_ms = self._now
-        if self.is_leader and self._records.term == self.term:
-            self._backlog.written()  # only this member writes records in its term
-            self._etcd_full_reason = ""
-        elif self.is_leader:
-            self._become_follower()  # another member has started a newer term
-        return True
+        self.counters["etcd_batches"] += 1
+        return self._read_record(value)
 
     def _poll_gen(self) -> EtcdGen[None]:
-        """Poll etcd, and take the next of the steps that the module's docstring shows."""
+        """
+        Read the members, the leader and the next records from etcd, and take the first step that is still needed.
+
+        1. If etcd has no cluster, create one.
+        2. If this member is behind, read the records, or have the load job load the snapshot or the eventual maps.
+        3. Register under `members/`, which makes this member a follower.
+        4. If there is no leader, *campaign*: try to write this member's name to `leader`.
+
+        A poll is a single linearizable read. It is due at regular intervals, when the watch reports a change, and after
+        any write that was refused or went unanswered.
+        """
         # Note the versions before the read. Another job may save a newer archive while the read is in flight, and the
         # poll would then seem to have found an older one.
         snapshot_version = self._snapshot_archive.version
         maps_version = self._maps.archive.version
-        polled = yield from self._fetch_gen()
+        polled = yield from self._fetch_keys_gen()
         has_cluster = yield from self._check_cluster_gen(polled)
         if not has_cluster:
             return
         yield from self._delete_stray_keys_gen(polled)
-        is_current = yield from self._catch_up_gen(polled, snapshot_version, maps_version)
+        is_caught_up = yield from self._catch_up_gen(polled, snapshot_version, maps_version)
         self._peers.take(polled)
-        leader_value = polled.get(LEADER, b"")
-        leader = self._note_leader(leader_value)
-        if not is_current:
+        leader_value = polled.get(LEADER, _ABSENT)
+        leader = self._follow_leader_key(leader_value)
+        if not is_caught_up:
             self._next_poll_ms = AT_ONCE
             self._keep_watching(must_restart=False)
             return
-        self._keep_watching(must_restart=not self._watch_number)  # restart the watch if it has ended
-        if not self._lease or self._is_leaving:
+        self._keep_watching(must_restart=self._watch_request_number == _NO_WATCH)
+        if self._lease_id == _NO_LEASE or self._is_leaving:
             return
         is_registered = yield from self._register_gen(polled)
         if is_registered and self._should_campaign(leader_value, leader):
             yield from self._campaign_gen(leader_value)
 
-    def _fetch_gen(self) -> EtcdGen[dict[bytes, bytes]]:
+    def _fetch_keys_gen(self) -> EtcdGen[dict[bytes, bytes]]:
         """Send the read of a poll, schedule the next poll, and return the values that etcd holds by key."""
         first = self._records.position.number + 1
         # If another poll is requested while this one is in flight, `min` below preserves that request.
         self._next_poll_ms = NEVER
-        next_records = GetOp(record_key(first), record_key(first + self._records_read_max))
+        next_records = GetOp(record_key(first), record_key(first + self._records_per_poll))
         reply = yield Txn((), (*HEAD, next_records, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL)))
         self._last_poll_ms = self._now
         self._revision = reply.revision
-        self._records_read_max = min(2 * self._records_read_max, RECORDS_READ_MAX)
+        self._records_per_poll = min(2 * self._records_per_poll, RECORDS_READ_MAX)
         polled = {key: value or _EMPTY for key, value in reply.items}
         is_busy = self._records.next_key in polled and not self._watch_has_records
         interval_ms = BUSY_POLL_MS if is_busy else POLL_MS
         self._next_poll_ms = min(self._next_poll_ms, self._now + interval_ms)
         return polled
 
-    def _note_leader(self, leader_value: bytes) -> LeaderEntry:
-        """Decode the value of the leader key, and become a follower unless it is this leader's own value."""
-        leader = LeaderEntry()
-        if leader_value:
-            fields = cbor.decode(self._keyring.open(LEADER, leader_value))
-            leader = LeaderEntry(*fields[: len(LeaderEntry._fields)])  # a newer version may add fields
-            self._leader_seen_ms = self._now
-        if not self.is_leader or leader_value != self._guard.value:
-            # Follow the named member only once its term has begun, and once this member is registered, because the
-            # leader ignores unknown members. An entry with this member's own name is outdated, or a call to campaign.
-            is_usable = leader.term != 0 and leader.name != self.node_id and self._is_registered
-            self._become_follower(leader.name if is_usable else "", leader.term)
-        return leader
-
-    def _should_campaign(self, leader_value: bytes, leader: LeaderEntry) -> bool:
-        """Return True if this member does not lead, and the leader key is free or names this member."""
-        if self.is_leader:
-            return False
-        # A member whose priority is 0 gives the others time to campaign first.
-        patience_ms = 0 if self._settings.tuning.priority else 2 * POLL_MS
-        is_free = not leader_value and self._now >= self._leader_seen_ms + patience_ms
-        # The key names this member after a handover, or if this member won a campaign but is not leading.
-        return is_free or leader.run_id == self._peers.run_id
+    # -- step 1 of a poll: the cluster -------------------------------------------------------------------
 
     def _check_cluster_gen(self, polled: dict[bytes, bytes]) -> EtcdGen[bool]:
         """
@@ -596,7 +548,7 @@ class EtcdLog:
         if CLUSTER not in polled:
             # A cluster existed here if this member has seen it before, or if some of its other keys remain.
             if known_uuid or polled.keys() & {TAIL, STATE, REPLICA, record_key(1)}:
-                yield from self._close_gen("its keys were deleted", b"")
+                yield from self._close_cluster_gen("its keys were deleted", _ABSENT)
             yield from self._form_cluster_gen()
             return False
         keyring.read(polled[CLUSTER])
@@ -617,7 +569,7 @@ class EtcdLog:
         cluster_uuid = self._keyring.random_bytes(16)
         first_keys = (PutOp(CLUSTER, self._keyring.generate(cluster_uuid)), PutOp(TAIL, Position().encode()))
         self._next_poll_ms = AT_ONCE
-        reply = yield Txn((Compare(CLUSTER, b""), Compare(CLOSED, b"")), first_keys)
+        reply = yield Txn((Compare(CLUSTER, _ABSENT), Compare(CLOSED, _ABSENT)), first_keys)
         if reply.is_done:
             self._out.log(logging.INFO, "cluster.formed", "formed a new cluster in etcd")
 
@@ -635,7 +587,7 @@ class EtcdLog:
                 conditions = () if value == _EMPTY else (Compare(key, value),)  # `Compare` cannot match an empty value
                 yield Txn(conditions, (DeleteOp(key),))
 
-    def _close_gen(self, cause: str, keyring_value: bytes) -> EtcdGen[NoReturn]:
+    def _close_cluster_gen(self, cause: str, keyring_value: bytes) -> EtcdGen[NoReturn]:
         """
         Mark the cluster as closed because etcd has lost data, and raise StorageCorrupt.
 
@@ -650,6 +602,8 @@ class EtcdLog:
         yield Txn((Compare(CLUSTER, keyring_value),), (PutOp(CLOSED, text.encode()), DeleteOp(LEADER)))
         raise StorageCorrupt(text)
 
+    # -- step 2 of a poll: catching up -------------------------------------------------------------------
+
     def _catch_up_gen(self, polled: dict[bytes, bytes], snapshot_version: int, maps_version: int) -> EtcdGen[bool]:
         """
         Process the log records and snapshot metadata from a poll of etcd. Return True if this member is up to date.
@@ -659,21 +613,21 @@ class EtcdLog:
                 one, it has lost writes.
         """
         records = self._records
-        tail = Position.decode(polled.get(TAIL, b""))
+        tail = Position.decode(polled.get(TAIL, _ABSENT))
         is_next_record_gone = tail.number > records.position.number and records.next_key not in polled
 
         # Take in the archives' labels and the new records, and check that they continue what this member has seen.
         is_same_history = (
-            self._snapshot_archive.load_label(polled.get(STATE, b"")) >= snapshot_version
-            and self._maps.archive.load_label(polled.get(REPLICA, b"")) >= maps_version
+            self._snapshot_archive.load_label(polled.get(STATE, _ABSENT)) >= snapshot_version
+            and self._maps.archive.load_label(polled.get(REPLICA, _ABSENT)) >= maps_version
         )
-        needs_snapshot_first = not records.index and STATE in polled  # a new member starts from the snapshot
+        needs_snapshot_first = records.index == 0 and STATE in polled  # a new member starts from the snapshot
         if is_same_history and not needs_snapshot_first:
-            is_same_history = self._take_polled_records(polled, tail)
+            is_same_history = self._read_polled_records(polled, tail)
         # If etcd's log is no longer than what this member has read, it must end exactly at this member's position.
         has_lost_records = tail.number <= records.position.number and tail != records.position
         if not is_same_history or has_lost_records:
-            yield from self._close_gen("an older backup of etcd was restored", polled[CLUSTER])
+            yield from self._close_cluster_gen("an older backup of etcd was restored", polled[CLUSTER])
 
         # Decide whether the records are enough to catch up, or an archive must be loaded.
         is_behind_snapshot = self._saved_snapshot_index > records.index
@@ -681,26 +635,44 @@ class EtcdLog:
             raise damaged(records.next_key)  # members delete only the records that a snapshot covers
         # While a loaded snapshot waits in `restored`, `snapshot_index` must continue to describe that snapshot.
         if not is_behind_snapshot and self.restored is None:
-            self._note_snapshot()
-        needs_snapshot = is_behind_snapshot and (is_next_record_gone or not records.index)
-        self._must_load = needs_snapshot or not self._maps.is_loaded
-        return tail == records.position and not self._must_load
+            self._report_saved_snapshot()
+        needs_snapshot = is_behind_snapshot and (is_next_record_gone or records.index == 0)
+        self._must_load_archive = needs_snapshot or not self._maps.is_loaded
+        return tail == records.position and not self._must_load_archive
 
-    def _take_polled_records(self, polled: dict[bytes, bytes], tail: Position) -> bool:
+    def _read_polled_records(self, polled: dict[bytes, bytes], tail: Position) -> bool:
         """Process the records in `polled` in order. Return False if one does not follow the previous one."""
         records = self._records
         while records.next_key in polled:
             key = records.next_key
             if records.position == tail and not self._keyring.is_authentic(key, polled[key]):
                 break  # another program wrote this key beyond the end of the log, and the next record will overwrite it
-            if not self._take_record(polled[key]):
+            if not self._read_record(polled[key]):
                 return False
         return True
+
+    def _read_record(self, value: bytes) -> bool:
+        """Process the next record of the log. Return False if it does not follow the previous one."""
+        committed = self.committed
+        old_length = len(committed)
+        if not self._records.take(value):
+            return False
+        # Only commands count as received, and not the empty entry that starts a term.
+        if any(committed[offset].data for offset in range(old_length, len(committed))):
+            self.received_ms = self._now
+        if self.is_leader and self._records.term == self.term:
+            self._backlog.written()  # only this member writes records in its term
+            self._etcd_full_reason = ""
+        elif self.is_leader:
+            self._become_follower()  # another member has started a newer term
+        return True
+
+    # -- step 3 of a poll: registering -------------------------------------------------------------------
 
     @property
     def _is_registered(self) -> bool:
         member = self._peers.members.get(self.node_id)
-        return member is not None and (member.run_id, member.lease) == (self._peers.run_id, self._lease)
+        return member is not None and (member.run_id, member.lease) == (self._peers.run_id, self._lease_id)
 
     def _register_gen(self, polled: dict[bytes, bytes]) -> EtcdGen[bool]:
         """
@@ -721,31 +693,37 @@ class EtcdLog:
                 self._has_joined = True
                 return True
         else:
-            member = MemberEntry(peers.run_id, self._settings.endpoint, self._lease, keyring.secret_ids)
-            change = PutOp(key, keyring.seal(key, cbor.encode(member)), self._lease)
+            member = MemberEntry(peers.run_id, self._settings.endpoint, self._lease_id, keyring.secret_ids)
+            change = PutOp(key, keyring.seal(key, cbor.encode(member)), self._lease_id)
         self._next_poll_ms = AT_ONCE
-        yield Txn((Compare(CLUSTER, keyring.value), Compare(key, polled.get(key, b""))), (change,))
+        yield Txn((Compare(CLUSTER, keyring.value), Compare(key, polled.get(key, _ABSENT))), (change,))
         return False
 
-    def _append_gen(self, term: int, backlog: Backlog, conditions: Sequence[Compare], *also: PutOp) -> EtcdGen[bool]:
-        """
-        Write the next piece of `backlog` as a record, if `conditions` hold. Return True if it was appended.
+    # -- step 4 of a poll: following or campaigning ------------------------------------------------------
 
-        The operations in `also` are part of the same transaction.
-        """
-        records = self._records
-        value = records.seal(term, *backlog.next_piece())
-        reply = yield Txn(
-            (*conditions, Compare(TAIL, records.position.encode())),
-            (*also, PutOp(records.next_key, value), PutOp(TAIL, records.position.after(value).encode())),
-        )
-        if not reply.is_done:
-            self._next_poll_ms = AT_ONCE
+    def _follow_leader_key(self, leader_value: bytes) -> LeaderEntry:
+        """Decode the value of the leader key, and become a follower unless it is this leader's own value."""
+        leader = LeaderEntry()
+        if leader_value != _ABSENT:
+            fields = cbor.decode(self._keyring.open(LEADER, leader_value))
+            leader = LeaderEntry(*fields[: len(LeaderEntry._fields)])  # a newer version may add fields
+            self._leader_seen_ms = self._now
+        if not self.is_leader or leader_value != self._leader_guard.value:
+            # Follow the named member only once its term has begun, and once this member is registered, because the
+            # leader ignores unknown members. An entry with this member's own name is outdated, or a call to campaign.
+            is_usable = leader.term != 0 and leader.name != self.node_id and self._is_registered
+            self._become_follower(leader.name if is_usable else "", leader.term)
+        return leader
+
+    def _should_campaign(self, leader_value: bytes, leader: LeaderEntry) -> bool:
+        """Return True if this member does not lead, and the leader key is free or names this member."""
+        if self.is_leader:
             return False
-        self.counters["etcd_batches"] += 1
-        return self._take_record(value)
-
-    # -- leadership ----------------------------------------------------------------------------------------
+        # A member whose priority is 0 gives the others time to campaign first.
+        patience_ms = 0 if self._settings.tuning.priority else 2 * POLL_MS
+        is_free = leader_value == _ABSENT and self._now >= self._leader_seen_ms + patience_ms
+        # The key names this member after a handover, or if this member won a campaign but is not leading.
+        return is_free or leader.run_id == self._peers.run_id
 
     def _campaign_gen(self, leader_value: bytes) -> EtcdGen[None]:
         """
@@ -758,16 +736,51 @@ class EtcdLog:
         backlog = Backlog(self._records.index, PIECE_SIZE_BYTES)
         backlog.add(b"")  # an entry without data starts a term
         value = self._keyring.seal(LEADER, cbor.encode(LeaderEntry(self.node_id, self._peers.run_id, term)))
-        conditions = (Compare(LEADER, leader_value), Compare(CLUSTER, self._keyring.value), Compare(CLOSED, b""))
-        has_won = yield from self._append_gen(term, backlog, conditions, PutOp(LEADER, value, self._lease))
+        conditions = (Compare(LEADER, leader_value), Compare(CLUSTER, self._keyring.value), Compare(CLOSED, _ABSENT))
+        has_won = yield from self._append_gen(term, backlog, conditions, PutOp(LEADER, value, self._lease_id))
         if has_won:
-            guard = Compare(LEADER, value)
             self.term = term
             self.leader = self.node_id
-            self._guard = guard
+            self._leader_guard = Compare(LEADER, value)
             self._backlog = Backlog(self._records.index, self._piece_size_bytes)
             self.is_leader = True
             self.has_news = True
+
+    # -- the watch ---------------------------------------------------------------------------------------
+
+    def _process_watched_changes(self) -> None:
+        """
+        Process the changes that the etcd watch has delivered.
+
+        New log records are decoded directly. Any other change only triggers a poll, so that decisions are always based
+        on a linearizable read.
+        """
+        items, self._watched_changes = self._watched_changes, []
+        for key, value in items:
+            if RECORDS < key < self._records.next_key:
+                continue  # this record has been read already
+            is_read = False
+            # Once an immediate poll is due, leave the records to that poll. A damaged record is left to it as well.
+            if self._next_poll_ms != AT_ONCE and key == self._records.next_key:
+                with suppress(DamagedValue):
+                    is_read = self._read_record(value)
+            if not is_read:
+                self._next_poll_ms = AT_ONCE
+
+    def _keep_watching(self, *, must_restart: bool) -> None:
+        """
+        Start a new watch if `must_restart` is true, or if the latest one covers the wrong keys.
+
+        The watch always covers the keys from `closed` to the members. It also covers the records while this member is a
+        follower whose callers are waiting for new entries.
+        """
+        has_records = self.wants_commits and not self.is_leader
+        if must_restart or has_records != self._watch_has_records:
+            end = REPLICA if has_records else RECORDS  # REPLICA is the first key after the records
+            self._watch_request_number = self._send(WatchRange(CLOSED, end, self._revision + 1))
+            self._watch_has_records = has_records
+
+    # -- stepping down -----------------------------------------------------------------------------------
 
     def _become_follower(self, leader: str = "", term: int = 0) -> None:
         """Abandon any work as the leader, and follow `leader`, which is "" if there is none to follow."""
@@ -776,17 +789,16 @@ class EtcdLog:
                 job.cancel()
             if self._pending_snapshot is not None:
                 self._pending_snapshot.state.close()
-            self.failed += self._reads
-            self._reads = []
+            self.failed += self._unconfirmed_reads
+            self._unconfirmed_reads = []
             self._pending_snapshot = None
             self._successor = ""
             self._etcd_full_reason = ""
             self._backlog = Backlog(0, self._piece_size_bytes)
             self.is_leader = False
         if leader != self.leader or term > self.term:
-            newest_term = max(term, self.term)
             self.leader = leader
-            self.term = newest_term
+            self.term = max(term, self.term)
             self.has_news = True
 
     @property
@@ -805,60 +817,62 @@ class EtcdLog:
         deletes the key, whereas a member that is staying campaigns again.
         """
         name = self._successor
-        member = self._peers.members.get(self._successor)
+        member = self._peers.members.get(name)
         self._become_follower()
         self._next_poll_ms = AT_ONCE
         if member is not None:
             value = self._keyring.seal(LEADER, cbor.encode(LeaderEntry(name, member.run_id)))
-            yield Txn((self._guard,), (PutOp(LEADER, value, member.lease),))
+            yield Txn((self._leader_guard,), (PutOp(LEADER, value, member.lease),))
 
-    def _confirm_due_ms(self) -> int:
-        return AT_ONCE if self._reads else NEVER
+    # -- confirming reads --------------------------------------------------------------------------------
 
-    def _confirm_gen(self) -> EtcdGen[None]:
+    def _confirm_reads_due_ms(self) -> int:
+        return AT_ONCE if self._unconfirmed_reads else NEVER
+
+    def _confirm_reads_gen(self) -> EtcdGen[None]:
         """Confirm the waiting reads by checking that the guard still holds, and step down if it does not."""
-        count = len(self._reads)  # reads that arrive later need a later request
+        count = len(self._unconfirmed_reads)  # reads that arrive later need a later request
         # Include an operation, because etcd answers an empty transaction from its local state.
-        reply = yield Txn((self._guard,), (GetOp(TAIL),))
+        reply = yield Txn((self._leader_guard,), (GetOp(TAIL),))
         if reply.is_done:
             # If `tail` is not where this leader has read up to, the batch in flight has reached etcd. A follower may
             # have served its entries already, so these reads must wait for that batch too.
-            is_in_etcd = reply.items != (Item(TAIL, self._records.position.encode()),)
-            index = self._backlog.sent_index if is_in_etcd else self._records.index
-            self.confirmed += [(read, index) for read in self._reads[:count]]
-            del self._reads[:count]
+            is_batch_in_etcd = reply.items != (Item(TAIL, self._records.position.encode()),)
+            index = self._backlog.sent_index if is_batch_in_etcd else self._records.index
+            self.confirmed += [(read, index) for read in self._unconfirmed_reads[:count]]
+            del self._unconfirmed_reads[:count]
             self.has_news = True
         else:
             self._become_follower()
             self._next_poll_ms = AT_ONCE
 
-    # -- the lease -----------------------------------------------------------------------------------------
+    # -- the lease ---------------------------------------------------------------------------------------
 
     @property
-    def _may_revoke(self) -> bool:
+    def _may_revoke_lease(self) -> bool:
         """True if this member is leaving, no longer leads, and has no poll or write of the log in flight."""
-        return self._is_leaving and not self.is_leader and not self._log_job.number
+        return self._is_leaving and not self.is_leader and not self._poll_and_append_job.request_number
 
     def _lease_due_ms(self) -> int:
-        if not self._lease:
+        if self._lease_id == _NO_LEASE:
             return NEVER if self._is_leaving else AT_ONCE
-        return AT_ONCE if self._may_revoke else self._next_renewal_ms
+        return AT_ONCE if self._may_revoke_lease else self._next_renewal_ms
 
     def _lease_gen(self) -> EtcdGen[None]:
         """Obtain a lease if this member has none, revoke it if the member is leaving, and otherwise renew it."""
         sent_ms = self._now
-        if not self._lease:
-            reply = yield GrantLease(self._lease_ms // 1000)
-            self._lease_ms = 1000 * reply.ttl_seconds  # etcd may grant more than was requested
+        if self._lease_id == _NO_LEASE:
+            reply = yield GrantLease(self._lease_ttl_ms // 1000)
+            self._lease_ttl_ms = 1000 * reply.ttl_seconds  # etcd may grant more than was requested
             self._next_poll_ms = AT_ONCE  # the poll registers this member under the new lease
-        elif self._may_revoke:
-            reply = yield RevokeLease(self._lease)
+        elif self._may_revoke_lease:
+            reply = yield RevokeLease(self._lease_id)
         else:
-            reply = yield RenewLease(self._lease)
-        self._lease = reply.lease if reply.ttl_seconds else 0  # a TTL of 0 means that the lease is gone
-        self._next_renewal_ms = sent_ms + self._lease_ms // 4  # early enough that a failed renewal can be retried
+            reply = yield RenewLease(self._lease_id)
+        self._lease_id = reply.lease if reply.ttl_seconds else _NO_LEASE  # a TTL of 0 means that the lease is gone
+        self._next_renewal_ms = sent_ms + self._lease_ttl_ms // 4  # early enough that a failed renewal can be retried
 
-    # -- snapshots and eventual maps -----------------------------------------------------------------------
+    # -- saving snapshots --------------------------------------------------------------------------------
 
     @property
     def _saved_snapshot_notes(self) -> SnapshotNotes | None:
@@ -882,16 +896,16 @@ class EtcdLog:
         notes, state, blocks = self._pending_snapshot
         previous = self._saved_snapshot_notes
         if notes.last_index > self._saved_snapshot_index:
-            yield from self._snapshot_archive.write_gen(self._guard, blocks, notes)
+            yield from self._snapshot_archive.write_gen(self._leader_guard, blocks, notes)
         state.close()
-        self._note_snapshot()
+        self._report_saved_snapshot()
         if previous is not None:
             # Keep the records since the previous snapshot, for members that are slightly behind or still loading it.
             yield from self._delete_records_gen(previous.record_number + 1)
         self._pending_snapshot = None
         self._next_poll_ms = AT_ONCE
 
-    def _note_snapshot(self) -> None:
+    def _report_saved_snapshot(self) -> None:
         """Report the newest snapshot in etcd to the group as this member's own."""
         if self.snapshot_index < self._saved_snapshot_index:
             self.snapshot_index = self._saved_snapshot_index
@@ -908,10 +922,12 @@ class EtcdLog:
         # Delete in steps, oldest first. For example, if `first` is 1 and `end` is 2500, the steps delete the records
         # below 500, below 1500 and below 2500.
         for number in reversed(range(end, first, -RECORDS_DELETED_MAX)):
-            yield Txn((self._guard,), (DeleteOp(RECORDS, record_key(number)),))
+            yield Txn((self._leader_guard,), (DeleteOp(RECORDS, record_key(number)),))
+
+    # -- loading the snapshot and the eventual maps ------------------------------------------------------
 
     def _load_due_ms(self) -> int:
-        return AT_ONCE if self._must_load else NEVER
+        return AT_ONCE if self._must_load_archive else NEVER
 
     def _load_gen(self) -> EtcdGen[None]:
         """Load either the eventual maps or the snapshot. The next poll decides whether there is more to load."""
@@ -919,7 +935,7 @@ class EtcdLog:
             yield from self._maps.load_gen()
         else:
             yield from self._load_snapshot_gen()
-        self._must_load = False
+        self._must_load_archive = False
 
     def _load_snapshot_gen(self) -> EtcdGen[None]:
         notes = SnapshotNotes(*self._snapshot_archive.notes)
@@ -937,16 +953,18 @@ class EtcdLog:
         self.snapshot_size_bytes = self._snapshot_archive.size_bytes
         self.counters["etcd_snapshots_loaded"] += 1
 
+    # -- saving the eventual maps ------------------------------------------------------------------------
+
     def _save_maps_due_ms(self) -> int:
         return self._next_maps_save_ms if self.is_leader and not self._maps.is_current else NEVER
 
     def _save_maps_gen(self) -> EtcdGen[None]:
         self._next_maps_save_ms = self._now + SAVE_MS
-        is_saved = yield from self._maps.save_gen(self._guard)
+        is_saved = yield from self._maps.save_gen(self._leader_guard)
         if not is_saved:
             self._next_poll_ms = AT_ONCE  # find out whether the leader or the archive has changed
 
-    # -- diagnostics ---------------------------------------------------------------------------------------
+    # -- diagnostics -------------------------------------------------------------------------------------
 
     def problems(self) -> list[str]:
         """Return the distinct reasons why this member cannot make progress, as messages for the operator."""
@@ -956,7 +974,8 @@ class EtcdLog:
         if namesake is not None:
             problems.append(
                 f"the member at {namesake.endpoint} has the name {self.node_id!r}, so this one waits. If that one has "
-                f"crashed, the name is free after {self._lease_ms // 1000} s. Otherwise give each its own name, or none"
+                f"crashed, the name is free after {self._lease_ttl_ms // 1000} s. "
+                "Otherwise give each its own name, or none"
             )
         elif not self._has_joined and not problems:
             problems.append("this member is still reading the log from etcd")

@@ -1,26 +1,12 @@
 """
 The client's side of the gossip protocol, which keeps the eventual maps that it has opened up to date.
 
-The client has its own copy of those maps, called its *replica*, and exchanges changes with one member at a time. Each
-of the two *polls* the other: it sends a query for the changes after its *cursor*, which is the position up to which it
-has received them, and the query waits until there are new ones. The client's kernel also passes *flushes* to this
-module, which are requests to wait until the client's writes are *safe* on a member's disk or in etcd.
+The client has its own copy of those maps, called its *replica*, and exchanges changes with one member at a time, as
+`exchange` describes. This module adds three things:
 
-**New maps.** The client *downloads* a newly opened map with a separate cursor and with queries that do not wait, and
-resumes polling when all maps are loaded. The member skips the rows of other maps in bulk, so a download hardly depends
-on their size. A member was *in sync* at a given time if it has every change that a majority of the members had at that
-time. One that is out of sync may still be receiving the maps itself, so the client then repeats the download with
-another member, if it has one.
-
-**Unresponsive members.** A member follows each reply from a client with a new query. If that query does not arrive, the
-client switches to another member, which reads everything the client has. The client keeps the former member's last
-query, and answers it if it switches back.
-
-**Members that are cut off.** Each reply says when the member was last in sync. If that time stops advancing, the member
-is cut off from the others, and the client switches too.
-
-**Old deletions.** A replica may forget the deletions from before a time that is called its *horizon*. The client
-refuses the replies of a member that may have missed such a deletion, because they could bring the key back.
+* It chooses that member, and switches to another if the member falls silent or is cut off from the other members.
+* It *downloads* each newly opened map, and resumes polling when all maps are loaded.
+* It serves *flushes*, which are requests to wait until the client's writes are on a member's disk or in etcd.
 """
 
 from __future__ import annotations
@@ -31,7 +17,7 @@ from coordlib.config.model import Tuning
 from coordlib.errors import CoordError
 from coordlib.eventual.replica import Replica, Usage
 from coordlib.node.actions import Actions, Source
-from coordlib.node.gossip.exchange import BEGINNING, REPLY_SIZE_BYTES, Gossip, GossipPeer
+from coordlib.node.gossip.exchange import BEGINNING, NO_QUERY, REPLY_SIZE_BYTES, Gossip, GossipPeer
 from coordlib.node.gossip.flushes import PendingFlushes
 from coordlib.node.gossip.horizon import Horizon
 from coordlib.node.network.calls import CallNode
@@ -84,12 +70,12 @@ class ClientGossip(Gossip):
 
         # The maps, by id.
         self._queried_maps: tuple[bytes, ...] = ()  # the maps that were open at our last query
-        self._downloading: tuple[bytes, ...] = ()  # the maps that our last query downloads; empty if it is a poll
+        self._downloading_maps: tuple[bytes, ...] = ()  # the maps that our last query downloads; none for a poll
         self._loaded_maps: set[bytes] = set()  # the maps that have been read completely at least once
 
         self._flushes = PendingFlushes(out)
 
-    # -- choosing a member ---------------------------------------------------------------------------------
+    # -- choosing a member -------------------------------------------------------------------------------
 
     def link_up(self, name: str, now: int) -> None:
         self._note_alive(name, now)
@@ -111,11 +97,11 @@ class ClientGossip(Gossip):
         reachable = list(self._node.reachable_members())
         if not reachable:
             return
-        self._switch_to(self._choose(reachable, now), now)
-        if not self._peer(self._member, now).awaited_query:
-            self._ask(self._member, now)
+        self._switch_to(self._choose_member(reachable, now), now)
+        if self._get_or_add_peer(self._member, now).awaited_number == NO_QUERY:
+            self._ask_peer(self._member, now)
 
-    def _choose(self, reachable: list[str], now: int) -> str:
+    def _choose_member(self, reachable: list[str], now: int) -> str:
         """
         Return the member to exchange changes with, avoiding members that have failed recently.
 
@@ -140,19 +126,20 @@ class ClientGossip(Gossip):
         return any(name != self._member for name in self._usable_members(now))
 
     def _switch_to(self, name: str, now: int) -> None:
+        """Use the member `name` from now on. The former member's last query is kept, in case we switch back."""
         if name == self._member:
             return
         if self._member:
             self.link_down(self._member)
-            self._peers[self._member].awaited_query = 0  # ignore the former member's reply
+            self._peers[self._member].awaited_number = NO_QUERY  # ignore the former member's reply
             # Do not rely on the former member's copy of our changes. If it hangs, it may never pass them on.
             self._acknowledged.pop(self._member, None)
         self._member = name
         self._chosen_ms = now
-        self._peer(name, now).active_ms = now
-        self._due[name] = None  # answer the query that we may still hold from this member
+        self._get_or_add_peer(name, now).active_ms = now
+        self._peers_to_answer[name] = None  # answer the query that we may still hold from this member
 
-    def _avoid_member(self, now: int) -> None:
+    def _avoid_current_member(self, now: int) -> None:
         """Choose a member again, and avoid the current one until `AVOID_MS` after its next sign of life."""
         self._avoided.pop(self._member, None)  # so that the next line adds the member at the end
         self._avoided[self._member] = NEVER
@@ -169,42 +156,109 @@ class ClientGossip(Gossip):
 
     @property
     def _silence_deadline(self) -> int:
-        """The time at which the current member is considered unresponsive, unless it sends a message first."""
+        """
+        The time at which the current member is considered unresponsive, unless it sends a message first.
+
+        A member follows each of our replies with a new query, so a message is expected whenever we hold no query.
+        """
         peer = self._peers.get(self._member)
-        if peer is None or peer.query is not None:
-            return NEVER  # we are not expecting a query
+        if peer is None or peer.held_query is not None:
+            return NEVER
         return peer.active_ms + SILENT_MS
 
-    def _leave_if_cut_off(self, peer: GossipPeer, reply: GossipReply, now: int) -> None:
+    def _switch_if_cut_off(self, peer: GossipPeer, reply: GossipReply, now: int) -> None:
         """
         Switch to another member if the time at which this one was last in sync has stood still for `CUT_OFF_MS`.
 
-        A member that was only just chosen first gets `SILENT_MS` to advance that time, because our record of it may
-        date from an earlier use.
+        A member was *in sync* at a given time if it has every change that a majority of the members had at that time.
+        One that has only just been chosen gets `SILENT_MS` to advance that time, because our record of it may date from
+        an earlier use.
         """
         if reply.synced_ms != peer.synced_ms:
             peer.synced_ms = reply.synced_ms
             peer.synced_changed_ms = now
         elif now >= max(peer.synced_changed_ms + CUT_OFF_MS, self._chosen_ms + SILENT_MS):
-            self._avoid_member(now)
+            self._avoid_current_member(now)
 
-    # -- polling and answering the member ------------------------------------------------------------------
+    # -- polling and answering the member ----------------------------------------------------------------
 
-    def _ask(self, source: Source, now: int) -> None:
+    def _ask_peer(self, source: Source, now: int) -> None:
         if source != self._member:
             return
-        peer = self._peer(source, now)
+        peer = self._get_or_add_peer(source, now)
         self._queried_maps = tuple(self.replica.maps)
-        self._downloading = self._next_download(peer)
-        if self._downloading:
-            cursor = peer.downloads.get(self._downloading[0], BEGINNING)
-            self._send_query(source, now, maps=self._downloading, download_from=cursor)
+        self._downloading_maps = self._next_download(peer)
+        if self._downloading_maps:
+            cursor = peer.downloads.get(self._downloading_maps[0], BEGINNING)
+            self._send_query(source, now, maps=self._downloading_maps, download_from=cursor)
         else:
             self._send_query(source, now, maps=self._queried_maps)
+
+    def _correct_clock(self, member: str, error_ms: int) -> None:
+        """Shift this replica's clock by `error_ms`, so that it follows the member's clock."""
+        self.horizon.shift_clock(error_ms)
+
+    def _may_revive_deleted_keys(self, reply: GossipReply) -> bool:
+        # Our *horizon* is the time before which we may have forgotten deletions.
+        # A member with a lower horizon has missed no forgotten deletion if it was in sync at least halfway from our
+        # horizon to the present, as in `Horizon.has_deletions_before`. For example, if our horizon is three days old,
+        # the member must have been in sync within the last day and a half. `abs` is needed because the clock may have
+        # been set back to before the horizon. The member's lag can then be negative, too.
+        lag_ms = reply.time_ms - reply.synced_ms
+        is_in_sync = 2 * lag_ms < abs(reply.time_ms - self.replica.horizon_ms)
+        return super()._may_revive_deleted_keys(reply) and not is_in_sync
+
+    def _refuse_reply(self, now: int) -> None:
+        super()._refuse_reply(now)
+        if self._has_alternative(now):
+            self._avoid_current_member(now)
+
+    def _accept_reply(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
+        self._merge(source, reply)
+        self._saved_by_member_up_to = max(self._saved_by_member_up_to, self.replica.number_of(reply.safe))
+        if self._downloading_maps:
+            self._advance_download(peer, reply, now)
+        else:
+            self.replica.elsewhere = reply.elsewhere
+            peer.cursor = reply.since
+            self._record_progress(self._member, reply)
+        self._flushes.complete(self._own_safe_up_to, self._loaded_maps)
+        self._pass_on_and_ask_again(source, reply, now)
+        if source == self._member:
+            self._switch_if_cut_off(peer, reply, now)
+
+    def _handle_local_changes(self, now: int) -> None:
+        if self._member and len(self._queried_maps) != len(self.replica.maps):
+            # A map was opened since our last query. Abandon that query, so that the download need not wait for it.
+            self._peers[self._member].awaited_number = NO_QUERY
+        super()._handle_local_changes(now)
+
+    def _receive_query(self, source: Source, query: GossipQuery, now: int) -> None:
+        # Poll at the same interval as the member, which lengthens the interval when it has many clients.
+        self._get_or_add_peer(source, now).round_ms = query.wait_ms
+        super()._receive_query(source, query, now)
+
+    def _answer_peer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
+        peer = self._peers[source]
+        if source != self._member:
+            return
+        query = self._answerable_query(peer, is_overdue)
+        if query is None:
+            return
+        if self._is_read_only:
+            # A read-only client must not send any changes, so treat the member as if it had them all.
+            peer.received_up_to = self.replica.log.last
+        is_urgent = is_overdue or self._has_unreported_flush(peer)
+        self._send_changes(source, query, now, even_if_empty=is_urgent, coming={})
+
+    # -- downloading newly opened maps -------------------------------------------------------------------
 
     def _next_download(self, peer: GossipPeer) -> tuple[bytes, ...]:
         """
         Return the maps to download with the next query, which share a cursor, or nothing if all maps are loaded.
+
+        A download has its own cursor, and its queries do not wait for changes. The member skips the rows of other maps
+        in bulk, so a download hardly depends on their size.
 
         New maps come first, and are requested together because most are small. After that, the maps that the
         application is waiting for take turns, so that none of them has to wait for the whole of a larger one.
@@ -223,61 +277,23 @@ class ClientGossip(Gossip):
         cursor = peer.downloads[missing[-1]]
         return tuple(id for id in missing if peer.downloads[id] == cursor)
 
-    def _correct_clock(self, member: str, error_ms: int) -> None:
-        """Shift this replica's clock by `error_ms`, so that it follows the member's clock."""
-        self.horizon.shift_clock(error_ms)
-
-    def _may_revive_deleted_keys(self, reply: GossipReply) -> bool:
-        # A member with a lower horizon has missed no forgotten deletion if it was in sync at least halfway from our
-        # horizon to the present, as in `Horizon.has_deletions_before`. For example, if our horizon is three days old,
-        # the member must have been in sync within the last day and a half. `abs` is needed because the clock may have
-        # been set back to before the horizon. The member's lag can then be negative, too.
-        lag_ms = reply.time_ms - reply.synced_ms
-        is_in_sync = 2 * lag_ms < abs(reply.time_ms - self.replica.horizon_ms)
-        return super()._may_revive_deleted_keys(reply) and not is_in_sync
-
-    def _refuse_reply(self, now: int) -> None:
-        super()._refuse_reply(now)
-        if self._has_alternative(now):
-            self._avoid_member(now)
-
-    def _accept(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
-        self._merge(source, reply)
-        self._saved_by_member_up_to = max(self._saved_by_member_up_to, self.replica.number_of(reply.safe))
-        if self._downloading:
-            self._advance_download(peer, reply, now)
-        else:
-            self.replica.elsewhere = reply.elsewhere
-            peer.cursor = reply.since
-            self._record_progress(self._member, reply)
-        self._flushes.complete(self._own_safe_up_to, self._loaded_maps)
-        self._pass_on_and_ask_again(source, reply, now)
-        if source == self._member:
-            self._leave_if_cut_off(peer, reply, now)
-
-    def _handle_local_changes(self, now: int) -> None:
-        if self._member and len(self._queried_maps) != len(self.replica.maps):
-            # A map was opened since our last query. Abandon that query, so that the download need not wait for it.
-            self._peers[self._member].awaited_query = 0
-        super()._handle_local_changes(now)
-
     def _advance_download(self, peer: GossipPeer, reply: GossipReply, now: int) -> None:
         """Handle a reply that is part of the initial download of newly opened maps."""
         self.replica.download_replies += 1
         # `reply.elsewhere` is the memory of all maps that the query did not name. Subtract our other open maps, which
         # this replica counts itself.
-        others = self.replica.usage_without(self._downloading)
+        others = self.replica.usage_without(self._downloading_maps)
         self.replica.elsewhere = Usage(
             live_bytes=max(0, reply.elsewhere.live_bytes - others.live_bytes),
             deleted_bytes=max(0, reply.elsewhere.deleted_bytes - others.deleted_bytes),
         )
-        peer.downloads.update(dict.fromkeys(self._downloading, reply.since))
+        peer.downloads.update(dict.fromkeys(self._downloading_maps, reply.since))
         if not reply.is_complete:
             return
         # The member has sent all that it has, but it may not have the whole of the maps yet. Prefer another member.
         if self._may_be_catching_up(reply):
             if self._has_alternative(now):
-                self._avoid_member(now)
+                self._avoid_current_member(now)
                 return
             is_only_member = list(self._node.reachable_members()) == [self._member]
             if is_only_member and now < self._chosen_ms + CONNECT_MS:
@@ -300,39 +316,19 @@ class ClientGossip(Gossip):
                 other.cursor = BEGINNING
         if not self._loaded_maps:
             peer.cursor = reply.since  # no older map needs the changes before the end of the download
-        self._loaded_maps.update(self._downloading)
-        if self._downloading == self._queried_maps:  # the download covered every open map, as a poll does
+        self._loaded_maps.update(self._downloading_maps)
+        if self._downloading_maps == self._queried_maps:  # the download covered every open map, as a poll does
             self._record_progress(self._member, reply)
 
-    def _receive_query(self, source: Source, query: GossipQuery, now: int) -> None:
-        # Poll at the same interval as the member, which lengthens the interval when it has many clients.
-        self._peer(source, now).round_ms = query.wait_ms
-        super()._receive_query(source, query, now)
-
-    def _answer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
-        peer = self._peers[source]
-        if source != self._member:
-            return
-        query = self._answerable_query(peer, is_overdue)
-        if query is None:
-            return
-        if self._is_read_only:
-            # A read-only client must not send any changes, so treat the member as if it had them all.
-            peer.received_up_to = self.replica.log.last
-        is_urgent = is_overdue or self._has_unreported_flush(peer)
-        self._send_changes(source, query, now, even_if_empty=is_urgent, coming={})
-
-    # -- flushes -------------------------------------------------------------------------------------------
+    # -- flushes -----------------------------------------------------------------------------------------
 
     def flush(self, request: Request, now: int) -> None:
         """
-        Queue a flush request, which waits until this client's writes to eventual maps are durable.
+        Queue a flush request, which waits until this client's writes are durable, and until a map is loaded.
 
-        The request completes once all changes up to number `request.sequence` are on a member's disk or in etcd, and
-        the map whose id is `request.body`, if any, has been loaded. A `sequence` of 0 waits only for the map, as the
-        first use of a map does.
+        See `flushes` for the request's fields. A `sequence` of 0 waits only for the map, as a map's first use does.
         """
-        is_for_a_read = not request.sequence
+        is_for_a_read = request.sequence == 0
         if is_for_a_read and self._flushes.has_any_timed_out and not any(self._node.reachable_members()):
             # No member is reachable, and an earlier caller has already waited in vain. Let this one use the local copy.
             request.reply = b""
@@ -343,7 +339,7 @@ class ClientGossip(Gossip):
         self._flush_target = max(self._flush_target, request.sequence)
         self._flushes.complete(self._own_safe_up_to, self._loaded_maps)
         if self._member:
-            self._answer(self._member, now)
+            self._answer_peer(self._member, now)
 
     @property
     def _own_safe_up_to(self) -> int:
@@ -360,9 +356,9 @@ class ClientGossip(Gossip):
     def fail_all(self, error: CoordError) -> None:
         """Fail all waiting flushes, because the node is stopping."""
         self._flushes.fail_all(error)
-        self._timers.clear()
+        self._round_timers.clear()
 
-    # -- time ----------------------------------------------------------------------------------------------
+    # -- time --------------------------------------------------------------------------------------------
 
     @property
     def deadline(self) -> int:
@@ -370,7 +366,7 @@ class ClientGossip(Gossip):
 
     def tick(self, now: int) -> None:
         if now >= self._silence_deadline:
-            self._avoid_member(now)
+            self._avoid_current_member(now)
         super().tick(now)
         if now >= self._flushes.deadline:
             self._flushes.expire(now)

@@ -8,15 +8,7 @@ other direction, so a node normally has a query waiting at each peer, and holds 
 A peer's query is answered shortly after there are changes for it. In addition, each peer has a timer that fires once
 per *round*. It answers the peer's query if that has timed out, and resends ours if it seems to be lost.
 
-The code uses these terms:
-
-* A *run* is one lifetime of a process, and is identified by a random number. A `Place` is a run and a change number.
-  Our *cursor* for a peer is the place up to which we have received that peer's changes.
-* A change is *safe* once it is on a member's disk or in etcd. A *flush* is a client's wait for its changes to be safe.
-* A replica was *in sync* at a given time if it has every change that a majority of the members had at that time.
-* A replica remembers deletions only for a few days. Its *horizon* is the time before which they may be forgotten.
-* A *resync* repairs a replica that was away for so long that it may have missed a deletion that is now forgotten. The
-  replica reads all keys of one member, and then deletes its own old keys that the member did not send.
+The package's docstring has a diagram of this exchange.
 """
 
 from __future__ import annotations
@@ -37,7 +29,7 @@ from coordlib.node.timers import NEVER, Timer
 from coordlib.wire.layout import INT_MAX
 from coordlib.wire.messages import GossipQuery, GossipReply
 
-__all__ = ["BEGINNING", "REPLY_SIZE_BYTES", "ROUND_MS", "Gossip", "GossipPeer"]
+__all__ = ["BEGINNING", "NO_QUERY", "REPLY_SIZE_BYTES", "ROUND_MS", "Gossip", "GossipPeer"]
 
 ROUND_MS: Final = 1000
 """The default length of a round, which is how long a query waits for changes before it gets an empty reply."""
@@ -57,13 +49,17 @@ ANSWERS_MAX: Final = 100
 BEGINNING: Final = Place(0, 0)
 """The cursor of a replica that has received nothing from its peer."""
 
+NO_QUERY: Final = 0
+"""The value of `GossipPeer.awaited_number` while no reply is expected. Real queries have higher numbers."""
+
 
 @dataclass(slots=True)
 class GossipPeer:
     """
     The state of the gossip exchange with one connected replica.
 
-    An `int` that refers to a change is a number in our own replica, whereas a `Place` is a position in the peer's.
+    An `int` that refers to a change is a number in our own replica. A `Place` is a position in the peer's replica: the
+    *run*, which is a random number that identifies one lifetime of its process, and the number of a change.
     """
 
     timer_id: int  # identifies the peer's round timer, so that the timer of an earlier connection is ignored
@@ -71,20 +67,20 @@ class GossipPeer:
 
     # We poll the peer.
     cursor: Place = BEGINNING  # how far we have received the peer's changes
-    awaited_query: int = 0  # the number of our unanswered query, or 0 if we expect no reply
-    asked_ms: int = 0  # when we sent our last query
+    awaited_number: int = NO_QUERY  # the number of our unanswered query
+    query_sent_ms: int = 0
 
     # The peer polls us.
-    query: GossipQuery | None = None  # its query, while that waits for our reply
-    queried_ms: int = 0  # when that query arrived
+    held_query: GossipQuery | None = None  # its query, while that waits for our reply
+    query_received_ms: int = 0
     received_up_to: int = 0  # the last of our changes that the peer has received
-    is_behind: bool = False  # our last reply was partial, because more changes remained
+    was_reply_partial: bool = False  # more changes remained than fitted into our last reply
     partial_up_to: int = 0  # the last change that our latest partial reply covered
     flush_target_sent: int = 0  # the value of `Gossip._flush_target` at our last complete reply
 
     # Only clients use these.
     active_ms: int = 0  # when we last received from it, replied to it, or chose it
-    synced_ms: int = -1  # when it was last in sync, according to its last reply; -1 before the first reply
+    synced_ms: int | None = None  # when it last had all changes that a majority had, according to its last reply
     synced_changed_ms: int = 0  # when we last saw `synced_ms` change
     # By map id: how far we have downloaded a newly opened map. Once the map is loaded, `cursor` applies instead.
     downloads: dict[bytes, Place] = field(default_factory=dict)
@@ -92,23 +88,28 @@ class GossipPeer:
     # Only members use these.
     run: int = 0  # the run of the peer's process
     is_deferred: bool = False  # our reply to this client is waiting in the scheduler
-    last_at_query: int = 0  # the number of our last change when its query arrived
+    last_change_at_query: int = 0  # the number of our last change when its query arrived
     has_read_all: bool = False  # it has acknowledged a reply that was not partial
     its_safe_place: Place = BEGINNING  # how far the peer's changes are known to be safe
     its_safe_place_sent: Place = BEGINNING  # `its_safe_place` as our last reply reported it to the peer
 
 
 class _Resync(NamedTuple):
-    """A full reread of one member's data, which is needed when this replica has been disconnected for too long."""
+    """
+    The repair of a replica that was away for so long that it may have missed a deletion that is now forgotten.
+
+    A replica remembers deletions only for a few days, and its *horizon* is the time before which they may be forgotten.
+    In a resync, the replica reads all keys of one member, and then deletes its own old keys that were not among them.
+    """
 
     member: str
-    last_before: int  # the number of our last change before the resync began
+    last_change_before: int  # the number of our last change before the resync began
     horizon_ms: int  # the horizon to adopt afterwards
 
 
 class Gossip(ABC):
     """
-    Base class of `ClientGossip` and `MemberGossip`, which must only be used from the node thread.
+    The base class of `ClientGossip` and `MemberGossip`, which must only be used from the node thread.
 
     The node's kernel passes in messages, changes of connections and timer events, and sends the messages that this
     class adds to `out`. A peer is identified by a `Source`, which is a `str` for a member and `bytes` for a client. The
@@ -132,29 +133,40 @@ class Gossip(ABC):
         self._resync: _Resync | None = None  # the resync that is in progress
 
         # Scheduling.
-        self._due: dict[Source, None] = {}  # an ordered set of the peers for which there may be something new
-        self._timers: list[tuple[int, int, Source]] = []  # a heap of (end of the round, `GossipPeer.timer_id`, peer)
+        self._peers_to_answer: dict[Source, None] = {}  # an ordered set; there may be something new for them
+        self._round_timers: list[tuple[int, int, Source]] = []  # a heap of (end of the round, `timer_id`, peer)
         self._last_number = 0  # the last number that was given to a query or to a round timer
         self._batch_until_ms = 0  # until this time, new changes are collected rather than sent
 
-        # Flushes.
+        # A *flush* is a client's wait for its changes to be *safe*, which means on a member's disk or in etcd.
         self._flush_target = 0  # the highest change number that a flush has waited for
         self._saved_by_member_up_to = 0  # the last of our changes that a member has reported as safe
+
+    def status(self) -> dict[str, int]:
+        replica = self.replica
+        return {
+            "maps": len(replica.maps),
+            "size_bytes": replica.live_bytes + replica.deleted_bytes,
+            "changes": replica.log.last,
+            **self.counters,
+        }
+
+    # -- what differs between a client and a member ------------------------------------------------------
 
     @abstractmethod
     def _ask_members(self, now: int) -> None:
         """Request changes from each member that this node replicates from, unless a request is already outstanding."""
 
     @abstractmethod
-    def _ask(self, source: Source, now: int) -> None:
+    def _ask_peer(self, source: Source, now: int) -> None:
         """Request new changes from the peer `source`, unless this node does not replicate from that peer."""
 
     @abstractmethod
-    def _answer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
+    def _answer_peer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
         """Reply to the peer's pending request for changes, if there is something to report or it has timed out."""
 
     @abstractmethod
-    def _accept(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
+    def _accept_reply(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
         """Merge the changes in a peer's validated reply into the replica, and request the next changes."""
 
     @abstractmethod
@@ -166,22 +178,13 @@ class Gossip(ABC):
     def _own_safe_up_to(self) -> int:
         """The change number up to which all of this replica's changes are stored on a disk or in etcd."""
 
-    def status(self) -> dict[str, int]:
-        replica = self.replica
-        return {
-            "maps": len(replica.maps),
-            "size_bytes": replica.live_bytes + replica.deleted_bytes,
-            "changes": replica.log.last,
-            **self.counters,
-        }
-
-    # -- connections ---------------------------------------------------------------------------------------
+    # -- connections -------------------------------------------------------------------------------------
 
     def link_up(self, name: str, now: int) -> None:
         """Start or resume polling for changes, now that the member `name` is connected."""
         self.reschedule()
         if name in self._peers:
-            self._peers[name].awaited_query = 0  # the query or its reply may have been lost
+            self._peers[name].awaited_number = NO_QUERY  # the query or its reply may have been lost
         self._ask_members(now)
 
     def link_down(self, source: Source) -> None:
@@ -201,7 +204,7 @@ class Gossip(ABC):
         if isinstance(source, str):
             self._acknowledged.pop(source, None)  # the member may have lost our latest changes in a crash
 
-    def _peer(self, source: Source, now: int) -> GossipPeer:
+    def _get_or_add_peer(self, source: Source, now: int) -> GossipPeer:
         """Return the state of the exchange with `source`. For a new peer, create it and begin its first round."""
         peer = self._peers.get(source)
         if peer is None:
@@ -209,7 +212,7 @@ class Gossip(ABC):
             self._last_number += 1
             peer = GossipPeer(timer_id=self._last_number, cursor=cursor)
             self._peers[source] = peer
-            heapq.heappush(self._timers, (now + peer.round_ms, peer.timer_id, source))
+            heapq.heappush(self._round_timers, (now + peer.round_ms, peer.timer_id, source))
         return peer
 
     @property
@@ -224,10 +227,10 @@ class Gossip(ABC):
             self._receive_query(source, message, now)
             return
         peer = self._peers.get(source)
-        if peer is not None and peer.awaited_query and message.number == peer.awaited_query:
+        if peer is not None and peer.awaited_number != NO_QUERY and message.number == peer.awaited_number:
             self._receive_reply(source, peer, message, now)
 
-    # -- polling a peer ------------------------------------------------------------------------------------
+    # -- polling a peer ----------------------------------------------------------------------------------
 
     def _send_query(
         self,
@@ -246,11 +249,11 @@ class Gossip(ABC):
 
         With `download_from`, the query starts there instead of at the peer's cursor, and does not wait for changes.
         """
-        peer = self._peer(source, now)
+        peer = self._get_or_add_peer(source, now)
         run = self.replica.run
         self._last_number += 1
-        peer.awaited_query = self._last_number
-        peer.asked_ms = now
+        peer.awaited_number = self._last_number
+        peer.query_sent_ms = now
         all_our_changes = Place(run, INT_MAX)  # beyond any change that this run of the process will ever make
         skipped = () if self._resync else (all_our_changes, *seen)  # a resync needs every key
         if download_from is None:
@@ -259,7 +262,7 @@ class Gossip(ABC):
         else:
             since = download_from
             wait_ms = 0
-        self._out.send_to(source, GossipQuery(peer.awaited_query, wait_ms, run, since, maps, skipped))
+        self._out.send_to(source, GossipQuery(peer.awaited_number, wait_ms, run, since, maps, skipped))
 
     def _receive_reply(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
         """
@@ -268,8 +271,8 @@ class Gossip(ABC):
         A reply from a member may also correct our clock, and either raise our horizon or start a resync.
         """
         replica = self.replica
-        peer.awaited_query = 0
-        if isinstance(source, str):
+        peer.awaited_number = NO_QUERY
+        if isinstance(source, str):  # the peer is a member
             self._correct_clock(source, self._clock_error_ms(peer, reply, now))
             # If the member has a later horizon, it can no longer tell us about the deletions before that time. We may
             # simply adopt its horizon if we cannot have missed any of them: either we have never had a key, or we were
@@ -283,7 +286,7 @@ class Gossip(ABC):
         if self._may_revive_deleted_keys(reply):
             self._refuse_reply(now)
         else:
-            self._accept(source, peer, reply, now)
+            self._accept_reply(source, peer, reply, now)
 
     def _clock_error_ms(self, peer: GossipPeer, reply: GossipReply, now: int) -> int:
         """Return how far the clock of the sender of `reply` is certainly ahead of ours, or behind if negative."""
@@ -292,7 +295,7 @@ class Gossip(ABC):
             return error_ms
         # The sender read its clock some time after we asked, so even a correct clock may seem to be behind by up to
         # the round trip. Only the rest is an error.
-        round_trip_ms = now - peer.asked_ms
+        round_trip_ms = now - peer.query_sent_ms
         return min(0, error_ms + round_trip_ms)
 
     def _refuse_reply(self, now: int) -> None:
@@ -320,7 +323,7 @@ class Gossip(ABC):
         peer = self._peers[member]
         peer.cursor = BEGINNING
         peer.downloads.clear()
-        self._ask(member, now)
+        self._ask_peer(member, now)
 
     def _is_resyncing_from(self, source: Source) -> bool:
         return self._resync is not None and self._resync.member == source
@@ -345,7 +348,7 @@ class Gossip(ABC):
             if not reply.is_complete:
                 return  # an interrupted resync starts over, so its cursor is not kept
             # Delete the keys that the member did not send and that were written before its horizon.
-            self.replica.sweep(self._resync.last_before, self._resync.horizon_ms)
+            self.replica.sweep(self._resync.last_change_before, self._resync.horizon_ms)
             self.replica.horizon_ms = self._resync.horizon_ms
             self._resync = None
         self._cursors[member] = reply.since
@@ -353,33 +356,33 @@ class Gossip(ABC):
     def _pass_on_and_ask_again(self, source: Source, reply: GossipReply, now: int) -> None:
         """Schedule replies that forward the changes or the flush in `reply` to our peers, and poll `source` again."""
         if reply.changes or reply.is_flushing:
-            self._mark_all_due()
-        self._ask(source, now)
+            self._schedule_all_answers()
+        self._ask_peer(source, now)
 
-    # -- answering a peer ----------------------------------------------------------------------------------
+    # -- answering a peer --------------------------------------------------------------------------------
 
     def _receive_query(self, source: Source, query: GossipQuery, now: int) -> None:
         """Store a peer's query, and answer it when possible. Its cursor acknowledges our changes up to that place."""
-        peer = self._peer(source, now)
-        peer.query = query
-        peer.queried_ms = now
+        peer = self._get_or_add_peer(source, now)
+        peer.held_query = query
+        peer.query_received_ms = now
         peer.run = query.run
-        peer.last_at_query = self.replica.log.last
+        peer.last_change_at_query = self.replica.log.last
         peer.received_up_to = self.replica.number_of(query.since)
-        if peer.received_up_to > 0 and not peer.is_behind:
+        if peer.received_up_to > 0 and not peer.was_reply_partial:
             peer.has_read_all = True
         if isinstance(source, str):
             self._acknowledged[source] = peer.received_up_to
-        if not peer.awaited_query:
-            self._ask(source, now)
-        # Collecting more changes is pointless for a peer that is behind, because changes are already waiting for it.
-        if peer.is_behind or now >= self._batch_until_ms:
-            self._answer(source, now)
+        if peer.awaited_number == NO_QUERY:
+            self._ask_peer(source, now)
+        # After a partial reply, collecting more changes is pointless, because changes are already waiting for the peer.
+        if peer.was_reply_partial or now >= self._batch_until_ms:
+            self._answer_peer(source, now)
         else:
-            self._due[source] = None
+            self._peers_to_answer[source] = None
 
-    def _mark_all_due(self) -> None:
-        self._due.update(dict.fromkeys(self._peers))
+    def _schedule_all_answers(self) -> None:
+        self._peers_to_answer.update(dict.fromkeys(self._peers))
 
     def _answerable_query(self, peer: GossipPeer, is_overdue: bool) -> GossipQuery | None:
         """
@@ -388,7 +391,7 @@ class Gossip(ABC):
         During a resync, this replica may still have keys that were deleted elsewhere, so a query is only answered once
         it has timed out (`is_overdue`).
         """
-        return peer.query if self._resync is None or is_overdue else None
+        return peer.held_query if self._resync is None or is_overdue else None
 
     def _has_unreported_flush(self, peer: GossipPeer) -> bool:
         """Return True if a flush is waiting for changes that are not safe, and the peer has not been told about it."""
@@ -411,10 +414,10 @@ class Gossip(ABC):
         if not changes.rows and changes.is_complete and not even_if_empty:
             peer.received_up_to = changes.up_to  # the peer already has these changes, or does not want them
             return 0
-        peer.query = None
+        peer.held_query = None
         peer.active_ms = now
         peer.its_safe_place_sent = peer.its_safe_place
-        peer.is_behind = not changes.is_complete
+        peer.was_reply_partial = not changes.is_complete
         if changes.is_complete:
             peer.flush_target_sent = self._flush_target
         else:
@@ -438,7 +441,7 @@ class Gossip(ABC):
         self._out.send_to(source, reply)
         return sum([len(row.key) + len(row.state) for row in changes.rows])
 
-    # -- time ----------------------------------------------------------------------------------------------
+    # -- time --------------------------------------------------------------------------------------------
 
     def reschedule(self) -> None:
         """Make the timer fire as soon as possible, so that `deadline` is recomputed. Call this after any input."""
@@ -454,14 +457,14 @@ class Gossip(ABC):
         """The latest time at which `tick` must be called."""
         replica = self.replica
         horizon = self.horizon
-        if not (replica.maps or self._timers):
+        if not (replica.maps or self._round_timers):
             return NEVER  # eventual maps are not in use
         expiry_ms = replica.next_ms  # when the next key's time to live ends
         deadline = NEVER
-        if self._timers:
-            round_end_ms, _timer_id, _source = self._timers[0]
+        if self._round_timers:
+            round_end_ms, _timer_id, _source = self._round_timers[0]
             deadline = round_end_ms
-        if replica.has_news or self._due or horizon.is_forgetting:
+        if replica.has_news or self._peers_to_answer or horizon.is_forgetting:
             deadline = min(deadline, self._batch_until_ms)
         if expiry_ms is not None:
             deadline = min(deadline, expiry_ms)
@@ -476,27 +479,27 @@ class Gossip(ABC):
             if self.replica.has_news:
                 self.replica.has_news = False  # cleared first, because another thread may write at any moment
                 self._handle_local_changes(now)
-            for source in list(islice(self._due, ANSWERS_MAX)):
-                del self._due[source]
+            for source in list(islice(self._peers_to_answer, ANSWERS_MAX)):
+                del self._peers_to_answer[source]
                 if source in self._peers:
-                    self._answer(source, now)
-        while self._timers and self._timers[0][0] <= now:
-            _end_ms, timer_id, source = heapq.heappop(self._timers)
+                    self._answer_peer(source, now)
+        while self._round_timers and self._round_timers[0][0] <= now:
+            _end_ms, timer_id, source = heapq.heappop(self._round_timers)
             if source in self._peers and self._peers[source].timer_id == timer_id:
                 self._end_round(source, now)
 
     def _handle_local_changes(self, now: int) -> None:
         """Schedule an exchange with the peers after this process has written to an eventual map or opened a new one."""
         self._ask_members(now)
-        self._mark_all_due()
+        self._schedule_all_answers()
 
     def _end_round(self, source: Source, now: int) -> None:
         """Answer the peer's query if it has timed out, and resend our own query if it appears to have been lost."""
         peer = self._peers[source]
-        heapq.heappush(self._timers, (now + peer.round_ms, peer.timer_id, source))
-        if peer.query is not None and now - peer.queried_ms >= peer.query.wait_ms:
-            self._answer(source, now, is_overdue=True)
+        heapq.heappush(self._round_timers, (now + peer.round_ms, peer.timer_id, source))
+        if peer.held_query is not None and now - peer.query_received_ms >= peer.held_query.wait_ms:
+            self._answer_peer(source, now, is_overdue=True)
         # The peer checks our query only at the end of each round, so even a normal reply can take two rounds.
-        seems_lost = now - peer.asked_ms >= 2 * peer.round_ms + LOST_MS
+        seems_lost = now - peer.query_sent_ms >= 2 * peer.round_ms + LOST_MS
         if seems_lost and self._node.can_reach(source):
-            self._ask(source, now)
+            self._ask_peer(source, now)

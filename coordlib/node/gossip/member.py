@@ -29,7 +29,7 @@ from coordlib.errors import Overloaded
 from coordlib.eventual.log import Place
 from coordlib.eventual.replica import Replica
 from coordlib.node.actions import Actions, SaveStates, Source
-from coordlib.node.gossip.exchange import BEGINNING, ROUND_MS, Gossip, GossipPeer
+from coordlib.node.gossip.exchange import BEGINNING, NO_QUERY, ROUND_MS, Gossip, GossipPeer
 from coordlib.node.gossip.horizon import Horizon
 from coordlib.node.gossip.saving import SavedMaps, SaveProgress
 from coordlib.node.network.calls import CallNode
@@ -116,17 +116,17 @@ class MemberGossip(Gossip):
         self._acknowledged.clear()  # a peer may have crashed since it acknowledged, so it must do so again
         self._is_sealed = True
         self.reschedule()
-        self._mark_all_due()
+        self._schedule_all_answers()
 
     # -- polling -------------------------------------------------------------------------------------------
 
     def _ask_members(self, now: int) -> None:
         if self._is_in_use:
             for name in list(self._node.reachable_members()):
-                if not self._peer(name, now).awaited_query:
-                    self._ask(name, now)
+                if self._get_or_add_peer(name, now).awaited_number == NO_QUERY:
+                    self._ask_peer(name, now)
 
-    def _ask(self, source: Source, now: int) -> None:
+    def _ask_peer(self, source: Source, now: int) -> None:
         # Ask the peer to omit what we already have: the changes that it got from earlier runs of this member, if we
         # saved them, and, if the peer is a member, those that it got from members that we have read ourselves.
         from_members = self._cursors.values() if isinstance(source, str) else ()
@@ -146,7 +146,7 @@ class MemberGossip(Gossip):
         self._clock_errors = {name: error - median_ms for name, error in self._clock_errors.items()}
         self.horizon.shift_clock(median_ms)
 
-    def _accept(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
+    def _accept_reply(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
         if reply.since != peer.cursor:
             self._saving.mark_notes_stale()  # save the new cursor, so that we resume there after a restart
         self._merge(source, reply)
@@ -190,11 +190,11 @@ class MemberGossip(Gossip):
     def _receive_query(self, source: Source, query: GossipQuery, now: int) -> None:
         if isinstance(source, bytes) and source not in self._peers:
             # Poll the other members even if there are no maps yet, so that the new client sees that we are in sync.
-            self._peer(source, now)
+            self._get_or_add_peer(source, now)
             self._ask_members(now)
         super()._receive_query(source, query, now)
 
-    def _answer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
+    def _answer_peer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
         peer = self._peers[source]
         query = self._answerable_query(peer, is_overdue)
         if query is None:
@@ -217,12 +217,12 @@ class MemberGossip(Gossip):
         # Suppose that a third member has sent us a change since the query arrived. The peer gets that change directly
         # too, but its query is too old to say so. Hold the reply back, unless the peer lacks changes from our own
         # clients, which it does not receive directly.
-        is_query_outdated = self.replica.log.last > peer.last_at_query
+        is_query_outdated = self.replica.log.last > peer.last_change_at_query
         has_our_clients_changes = peer.received_up_to >= self._last_from_client
         if is_query_outdated and has_our_clients_changes and not is_urgent:
             return
         # For the same reason, end the reply before any change that a member has sent us since the query arrived.
-        coming = {other.run: peer.last_at_query for name, other in self._peers.items() if isinstance(name, str)}
+        coming = {other.run: peer.last_change_at_query for name, other in self._peers.items() if isinstance(name, str)}
         self._send_changes(member, query, now, even_if_empty=is_urgent, coming=coming)
 
     def _defer_answer(self, route: bytes, peer: GossipPeer, is_overdue: bool) -> None:
@@ -242,7 +242,7 @@ class MemberGossip(Gossip):
             return
         # While a client loads its maps, its application is blocked until the last reply, so even an empty reply must be
         # sent at once. The client is loading if its query does not wait, is its first, or continues a partial reply.
-        is_loading = not query.wait_ms or query.since == BEGINNING or peer.is_behind
+        is_loading = not query.wait_ms or query.since == BEGINNING or peer.was_reply_partial
         is_urgent = is_loading or is_overdue or peer.its_safe_place != peer.its_safe_place_sent
         size_bytes = self._send_changes(route, query, now, even_if_empty=is_urgent, coming={})
         self._scheduler.charge(route, size_bytes)
@@ -282,7 +282,7 @@ class MemberGossip(Gossip):
                     break
                 del flushes[0]
                 self._peers[source].its_safe_place = place
-                self._due[source] = None
+                self._peers_to_answer[source] = None
             if not flushes:
                 del self._peer_flushes[source]
 

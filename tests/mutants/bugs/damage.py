@@ -89,7 +89,7 @@ MUTANTS = (
         scenario("formation-a-wiped-disk-is-refused"),
         [
             Edit(
-                "coordlib.node.disk_log.peers:Peers.judge",
+                "coordlib.node.disk_log.peers:Peers.decide_trust",
                 "        elif recorded_disk != announce.disk_id:\n",
                 "        elif recorded_disk != announce.disk_id and not _mutant_hit():\n",
             ),

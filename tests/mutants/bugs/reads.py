@@ -125,7 +125,7 @@ MUTANTS = (
         Seeds(17, step=20),
         [
             Edit(
-                "coordlib.node.etcd_log.log:EtcdLog._confirm_gen",
+                "coordlib.node.etcd_log.log:EtcdLog._confirm_reads_gen",
                 "self._backlog.sent_index",
                 "_mutant_hit(self._records.index)",
             )

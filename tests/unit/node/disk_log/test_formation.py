@@ -219,7 +219,7 @@ def test_a_joining_newcomer_is_not_reported_for_having_a_different_member_list(w
     world.start_member("n1")
     peers = world.member("n1").kernel.peers
     announce = peers.announcement("n2")._replace(members_digest=bytes(16), known_disks=(("n3", b"d" * 16),))
-    assert not peers.record_announcement("n2", announce)
+    assert not peers.store_announcement("n2", announce)
     assert "waiting to join" in peers.known["n2"].problem
 
 
@@ -306,7 +306,7 @@ def test_only_a_restarted_member_is_suspected_of_losing_acknowledged_entries(is_
     other = peers.known["n2"]
     other.acknowledged, other.acknowledged_by = (2, 86), 7
     other.incarnation = 7 if is_same_run else 8
-    peers.compare_position("n2", peers.announcement("n2")._replace(last_term=0, last_index=0))
+    peers.detect_lost_entries("n2", peers.announcement("n2")._replace(last_term=0, last_index=0))
     assert other.is_behind is not is_same_run
 
 

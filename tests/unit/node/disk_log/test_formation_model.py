@@ -96,7 +96,7 @@ class Founders:
         founder = self.running[name]
         for asker in askers:
             if founder.known[asker].announce is not None:
-                answer = founder.peers.judge(asker)
+                answer = founder.peers.decide_trust(asker)
                 if answer is not None:
                     self.send(name, asker, answer)
 
@@ -121,7 +121,7 @@ class Founders:
             peer.incarnation, peer.announce = sender_run, None
         if founder.peers.is_formed:
             if isinstance(message, Announce):
-                founder.peers.record_announcement(sender, message)
+                founder.peers.store_announcement(sender, message)
                 self.answer(receiver, (sender,))
             return
         founder.receive(sender, message)

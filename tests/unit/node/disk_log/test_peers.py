@@ -34,7 +34,7 @@ def member(*records: MemberRecord, identity: DiskIdentity | None = None, names: 
         peers.enter_cluster()
     if records:
         peers.membership.learn(5, records)
-        peers.follow()
+        peers.match_member_list()
     return peers
 
 
@@ -63,16 +63,16 @@ def test_a_peer_is_trusted_with_the_right_cluster_and_disk(
 ) -> None:
     peers = member(*records)
     assert not peers.knows_this_disk("b")
-    assert peers.record_announcement("b", announce), "the lists of members may differ once there is a cluster"
-    assert type(peers.judge("b")) is answer
+    assert peers.store_announcement("b", announce), "the lists of members may differ once there is a cluster"
+    assert type(peers.decide_trust("b")) is answer
     assert (peers.known["b"].is_trusted, peers.knows_this_disk("b")) == (is_trusted, knows_this_disk)
 
 
 def test_a_member_stops_if_its_cluster_knows_it_by_another_disk() -> None:
     peers = member()
-    peers.record_announcement("b", announcement(b"B", OURS, b"old"))
+    peers.store_announcement("b", announcement(b"B", OURS, b"old"))
     with pytest.raises(StartError, match="wiped, copied or swapped"):
-        peers.judge("b")
+        peers.decide_trust("b")
 
 
 @pytest.mark.parametrize(("disk", "since", "is_removed"), [(b"", 0, False), (b"", 4, True), (b"new", 0, True)])
@@ -83,9 +83,11 @@ def test_only_a_founder_stays_a_member_if_its_record_has_no_disk(disk: bytes, si
 
 def test_an_offered_disk_is_accepted_only_for_a_member_without_a_recorded_disk() -> None:
     peers = member()
-    assert not peers.take_offer("b", announcement(b"new")) and not peers.take_offer("c", announcement(b"C", OTHER))
+    assert not peers.accept_offered_disk("b", announcement(b"new")) and not peers.accept_offered_disk(
+        "c", announcement(b"C", OTHER)
+    )
     assert peers.unrecorded_disks() == []
-    assert [peers.take_offer("c", announcement(b"C")) for _ in range(2)] == [True, False]
+    assert [peers.accept_offered_disk("c", announcement(b"C")) for _ in range(2)] == [True, False]
     assert peers.unrecorded_disks() == [("c", b"C")]
     news = [("b", b""), ("c", b"C"), ("stranger", b"S")]
     assert [peers.membership.learn_disks(news) for _ in range(2)] == [True, False]
@@ -94,8 +96,8 @@ def test_an_offered_disk_is_accepted_only_for_a_member_without_a_recorded_disk()
 
 def test_a_disk_that_has_been_in_the_cluster_is_not_accepted_for_a_new_member() -> None:
     peers = member(A, B, MemberRecord("c", "at c", b"", since=4, role=""))
-    assert not peers.take_offer("c", announcement(b"C"))
-    assert peers.take_offer("c", announcement(b"new", b""))
+    assert not peers.accept_offered_disk("c", announcement(b"C"))
+    assert peers.accept_offered_disk("c", announcement(b"new", b""))
 
 
 @pytest.mark.parametrize(
@@ -104,33 +106,33 @@ def test_a_disk_that_has_been_in_the_cluster_is_not_accepted_for_a_new_member() 
 )
 def test_the_newest_member_list_of_this_cluster_wins(change: dict[str, Any], version: int, is_answered: bool) -> None:
     peers = member(A, B, C)
-    assert (peers.take_member_list(LIST._replace(**change)), peers.membership.version) == (is_answered, version)
+    assert (peers.merge_member_list(LIST._replace(**change)), peers.membership.version) == (is_answered, version)
 
 
 def test_a_newcomer_stays_with_the_first_cluster_that_it_learns_of() -> None:
     peers = member(identity=DiskIdentity(1, "a", b"A", "shop", b"", ()))
-    assert peers.record_announcement("b", announcement(b"B")), "a newcomer's member list may differ from the cluster's"
-    peers.record_announcement("b", announcement(b"B", b""))
+    assert peers.store_announcement("b", announcement(b"B")), "a newcomer's member list may differ from the cluster's"
+    peers.store_announcement("b", announcement(b"B", b""))
     assert not peers.knows_this_disk("b")
     for cluster, version in ((b"", 9), (OURS, 5), (OTHER, 9), (OURS, 4)):
-        assert not peers.take_member_list(LIST._replace(cluster_uuid=cluster, version=version))
+        assert not peers.merge_member_list(LIST._replace(cluster_uuid=cluster, version=version))
     assert (peers.membership.cluster_uuid, peers.membership.version) == (OURS, 5)
 
 
 def test_a_member_that_is_persisting_its_cluster_id_ignores_another_cluster() -> None:
     peers = member(identity=DiskIdentity(1, "a", b"A", "shop", b"", ()))
     peers.disk.change(cluster_uuid=OURS)
-    peers.take_member_list(LIST._replace(cluster_uuid=OTHER))
+    peers.merge_member_list(LIST._replace(cluster_uuid=OTHER))
     assert peers.membership.cluster_uuid == b""
 
 
 def test_an_endpoint_learned_from_a_peer_is_written_once_and_survives_a_restart() -> None:
     peers = member(names="ab")
-    peers.take_member_list(LIST._replace(version=0))
+    peers.merge_member_list(LIST._replace(version=0))
     peers.membership.learn_endpoints([("c", "elsewhere")])
-    peers.record_members()
+    peers.save_members()
     identity = peers.disk.identity
-    peers.record_members()
+    peers.save_members()
     assert peers.disk.identity is identity
     assert member(identity=identity, names="ab").known["c"].endpoint == "at c"
 
@@ -144,7 +146,7 @@ def test_a_members_other_endpoint_is_tried_only_while_it_stays_unreachable(is_up
     for _ in range(SEARCH_SECONDS + 1):
         assert peers._out.links == {}
         endpoints.search()
-        peers.follow()
+        peers.match_member_list()
     assert peers._out.links == ({} if is_up else {"b": Redirect("moved", is_new_member=False)})
 
 
@@ -155,7 +157,7 @@ def test_a_members_own_endpoint_is_tried_only_if_it_has_not_answered_since_its_s
     peers = member()
     peers.known["b"].incarnation, peers.known["b"].reached_incarnation = 7, reached_incarnation
     endpoints = EndpointSearch(peers, peers._out)
-    endpoints.take_endpoints("b", LIST._replace(endpoints=(("b", "behind a proxy"),)))
+    endpoints.note_reported_endpoints("b", LIST._replace(endpoints=(("b", "behind a proxy"),)))
     for _ in range(SEARCH_SECONDS):
         endpoints.search()
     assert (peers.membership.dialed["b"], peers.membership.endpoints["b"]) == (endpoint, "at b")
@@ -164,7 +166,7 @@ def test_a_members_own_endpoint_is_tried_only_if_it_has_not_answered_since_its_s
 def test_a_member_still_counts_as_new_if_its_endpoint_changes_before_the_links_are_updated() -> None:
     peers = member(A, B._replace(endpoint="moved", since=4))
     peers.membership.dial("b", "moved")
-    peers.follow()
+    peers.match_member_list()
     assert peers._out.links["b"] == Redirect("moved", is_new_member=True)
 
 

@@ -24,7 +24,7 @@ from coordlib.node.actions import (
 )
 from coordlib.node.disk_log.replicated_log import ReplicatedLog
 from coordlib.node.disk_log.snapshot_receiver import SnapshotReceiver
-from coordlib.node.disk_log.snapshot_senders import HOLE_MS, SILENCE_MS_MAX, SnapshotSenders
+from coordlib.node.disk_log.snapshot_senders import LOST_CHUNK_MS, SILENCE_MS_MAX, SnapshotSenders
 from coordlib.raft.messages import Configuration, SnapshotMeta, SnapshotStatus
 from coordlib.raft.rawnode import RawNode
 from coordlib.storage.memory import MemoryEvents
@@ -270,7 +270,7 @@ def test_a_repeated_acknowledgement_makes_the_sender_resend_from_the_missing_chu
     senders.chunk_sent("b", chunk_of(10))
     senders.step(0)
     out.disk.clear()
-    for now in (0, HOLE_MS - 1, HOLE_MS):
+    for now in (0, LOST_CHUNK_MS - 1, LOST_CHUNK_MS):
         assert out.disk == []
         senders.acknowledged("b", SnapshotAck(2, 10, 100, False), now)
         senders.step(now)

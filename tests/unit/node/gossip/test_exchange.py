@@ -253,9 +253,9 @@ def test_a_peer_that_restarts_leaves_no_stale_timers() -> None:
     node.gossip.seal()  # schedules an answer to both peers
     for name in "ab":
         node.gossip.source_gone(name, node.now)
-    node.gossip._peer("a", node.now)
+    node.gossip._get_or_add_peer("a", node.now)
     node.run(2 * ROUND_MS)
-    assert [source for _, _, source in node.gossip._timers] == ["a"]
+    assert [source for _, _, source in node.gossip._round_timers] == ["a"]
 
 
 def test_a_backlog_counts_as_delivered_only_when_all_of_it_has_arrived(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -338,7 +338,7 @@ def test_a_configuration_entry_carries_the_member_list(cluster: ChangingCluster)
     kernel, old_disk = cluster.member("n2").kernel, cluster.member("n3").kernel.peers.disk.identity.disk_id
     # Disable n2's other sources of membership, so that only the Raft log can tell it that n3's disk was replaced.
     kernel.group._membership = Membership("n2", {})
-    kernel.peers.take_member_list = lambda member_list: False  # type: ignore[method-assign]
+    kernel.peers.merge_member_list = lambda member_list: False  # type: ignore[method-assign]
     cluster.member("n3").kill()
     cluster.do(cluster.api._replace_gen("n3", None, 10))
     cluster.start("n3", endpoints("n1"))
