@@ -38,7 +38,7 @@ def environment(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 @pytest.fixture
 def connect(monkeypatch: pytest.MonkeyPatch) -> Any:
     """Return `coordlib.connect`, patched to return the client's settings instead of connecting."""
-    monkeypatch.setattr(coordlib.Cluster, "_client", lambda settings: settings)
+    monkeypatch.setattr(coordlib.Cluster, "_from_client_settings", lambda settings: settings)
     return coordlib.connect
 
 
@@ -160,7 +160,7 @@ def test_a_command_connects_like_a_client(connect: Any, environment: dict[str, s
 def test_client_mode_gives_a_client_that_ignores_the_settings_of_members(
     kind: Any, environment: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(kind, "_client", lambda settings: settings)
+    monkeypatch.setattr(kind, "_from_client_settings", lambda settings: settings)
     environment.update(COORDLIB_NODE="worker 7", COORDLIB_DATA_DIR="/none", COORDLIB_BIND="x", COORDLIB_SHARDS="y")
     expected = kind.connect()
     given = environment | {"COORDLIB_MODE": "client", "COORDLIB_ENDPOINTS": OTHER_ENDPOINT}
