@@ -73,7 +73,7 @@ def test_an_error_of_the_hosts_cluster_object_is_not_raised_in_the_caller(
 
     host_who_service(connect(), "a")
     records: list[Any] = []
-    monkeypatch.setattr(Host, "_answer", answer)
+    monkeypatch.setattr(Host, "_execute", answer)
     caller = connect()
     with pytest.raises(coordlib.CallLost):
         caller.service("who").name()
@@ -453,7 +453,7 @@ def test_a_call_is_reported_as_lost_if_its_answer_cannot_be_sent(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     host_who_service(connect(), "host")
-    monkeypatch.setattr(Host, "_answer", lambda *_: bytes(5 << 20))
+    monkeypatch.setattr(Host, "_execute", lambda *_: bytes(5 << 20))
     with pytest.raises(coordlib.errors.CallLost):
         connect().service("who").name()
     assert "an answer could not be sent" in caplog.text
