@@ -18,7 +18,7 @@ from typing import Final
 from coordlib.config.model import MemberSettings
 from coordlib.errors import CoordError, StartError
 from coordlib.machine import commands
-from coordlib.node.loop import log
+from coordlib.node.log_thread import log
 from coordlib.node.process.versions import MemberVersion
 from coordlib.storage.files import PosixLock
 from coordlib.system import fork

@@ -90,7 +90,7 @@ def test_ids_minted_after_a_skip_come_from_new_windows(cluster: Cluster, cli: Co
     after = from_base32(cli("ids mint --form base32"))
     assert (DEFAULT.time_of(after) - DEFAULT.time_of(before)).total_seconds() >= 590
     # The skip has ended the application's lease, so its next window is a new one.
-    ids._request_window()
+    ids._keeper._request_window()
     while ids.counters["leases"] < 2:
         cluster.map("m").get("k")  # the reply to the lease request comes before this one
     assert (DEFAULT.time_of(ids.mint()) - DEFAULT.time_of(before)).total_seconds() >= 590

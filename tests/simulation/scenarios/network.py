@@ -294,10 +294,10 @@ class ScriptedLinks(Links):
                 transport.next_message, transport.next_kind = None, "handshake"
         return is_sent
 
-    def _greet(self, connection: Any) -> None:
+    def _register_with_member(self, connection: Any) -> None:
         self._transport.next_kind = "greeting"
         try:
-            super()._greet(connection)
+            super()._register_with_member(connection)
         finally:
             self._transport.next_kind = "handshake"
 

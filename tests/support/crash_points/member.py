@@ -44,8 +44,8 @@ def _crash_when_proposed() -> None:
     """Make the leader crash after it appends a decision to its log, but before it replicates the entry."""
     original = RequestService._append_command
 
-    def command(self: RequestService, source: Asker, request: WireRequest, now: int) -> None:
-        original(self, source, request, now)
+    def command(self: RequestService, asker: Asker, request: WireRequest, now: int) -> None:
+        original(self, asker, request, now)
         if _is_decision(request.body):
             _die(self, "proposed", self._log.last_index)
 
