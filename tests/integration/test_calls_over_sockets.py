@@ -49,6 +49,7 @@ def serve(cluster: coordlib.Cluster | coordlib.AsyncCluster, name: bytes) -> int
     return driver.view.session_id
 
 
+@pytest.mark.slow
 def test_members_and_clients_call_each_other(three_members: ThreeMembers) -> None:
     with three_members.connect(name="c1") as one, three_members.connect(name="c2") as other:
         clusters = {name.encode(): node for name, node in [*three_members.nodes.items(), ("c1", one), ("c2", other)]}

@@ -41,6 +41,7 @@ def test_the_status_command_works_while_no_application_is_running(
     assert "leader" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("git") is None, reason="git is not installed")
 @pytest.mark.parametrize("directory", [".coordlib", "."])
 def test_git_ignores_the_files_of_the_cluster_but_not_those_of_the_application(directory: str, tmp_path: Path) -> None:

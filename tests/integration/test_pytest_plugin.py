@@ -137,6 +137,7 @@ LATER = """
 """
 
 
+@pytest.mark.slow
 def test_what_a_test_leaves_held_is_released_but_wider_fixtures_keep_theirs(pytester: pytest.Pytester) -> None:
     pytester.makeini("[pytest]\naddopts = --coordlib-local\ncoordlib_keep = kept-*")
     pytester.makepyfile(shop=SHOP, test_a=UNTIDY, test_b=LATER)
@@ -145,6 +146,7 @@ def test_what_a_test_leaves_held_is_released_but_wider_fixtures_keep_theirs(pyte
     result.stdout.fnmatch_lines(["*held?0?: child, election, lease, lock, report, rlock, semaphore, task, thread"])
 
 
+@pytest.mark.slow
 def test_the_marker_sets_the_seeds_and_the_simulation(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
@@ -175,6 +177,7 @@ def test_the_marker_sets_the_seeds_and_the_simulation(pytester: pytest.Pytester)
     assert not set(seeds) & set(seeds_of(first, "test_pairs"))
 
 
+@pytest.mark.slow
 def test_a_failure_prints_the_command_that_reproduces_it(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(test_orders=FAILING)
     result = run(pytester, "-v")
@@ -197,6 +200,7 @@ def test_a_failure_prints_the_command_that_reproduces_it(pytester: pytest.Pytest
     run(pytester, "--coordlib-seed=1").assert_outcomes(passed=1)
 
 
+@pytest.mark.slow
 def test_a_failed_assertion_prints_the_seed_and_leaves_nothing_behind(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
@@ -221,6 +225,7 @@ def test_a_failed_assertion_prints_the_seed_and_leaves_nothing_behind(pytester: 
     )
 
 
+@pytest.mark.slow
 def test_a_failure_of_the_simulated_code_fails_the_test(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
@@ -241,6 +246,7 @@ def test_a_failure_of_the_simulated_code_fails_the_test(pytester: pytest.Pyteste
     result.stdout.fnmatch_lines(["*ValueError in a task of n1, which was never awaited: unseen*"])
 
 
+@pytest.mark.slow
 def test_invalid_markers_are_errors(pytester: pytest.Pytester) -> None:
     for marker, message in (("seeds=0", "seeds=...) must be at least 1"), ("20", "takes only keyword")):
         pytester.makepyfile(

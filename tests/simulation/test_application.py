@@ -79,6 +79,7 @@ def mixed_run(seed: int) -> tuple[Log, str]:
     return log, digest
 
 
+@pytest.mark.slow
 def test_threads_and_tasks_share_locks_and_maps_in_an_order_that_the_seed_decides() -> None:
     first, second, other = mixed_run(5), mixed_run(5), mixed_run(6)
     assert sorted(entry[2] if entry[0] == "n2" else entry[1] for entry in first[0]) == list(range(15))
@@ -86,6 +87,7 @@ def test_threads_and_tasks_share_locks_and_maps_in_an_order_that_the_seed_decide
     assert first[1] != other[1]
 
 
+@pytest.mark.slow
 def test_a_run_does_not_depend_on_the_hash_seed_of_the_process() -> None:
     """A simulation would not be reproducible if it depended on the iteration order of a set of tasks or futures."""
     program = "from tests.simulation.test_application import mixed_run; print(mixed_run(9)[1])"
@@ -110,6 +112,7 @@ def sleep_and_return(seconds: int) -> int:
 # -- supported code ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_blocking_code_waits_in_simulated_time() -> None:
 
     def main(cluster: coordlib.Cluster) -> Log:
@@ -149,6 +152,7 @@ def test_blocking_code_waits_in_simulated_time() -> None:
     assert run_one(main, seconds=4000) == [True, True, (False, True), [0, 1, 2], False, [3, 1, 2], False]
 
 
+@pytest.mark.slow
 def test_async_code_waits_in_simulated_time() -> None:
 
     async def main(cluster: coordlib.AsyncCluster) -> Log:
@@ -229,6 +233,7 @@ def test_an_application_can_close_its_cluster_and_continue() -> None:
 # -- faults ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_crash_stops_an_application_at_once_and_a_restart_runs_it_again() -> None:
     log: Log = []
 
@@ -361,6 +366,7 @@ def test_an_application_is_restarted_after_an_error_listed_in_restart_on() -> No
 FAULTS = [kind for kind in FAULT_KINDS if kind not in ("wipe", "swap")]
 
 
+@pytest.mark.slow
 def test_random_faults_are_reproducible_and_lose_no_guarded_increment() -> None:
 
     def run(seed: int) -> tuple[Log, str, int]:
@@ -397,6 +403,7 @@ def test_random_faults_are_reproducible_and_lose_no_guarded_increment() -> None:
     assert starts > 3, "no process was restarted"
 
 
+@pytest.mark.slow
 def test_the_kinds_of_faults_can_be_chosen() -> None:
     with Simulation(12, faults=["kill_leader"], fault_seconds=20) as sim:
         application = sim.start("worker", lambda cluster: time.sleep(25))
@@ -446,6 +453,7 @@ async def return_just_after_a_task_fails(cluster: coordlib.AsyncCluster) -> obje
     return task
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("main", [fail_in_main, fail_in_a_thread, fail_in_a_task, return_just_after_a_task_fails])
 def test_an_application_error_is_reported_with_the_seed_and_the_time(main: Callable[..., Any]) -> None:
     with pytest.raises(SimulationFailed, match=r"ValueError in .*n1.*: wrong") as caught, Simulation(77) as sim:

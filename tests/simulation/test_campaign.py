@@ -81,6 +81,7 @@ def command_of(output: str) -> list[str]:
 # -- failures ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("in_this_process")
 def test_a_planted_bug_fails_the_campaign_with_a_command_that_repeats_it(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

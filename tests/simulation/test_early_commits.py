@@ -90,6 +90,7 @@ def about_to_decide(log: str, decision: str) -> Iterator[Order]:
         yield order
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log", ["raft", "etcd"])
 @pytest.mark.parametrize("decision", ["committed", "conflict", "refused"])
 def test_the_leader_passes_commit_on_only_if_the_transaction_has_committed(log: str, decision: str) -> None:

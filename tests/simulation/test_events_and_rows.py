@@ -33,6 +33,7 @@ def place(cluster: coordlib.Cluster, orders: Store) -> None:
         cluster.stream("order-1").append(("Placed", {}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_handlers_find_the_rows_of_their_events_despite_faults(seed: int) -> None:
     orders, stock = SlowStore("orders", 0.2), SlowStore("stock", 0.4)
@@ -81,6 +82,7 @@ def test_handlers_find_the_rows_of_their_events_despite_faults(seed: int) -> Non
     assert early == []
 
 
+@pytest.mark.slow
 def test_a_later_consumer_reports_the_transaction_of_a_dead_writer_until_it_is_recovered() -> None:
     orders = SlowStore("orders", 1000)
     seen: list[list[str]] = []

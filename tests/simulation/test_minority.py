@@ -35,6 +35,7 @@ def run_phase(ttl_ms: int = 5000, before_phase: Callable[[World], None] = lambda
     return marks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leader_share", [0, 1])
 @pytest.mark.parametrize("kind", MINORITY_KINDS)
 def test_applications_keep_working_while_a_minority_is_faulty(

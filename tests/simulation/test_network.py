@@ -46,6 +46,7 @@ def link_counters(world: World) -> Counter[str]:
     return total
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sealed", [False, True])
 def test_duplicated_and_replayed_frames_are_refused(is_sealed: bool) -> None:
     network = NetworkProfile(duplicate_chance=0.05, replay_chance=0.05)
@@ -63,6 +64,7 @@ def test_duplicated_and_replayed_frames_are_refused(is_sealed: bool) -> None:
         assert world.fatal == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sealed", [False, True])
 def test_damaged_and_foreign_frames_are_refused(is_sealed: bool) -> None:
     with World(2, network=NetworkProfile(corrupt_chance=0.03), is_sealed=is_sealed) as world:

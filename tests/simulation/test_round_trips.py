@@ -125,6 +125,7 @@ def lock_and_unlock(cluster: coordlib.Cluster) -> None:
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("operation", "cost"),
     [
@@ -150,6 +151,7 @@ def test_a_transaction_through_a_service_takes_14_round_trips() -> None:
     assert shop.orders.rows == shop.stock.rows == ["row", "row"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("has_row", "cost"), [(False, Cost(3, 1)), (True, Cost(9, 2))])
 def test_an_event_is_only_delayed_if_it_has_rows(has_row: bool, cost: Cost) -> None:
     def append_and_receive(cluster: coordlib.Cluster) -> None:

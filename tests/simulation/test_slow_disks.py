@@ -76,6 +76,7 @@ def slow_down(members: Iterable[MemberProcess], sync_ms: int) -> None:
         member.write_slow_ms = sync_ms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("members", "sync_ms", "pause_seconds"),
     [(1, 1000, 0.3), (3, 300, 0.3), (3, 1000, 0.3), (3, 1000, 25), (5, 1000, 0.3)],
@@ -86,6 +87,7 @@ def test_there_is_no_election_if_all_disks_are_slow(members: int, sync_ms: int, 
         assert app.check_progress() == 0
 
 
+@pytest.mark.slow
 def test_snapshots_and_new_log_files_on_slow_disks_cause_no_election() -> None:
     with application(tuning=Tuning(snapshot_entries=40), segment_size_bytes=4096) as app:
         leader = leader_of(app.world)
@@ -95,6 +97,7 @@ def test_snapshots_and_new_log_files_on_slow_disks_cause_no_election() -> None:
         assert {path.rpartition(".")[2] for path in {*leader.fs.paths()} - before} >= {"log", "snap"}
 
 
+@pytest.mark.slow
 def test_large_writes_and_their_snapshots_cost_no_lock() -> None:
     """A large snapshot needs a sync for each mebibyte, on top of those of the log."""
 
@@ -111,6 +114,7 @@ def test_large_writes_and_their_snapshots_cost_no_lock() -> None:
         assert leader_of(app.world).kernel.log.snapshot_index
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("is_leader_slow", [False, True])
 def test_the_only_member_with_a_healthy_disk_ends_up_leading(seed: int, is_leader_slow: bool) -> None:
@@ -121,6 +125,7 @@ def test_the_only_member_with_a_healthy_disk_ends_up_leading(seed: int, is_leade
         assert healthy.is_leader
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause_seconds", [0.3, 25])
 @pytest.mark.parametrize("slow", ["leader", "follower", "both"])
 def test_two_members_of_three_settle_on_a_leader(slow: str, pause_seconds: float) -> None:
@@ -131,6 +136,7 @@ def test_two_members_of_three_settle_on_a_leader(slow: str, pause_seconds: float
         assert app.check_progress() <= int(slow == "leader")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("end", "sync_ms"), [("kill", 1000), ("leave", 1000), ("pause", 700)])
 def test_members_with_slow_disks_replace_their_leader_before_a_lock_is_lost(end: str, sync_ms: int) -> None:
     with application() as app:
@@ -140,6 +146,7 @@ def test_members_with_slow_disks_replace_their_leader_before_a_lock_is_lost(end:
         assert app.check_progress(15_000) >= 1  # the vote may be split
 
 
+@pytest.mark.slow
 def test_a_snapshot_does_not_delay_an_election_on_slow_disks() -> None:
     """An election needs three syncs: the candidate's vote, the other vote, and the new leader's first entry."""
 
@@ -195,6 +202,7 @@ def test_the_usual_election_timeout_returns_once_the_disks_have_recovered() -> N
         assert app.world.run(FAILOVER_MS, lambda: app.world.leader not in (None, leader))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("busy_ms", [700, 1500])
 def test_a_request_that_blocks_every_leader_deposes_only_the_first(
     monkeypatch: pytest.MonkeyPatch, busy_ms: int

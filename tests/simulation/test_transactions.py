@@ -13,6 +13,7 @@ from tests.support.programs import service_of
 from tests.support.resources import Store, StoreBranch
 
 
+@pytest.mark.slow
 def test_a_service_takes_part_in_a_simulated_cluster() -> None:
     results: list[list[int]] = []
 
@@ -71,6 +72,7 @@ def start_services(sim: Simulation, rows: Store) -> None:
     sim.start("shop", shop)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("service", ["stock", "shop"])
 def test_a_transaction_commits_although_the_leader_is_killed_during_prepare(
     service: str, monkeypatch: pytest.MonkeyPatch
@@ -101,6 +103,7 @@ def test_a_transaction_commits_although_the_leader_is_killed_during_prepare(
     coordlib.testing.simulate(scenario, seeds=range(1), faults="none")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("service", "victim", "call_seconds"),
     [("stock", "caller", 0), ("stock", "caller", 30), ("shop", "caller", 0), ("shop", "shop", 0)],

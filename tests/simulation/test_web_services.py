@@ -7,6 +7,7 @@ import pytest
 from tests.simulation.web_services import simulate
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=() if seed == 1 else pytest.mark.slow) for seed in range(40)]
 )

@@ -148,6 +148,7 @@ values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @fuzz
 @given(values)
 def test_encoded_values_are_decoded_unchanged(value: object) -> None:
@@ -180,6 +181,7 @@ def test_large_untrusted_data_may_have_only_strings_as_keys(key: object) -> None
         decode_query(data, Limits())
 
 
+@pytest.mark.slow
 @fuzz
 @given(
     st.recursive(

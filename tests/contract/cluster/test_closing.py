@@ -295,6 +295,7 @@ def hang_in_watch(cluster: coordlib.Cluster, hang: Callable[..., None]) -> None:
     cluster.map("flags").watch(on_change=hang)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", [hang_in_transaction, hang_in_consumer, hang_in_projection, hang_in_watch])
 def test_closing_gives_up_on_work_that_hangs(start: Callable[..., None]) -> None:
     def main(cluster: coordlib.Cluster) -> None:
@@ -347,6 +348,7 @@ have_begun.wait()
 """
 
 
+@pytest.mark.slow
 def test_an_exiting_process_waits_for_handlers_but_not_for_its_own_daemon_threads() -> None:
     result = subprocess.run([sys.executable, "-c", EXITING], capture_output=True, text=True, check=True)
     assert result.stdout == "handled\n" and "a transaction" not in result.stderr

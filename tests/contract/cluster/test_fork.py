@@ -66,6 +66,7 @@ def test_a_child_can_use_an_inherited_local_cluster_only_if_it_was_not_started()
         assert "k" not in fresh.map("m")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["member", "client"])
 def test_a_child_reconnects_automatically_but_does_not_inherit_grants_or_worker_ids(kind: str, tmp_path: Path) -> None:
     arguments = single_member(tmp_path / "d")
@@ -104,6 +105,7 @@ class Adder:
         return a + b
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_started", [False, True])
 def test_a_child_inherits_the_resources_and_services_of_its_parent(tmp_path: Path, is_started: bool) -> None:
     cluster = coordlib.Cluster(**single_member(tmp_path / "d"))

@@ -136,6 +136,7 @@ def test_the_log_of_the_member_is_forwarded_to_exactly_one_application(
     assert len(logged(caplog, "wire.refused-protocol")) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("calls_fork_hooks", [False, True])
 def test_a_killed_member_is_restarted_and_its_applications_keep_their_locks(
     environment: dict[str, str],
@@ -230,12 +231,14 @@ print(os.wait()[1])
 """
 
 
+@pytest.mark.slow
 def test_a_fork_waits_for_a_deferred_import_in_another_thread(environment: dict[str, str]) -> None:
     """A child forked during another thread's import would hang when it tried to import the same module."""
     with Program(FORK, environment) as program:
         assert program.line() == "0"
 
 
+@pytest.mark.slow
 def test_deleting_the_lock_file_does_not_let_a_second_process_open_the_log(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
@@ -330,6 +333,7 @@ def test_a_member_whose_write_has_failed_comes_back_in_a_new_process(
     assert any("disk" in text for text in logged(caplog, "member.failed"))
 
 
+@pytest.mark.slow
 @needs_linux("changing the limits of another process")
 def test_a_flush_raises_while_the_members_disk_has_no_room_for_it(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -345,6 +349,7 @@ def test_a_flush_raises_while_the_members_disk_has_no_room_for_it(
         cluster.map("m")["k"] = 1
 
 
+@pytest.mark.slow
 def test_a_member_on_a_thread_stays_down_after_a_failed_write(
     three_members: ThreeMembers, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -418,6 +423,7 @@ def test_the_lock_of_a_killed_worker_is_free_before_its_ttl(environment: dict[st
         until(lambda: cluster.stats()["clients"] == 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -454,6 +460,7 @@ def test_a_newer_cluster_object_replaces_the_member_until_it_is_closed(
     assert not logged(caplog, "member.failed")
 
 
+@pytest.mark.slow
 def test_the_old_member_stays_available_if_its_replacement_cannot_start(
     environment: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -591,6 +598,7 @@ def test_an_older_cluster_object_logs_that_its_member_settings_differ(
     assert "priority" in text
 
 
+@pytest.mark.slow
 def test_the_serve_command_takes_over_the_member_and_is_never_replaced(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -644,6 +652,7 @@ child.join()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", ["cluster.lock('a').acquire()", CHILD], ids=["program", "child"])
 def test_locks_are_released_when_a_process_exits_without_closing_its_cluster_object(
     environment: dict[str, str], code: str
@@ -729,6 +738,7 @@ def test_a_forked_child_inherits_watches_but_not_hosting(environment: dict[str, 
         assert lines == ["['before its first use', 'later']", "no host", "True"]
 
 
+@pytest.mark.slow
 def test_a_restarted_client_remembers_the_members_that_it_discovered(three_members: ThreeMembers) -> None:
     with coordlib.connect(three_members.members["n1"], cluster="three_members", secret=SECRET) as client:
         until(lambda: len(client.stats()["connected"]) == 3)
@@ -773,6 +783,7 @@ def test_the_member_is_run_by_python_even_if_sys_executable_is_another_program(m
     assert subprocess.run([spawning._interpreter(), "-c", "exit(7)"], check=False).returncode == 7
 
 
+@pytest.mark.slow
 def test_a_mismatched_cluster_name_node_name_or_secret_is_refused(
     environment: dict[str, str],
 ) -> None:
@@ -795,6 +806,7 @@ def test_the_secret_can_be_rotated_one_process_at_a_time(environment: dict[str, 
             cluster.map("m")["k"] = 1
 
 
+@pytest.mark.slow
 def test_an_application_can_start_while_the_cluster_has_no_quorum(environment: dict[str, str], tmp_path: Path) -> None:
     other = add_second_member(environment, tmp_path / "n2")
     cluster = coordlib.Cluster.from_env({**environment, "COORDLIB_REQUEST_TIMEOUT": "0.3"})

@@ -218,6 +218,7 @@ def test_what_a_signal_handler_writes_during_a_commit_is_kept(
     assert dict(numbers) == {"block": 1, "handler": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [coordlib.Cluster, coordlib.AsyncCluster])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_ends_the_wait_for_a_quorum(kind: type, number: int, tmp_path: Path) -> None:
@@ -284,6 +285,7 @@ def _is_launching(frame: FrameType) -> bool:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [*KINDS.values(), lambda cluster: cluster.election("a")], ids=[*KINDS, "election"])
 def test_a_block_that_is_interrupted_while_it_acquires_or_releases_frees_its_lock(
     cluster: coordlib.Cluster, make: Make
@@ -339,6 +341,7 @@ def _is_acquiring_or_releasing(frame: FrameType) -> bool:
     return frame.f_code.co_qualname.startswith(("Acquisition.", "Hold.", "Campaign.", "_submit", "_wait"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_an_interrupt_leaks_no_lock_and_loses_no_later_write(cluster: coordlib.Cluster, name: str) -> None:
     # To stay fast, this test tries only one in 41 of the places where an interrupt could occur.

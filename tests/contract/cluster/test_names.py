@@ -5,6 +5,8 @@ from __future__ import annotations
 import enum
 from pathlib import Path
 
+import pytest
+
 import coordlib
 from coordlib.databases.sqlite import SQLite
 from coordlib.testing.ports import free_port
@@ -26,6 +28,7 @@ def test_an_enum_names_a_lock(cluster: coordlib.Cluster) -> None:
     assert cluster.locked(A)(lambda: cluster.lock("a").locked())()
 
 
+@pytest.mark.slow
 def test_an_enum_names_a_recipe(cluster: coordlib.Cluster) -> None:
     with cluster.election(A):
         assert cluster.election("a").leader()

@@ -51,6 +51,7 @@ def test_the_cluster_survives_requests_to_add_invalid_members(three_members: Thr
         assert [each.map("m")["k"] for each in three_members.nodes.values()] == [1, 1, 1]
 
 
+@pytest.mark.slow
 def test_a_closing_leader_hands_over_leadership_and_releases_its_locks(three_members: ThreeMembers) -> None:
     leader = three_members.leader
     rest = [node for name, node in three_members.nodes.items() if name != leader]
@@ -64,6 +65,7 @@ def test_a_closing_leader_hands_over_leadership_and_releases_its_locks(three_mem
     assert rest[0].stats()["leader"] != leader
 
 
+@pytest.mark.slow
 def test_the_whole_cluster_restarts_from_its_disks(three_members: ThreeMembers) -> None:
     three_members.nodes["n1"].map("m")["k"] = "kept"
     with three_members.nodes["n2"].lock("a") as grant:
@@ -80,6 +82,7 @@ def test_the_whole_cluster_restarts_from_its_disks(three_members: ThreeMembers) 
         assert grant.token > token
 
 
+@pytest.mark.slow
 def test_a_follower_that_is_far_behind_catches_up_from_a_snapshot(
     start_three_members: Callable[..., ThreeMembers],
 ) -> None:
@@ -102,6 +105,7 @@ def test_a_follower_that_is_far_behind_catches_up_from_a_snapshot(
     assert restarted.stats()["snapshot_index"] > 0
 
 
+@pytest.mark.slow
 def test_a_client_keeps_its_lock_through_a_change_of_leader(three_members: ThreeMembers) -> None:
     with three_members.connect() as client:
         client.map("m")["k"] = 0
@@ -113,12 +117,14 @@ def test_a_client_keeps_its_lock_through_a_change_of_leader(three_members: Three
         assert client.map("m")["k"] == 19
 
 
+@pytest.mark.slow
 def test_a_client_needs_the_address_of_only_one_member(three_members: ThreeMembers) -> None:
     for endpoint in three_members.members.values():
         with coordlib.connect(endpoint, cluster="three_members", secret=SECRET) as client:
             client.map("m")["k"] = endpoint
 
 
+@pytest.mark.slow
 def test_a_wrong_secret_is_reported_on_both_sides(
     three_members: ThreeMembers, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -60,6 +60,7 @@ def test_the_shard_of_a_name_never_changes() -> None:
     assert [shard_of(f"m{number}", 4) for number in range(8)] == [0, 1, 1, 3, 2, 2, 1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "use",
     [
@@ -247,6 +248,7 @@ def test_a_directory_keeps_its_number_of_shards(tmp_path: Path, first: int, late
         member(tmp_path, later, members, transport="memory").start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

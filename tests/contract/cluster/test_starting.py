@@ -69,6 +69,7 @@ def test_a_watch_waits_for_a_slow_answer_and_reports_only_what_follows() -> None
     assert run_with_outage(main, 4) == ["after"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_entered", [False, True])
 @pytest.mark.parametrize("changes_kept", [0, 100])
 def test_a_late_watch_in_asyncio_reports_every_key(is_entered: bool, changes_kept: int) -> None:
@@ -100,6 +101,7 @@ def test_a_waiting_watch_stops_when_it_is_closed() -> None:
     run_with_outage(main, 5)
 
 
+@pytest.mark.slow
 def test_watches_of_every_consistency_survive_the_cold_start_of_a_sharded_cluster(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -253,6 +253,7 @@ def did(*jobs: int) -> list[str]:
 # -- a start without a quorum
 
 
+@pytest.mark.slow
 @every_feature
 def test_a_feature_that_starts_without_a_quorum_works_once_there_is_one(scene: Scene, feature: Feature) -> None:
     with scene.no_quorum():
@@ -264,6 +265,7 @@ def test_a_feature_that_starts_without_a_quorum_works_once_there_is_one(scene: S
     scene.first.expect(did(1))
 
 
+@pytest.mark.slow
 @every_feature
 def test_a_feature_that_is_still_waiting_for_a_quorum_lets_the_process_close(scene: Scene, feature: Feature) -> None:
     scene.sim.kill("n1")
@@ -272,6 +274,7 @@ def test_a_feature_that_is_still_waiting_for_a_quorum_lets_the_process_close(sce
     scene.sim.run_until(lambda: scene.first.has_closed, seconds=OUTAGE_SECONDS)
 
 
+@pytest.mark.slow
 @every_claim
 def test_a_claim_without_a_quorum_waits_or_keeps_its_timeout(scene: Scene, claim: Claim) -> None:
     with scene.no_quorum():
@@ -280,6 +283,7 @@ def test_a_claim_without_a_quorum_waits_or_keeps_its_timeout(scene: Scene, claim
     assert bool(scene.ask(claim.is_held)) == claim.waits_for_a_quorum
 
 
+@pytest.mark.slow
 @every_wait
 def test_a_wait_without_a_quorum_continues_or_keeps_its_timeout(scene: Scene, wait: Wait) -> None:
     with scene.no_quorum():
@@ -291,6 +295,7 @@ def test_a_wait_without_a_quorum_continues_or_keeps_its_timeout(scene: Scene, wa
 # -- SIGTERM during work
 
 
+@pytest.mark.slow
 @every_feature
 def test_work_in_progress_finishes_and_the_successor_does_the_rest(scene: Scene, feature: Feature) -> None:
     scene.first.begin_job(feature)
@@ -309,6 +314,7 @@ def test_work_in_progress_finishes_and_the_successor_does_the_rest(scene: Scene,
     assert set(scene.sender.seen) <= {"returned"}
 
 
+@pytest.mark.slow
 @every_feature
 def test_no_new_work_starts_while_close_waits_for_something_else(scene: Scene, feature: Feature) -> None:
     scene.first.begin_job(OtherWork())
@@ -321,6 +327,7 @@ def test_no_new_work_starts_while_close_waits_for_something_else(scene: Scene, f
     assert scene.first.seen == did(1)
 
 
+@pytest.mark.slow
 @every_feature
 def test_work_that_never_ends_costs_no_more_than_the_timeout(scene: Scene, feature: Feature) -> None:
     scene.first.begin_job(feature)
@@ -333,6 +340,7 @@ def test_work_that_never_ends_costs_no_more_than_the_timeout(scene: Scene, featu
     scene.second.expect(did(1, 2) if feature.redelivers else did(2))
 
 
+@pytest.mark.slow
 @every_claim
 def test_a_claim_is_kept_until_the_work_in_progress_has_finished(scene: Scene, claim: Claim) -> None:
     scene.first.begin_job(OtherWork())
@@ -348,6 +356,7 @@ def test_a_claim_is_kept_until_the_work_in_progress_has_finished(scene: Scene, c
 # -- SIGTERM while idle
 
 
+@pytest.mark.slow
 @every_feature
 def test_an_idle_feature_does_not_delay_closing_and_nothing_is_repeated(scene: Scene, feature: Feature) -> None:
     scene.first.use(feature)
@@ -361,6 +370,7 @@ def test_an_idle_feature_does_not_delay_closing_and_nothing_is_repeated(scene: S
     scene.second.expect(did(2))
 
 
+@pytest.mark.slow
 @every_feature
 def test_a_standby_closes_without_waiting_for_the_process_that_is_working(scene: Scene, feature: Feature) -> None:
     scene.first.begin_job(feature)
@@ -370,6 +380,7 @@ def test_a_standby_closes_without_waiting_for_the_process_that_is_working(scene:
     assert scene.second.seen == []
 
 
+@pytest.mark.slow
 @every_claim
 def test_a_claim_does_not_delay_closing(scene: Scene, claim: Claim) -> None:
     scene.first.call(claim.take)
@@ -390,6 +401,7 @@ def test_a_wait_does_not_delay_closing(scene: Scene, wait: Wait) -> None:
 # -- a lost session
 
 
+@pytest.mark.slow
 @every_feature
 def test_after_a_lost_session_a_successor_takes_over_and_the_feature_recovers(scene: Scene, feature: Feature) -> None:
     scene.first.begin_job(feature)
@@ -412,6 +424,7 @@ def test_after_a_lost_session_a_successor_takes_over_and_the_feature_recovers(sc
     scene.sim.run_until(lambda: scene.first.has_closed, seconds=SETTLE_SECONDS)
 
 
+@pytest.mark.slow
 @every_claim
 def test_a_claim_ends_with_its_session_unless_it_promises_otherwise(scene: Scene, claim: Claim) -> None:
     scene.first.call(claim.take)
@@ -420,6 +433,7 @@ def test_a_claim_ends_with_its_session_unless_it_promises_otherwise(scene: Scene
     assert bool(scene.ask(claim.is_held)) == (claim.outlives_the_session or claim.is_restored)
 
 
+@pytest.mark.slow
 @every_wait
 def test_a_wait_outlives_its_session_or_keeps_its_timeout(scene: Scene, wait: Wait) -> None:
     scene.first.call(wait.wait)

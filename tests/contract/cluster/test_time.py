@@ -57,6 +57,7 @@ def restart(simulation: Simulation, name: str, down_seconds: float) -> None:
     simulation.after(down_seconds, lambda: simulation.restart(name))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log", ["raft", "etcd"])
 def test_a_ttl_keeps_running_through_elections(log: str) -> None:
     with cluster_of(3, log) as simulation:

@@ -33,6 +33,7 @@ def has_succeeded(result: object) -> bool:
     return result is not None and result is not False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [kind for kind in WAITS if kind not in ("consumers", "projection")])
 def test_a_timeout_of_0_makes_one_attempt(cluster: coordlib.Cluster, kind: str) -> None:
     assert has_succeeded(WAITS[kind](cluster, 0))
@@ -45,6 +46,7 @@ def test_a_call_with_nothing_to_wait_for_returns(cluster: coordlib.Cluster, time
     assert not cluster.lock("a").break_(timeout=timeout)
 
 
+@pytest.mark.slow
 @every_wait
 @pytest.mark.parametrize(
     ("timeout", "outage", "succeeds"), [(0, 3, True), (None, 25, True), (60, 25, True), (1, 25, False)]
@@ -68,6 +70,7 @@ def test_a_wait_survives_an_outage_until_its_timeout(
         sim.run_until(lambda: application.is_done, seconds=100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lock", "rlock", "semaphore", "election", "barrier"])
 def test_a_wait_continues_after_its_session_expires(kind: str) -> None:
     def holder(cluster: coordlib.Cluster) -> None:

@@ -34,6 +34,7 @@ def test_the_warning_names_the_type_and_the_remedy(
     assert all(part in warnings_in(caplog)[0] for part in ("'sales'", "['Refunded']", "Deploy"))
 
 
+@pytest.mark.slow
 @each_kind
 @pytest.mark.parametrize(("first", "second"), [(OLD, NEW), (NEW, OLD)])
 def test_each_worker_warns_once_whichever_starts_first(

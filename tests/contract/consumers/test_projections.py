@@ -60,6 +60,7 @@ def deposit(accounts: Aggregates[Account], *amounts: int) -> int:
     return account.position
 
 
+@pytest.mark.slow
 def test_a_projection_applies_past_and_new_events_to_a_table(
     cluster: coordlib.Cluster, base: int, accounts: Aggregates[Account], connect: Any
 ) -> None:
@@ -306,6 +307,7 @@ def test_a_live_view_that_is_reset_does_not_go_live_again_without_the_dropped_ev
     assert len(switches) == 1
 
 
+@pytest.mark.slow
 def test_a_view_becomes_live_although_events_keep_coming(cluster: coordlib.Cluster, connect: Any) -> None:
     ticks, is_live = Stream(cluster._node, "ticks"), threading.Event()  # the handler needs the sync API
     cluster.stream("ticks").append(("Tick", {}))

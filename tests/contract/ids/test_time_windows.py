@@ -66,6 +66,7 @@ def test_windows_are_renewed_in_the_background_and_grow() -> None:
     assert 55 < max(ends) <= 60
 
 
+@pytest.mark.slow
 def test_changes_of_leader_do_not_delay_ids() -> None:
     minted = Minted()
 
@@ -90,6 +91,7 @@ def test_changes_of_leader_do_not_delay_ids() -> None:
     assert application.result == 1
 
 
+@pytest.mark.slow
 def test_minting_continues_without_a_quorum_until_the_window_ends() -> None:
     minted = Minted()
     refused: list[coordlib.IdLeaseExpired] = []

@@ -255,6 +255,7 @@ is_held.wait()
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_a_worker_loop_finishes_its_step_before_the_process_exits(ending: str) -> None:
     result = subprocess.run(

@@ -122,6 +122,7 @@ def test_a_blocking_wait_behind_a_task_of_the_same_loop_raises(cluster: coordlib
     wait_for_waiters(held, 0)
 
 
+@pytest.mark.slow
 @every_kind
 @pytest.mark.parametrize("wait", [lambda grant: grant, partial(asyncio.wait_for, timeout=30)], ids=["bare", "wait_for"])
 def test_awaiting_a_blocking_acquire_is_refused_without_keeping_the_lock(

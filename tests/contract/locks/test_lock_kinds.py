@@ -124,6 +124,7 @@ def test_a_condition_restores_the_blocks_of_every_reentrant_lock_object(cluster:
     assert not cluster.lock("a").locked()
 
 
+@pytest.mark.slow
 def test_a_lost_reentrant_lock_is_not_entered_again(cluster: coordlib.Cluster) -> None:
     lock = cluster.rlock("a")
     with pytest.raises(coordlib.LockLost), lock, lock:
@@ -205,6 +206,7 @@ def test_lost_notices_only_cause_delays(monkeypatch: pytest.MonkeyPatch) -> None
     run_simulated(main)
 
 
+@pytest.mark.slow
 @every_kind
 def test_a_holder_that_missed_a_forced_break_is_notified_later(monkeypatch: pytest.MonkeyPatch, make: Make) -> None:
     """Breaking a lock does not end the holder's session, so the holder needs a notification to learn of the loss."""

@@ -171,6 +171,7 @@ def test_a_guard_from_another_client_of_the_same_cluster_is_accepted() -> None:
         assert client.map("rates")["eur"] == 1
 
 
+@pytest.mark.slow
 def test_a_decorated_function_runs_while_holding_the_lock(cluster: coordlib.Cluster) -> None:
 
     @cluster.locked(lambda number, **_: f"invoice-{number}")

@@ -63,6 +63,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "name"), CASES)
 def test_locks_pass_the_cpython_test(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, kind: str, name: str

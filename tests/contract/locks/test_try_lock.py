@@ -84,6 +84,7 @@ def test_a_try_lock_with_a_timeout_waits_before_skipping() -> None:
     run_simulated(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout", [0, 3])
 @pytest.mark.parametrize("is_busy", [False, True])
 def test_an_unreachable_cluster_never_looks_like_a_busy_lock(timeout: int, is_busy: bool) -> None:

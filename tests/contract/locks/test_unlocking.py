@@ -40,6 +40,7 @@ def test_a_late_release_does_not_affect_the_next_holder_of_the_same_lock_object(
     assert is_held(cluster, grant)
 
 
+@pytest.mark.slow
 @every_kind
 @pytest.mark.parametrize("mistake", ["twice", "refused"])
 def test_a_thread_cannot_release_a_lock_that_it_does_not_hold(

@@ -26,6 +26,7 @@ def test_concurrent_adds_are_not_lost_and_return_distinct_values(cluster: coordl
     assert hits.value() == 7
 
 
+@pytest.mark.slow
 def test_a_guard_protects_a_counter(cluster: coordlib.Cluster) -> None:
     hits = cluster.counter("hits")
     with cluster.lock("door") as grant:

@@ -143,6 +143,7 @@ def test_a_strategy_that_differs_from_that_of_other_processes_is_refused() -> No
     run_one_after_the_other(count, read)
 
 
+@pytest.mark.slow
 def test_the_first_read_waits_as_long_as_keys_keep_arriving(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 1)
 
@@ -300,6 +301,7 @@ def test_creating_a_map_does_not_start_the_node() -> None:
     assert cluster._node.current_driver is None
 
 
+@pytest.mark.slow
 def test_a_short_lived_client_sees_existing_keys_and_delivers_its_writes_on_close(three_members: Any) -> None:
     seen = []
     for number in range(3):
@@ -310,6 +312,7 @@ def test_a_short_lived_client_sees_existing_keys_and_delivers_its_writes_on_clos
     assert seen == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_a_forked_child_has_a_copy_of_its_own(client: coordlib.Cluster) -> None:
     """A forked child can read an inherited map. Reading an inherited watch must raise an error instead of hanging."""
     online = client.map("online", consistency="eventual")
@@ -326,6 +329,7 @@ def test_a_forked_child_has_a_copy_of_its_own(client: coordlib.Cluster) -> None:
     assert next(watch).key == "parent"
 
 
+@pytest.mark.slow
 def test_members_and_clients_see_each_other_without_a_quorum(three_members: Any, client: coordlib.Cluster) -> None:
     nodes = [*three_members.nodes.values(), client]
     maps = [node.map("online", consistency="eventual") for node in nodes]

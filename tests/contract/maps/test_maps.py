@@ -58,6 +58,7 @@ def test_get_many_reads_more_than_fits_in_one_request(cluster: coordlib.Cluster,
         assert ours.get_many(range(300)) == {0: items[0], 1: items[1], 2: b"own"}
 
 
+@pytest.mark.slow
 def test_a_map_behaves_like_a_dict(cluster: coordlib.Cluster) -> None:
     rng = random.Random(1)
     ours, model = cluster.map("m"), dict[Any, Any]()
@@ -100,6 +101,7 @@ def test_a_map_behaves_like_a_dict(cluster: coordlib.Cluster) -> None:
     assert bool(ours) is bool(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_transaction", [False, True])
 def test_a_range_is_read_in_the_order_of_its_keys(cluster: coordlib.Cluster, in_transaction: bool) -> None:
     rng = random.Random(2)

@@ -50,6 +50,7 @@ def write_each_way(keys: coordlib.Map[str, int], ttl: float) -> None:
     assert keys.compare_and_set("compare_and_set", ABSENT, 1, ttl=ttl)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_transaction", [False, True])
 def test_every_kind_of_write_accepts_a_ttl(cluster: coordlib.Cluster, is_in_transaction: bool) -> None:
     keys = cluster.map("keys")

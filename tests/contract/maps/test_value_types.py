@@ -312,6 +312,7 @@ class Address(TypedDict):
     city: str
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "value", "message"),
     [(Address, {}, "lacks 'city'"), (dict[int, int], {"x": 1}, "key 'x' has a wrong type")],
@@ -363,6 +364,7 @@ def test_a_map_cannot_have_both_a_value_type_and_a_codec(cluster: coordlib.Clust
         cluster.map("m", value_type=int, codec=coordlib.Codec(pickle.dumps, pickle.loads))
 
 
+@pytest.mark.slow
 def test_pydantic_models_round_trip_and_are_validated(cluster: coordlib.Cluster) -> None:
     pydantic = pytest.importorskip("pydantic")
     item: Any = pydantic.create_model("Item", sku=(str, ...), count=(int, 1), url=(pydantic.HttpUrl | None, None))

@@ -443,6 +443,7 @@ async def test_tasks_that_share_a_watch_get_each_change_once(cluster: coordlib.A
     assert {change.value for change in await asyncio.gather(*tasks)} == {0, 1, 2}
 
 
+@pytest.mark.slow
 def test_a_watch_sees_each_change_once_when_its_member_or_the_leader_crashes() -> None:
     with Simulation(3) as sim:
         seen: list[object] = []

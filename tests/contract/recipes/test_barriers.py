@@ -108,6 +108,7 @@ def test_waits_with_a_timeout_raise_when_the_cluster_is_unreachable() -> None:
         sim.run_until(lambda: app.is_done, seconds=40)
 
 
+@pytest.mark.slow
 def test_a_latch_counts_each_named_part_once(cluster: coordlib.Cluster) -> None:
     latch = cluster.latch("l", 3)
     for part in ("a", "a", None):

@@ -83,6 +83,7 @@ def test_shares_are_even_and_the_same_everywhere(count: int) -> None:
     assert {len(share) for share in shares.values()} <= {count // 5, count // 5 + 1}
 
 
+@pytest.mark.slow
 async def test_a_cancelled_join_is_undone(cluster: coordlib.AsyncCluster) -> None:
     group = cluster.group("g")
     joining = asyncio.create_task(group.join(member="cancelled"))

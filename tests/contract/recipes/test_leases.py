@@ -105,6 +105,7 @@ def test_a_lease_expires_no_earlier_than_its_latest_ttl() -> None:
     run_simulated(main)
 
 
+@pytest.mark.slow
 def test_a_lease_outlives_its_killed_process_and_a_failover() -> None:
     def web(cluster: coordlib.Cluster) -> None:
         messages.append(acquire(cluster).key)
@@ -169,6 +170,7 @@ def test_a_lease_whose_reply_was_lost_is_released_automatically(session_ttl: int
         sim.run_until(lambda: application.is_done, seconds=100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
 def test_holders_never_overlap_and_their_tokens_rise_under_faults(seed: int) -> None:
     def main(cluster: coordlib.Cluster) -> None:

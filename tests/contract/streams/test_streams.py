@@ -63,6 +63,7 @@ def test_appended_events_are_read_back_as_dicts_or_as_the_given_classes(cluster:
     assert repr(sent) == f"<coordlib.Event Sent order-17@3, position {base + 3}>"
 
 
+@pytest.mark.slow
 def test_the_expected_version_must_match_the_current_one(cluster: coordlib.Cluster) -> None:
     order = cluster.stream("order-17")
     with pytest.raises(VersionConflict):
@@ -206,6 +207,7 @@ def test_an_event_that_does_not_fit_its_class_raises_only_when_its_data_is_read(
     assert paid.data == Paid(7)
 
 
+@pytest.mark.slow
 @pytest.mark.refused_on("shards")
 def test_a_guard_protects_a_stream(cluster: coordlib.Cluster) -> None:
     order = cluster.stream("order-17")
@@ -338,6 +340,7 @@ async def test_a_cancelled_wait_loses_no_event(cluster: coordlib.AsyncCluster, b
         assert (await anext(subscription)).position == base + 1
 
 
+@pytest.mark.slow
 def test_clients_and_members_read_the_same_events(three_members: ThreeMembers) -> None:
     with three_members.connect() as client:
         client.stream("order-1").append([Placed("a" * 1000)] * 600)

@@ -44,6 +44,7 @@ def test_no_call_on_a_hot_key_fails(cluster: coordlib.Cluster) -> None:
     assert stock["a"] == 48
 
 
+@pytest.mark.slow
 @pytest.mark.threads_only("the test is about coroutines on a blocking cluster object")
 @pytest.mark.parametrize("uses_thread", [False, True])
 def test_conflicting_coroutines_of_a_blocking_cluster_all_commit(cluster: coordlib.Cluster, uses_thread: bool) -> None:

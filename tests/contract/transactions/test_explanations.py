@@ -67,6 +67,7 @@ def check_report(error: TransactionAborted, caplog: pytest.LogCaptureFixture, re
     assert name in record.message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_caught", [False, True])
 def test_a_slow_service_is_named_with_the_times(
     cluster: coordlib.Cluster, payments: Payments, caplog: pytest.LogCaptureFixture, is_caught: bool
@@ -82,6 +83,7 @@ def test_a_slow_service_is_named_with_the_times(
     assert caught.value.gtid == tx.gtid
 
 
+@pytest.mark.slow
 @pytest.mark.threads_only("the method is a plain function that uses the cluster object")
 def test_a_service_logs_that_it_has_finished_too_late(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
@@ -124,6 +126,7 @@ def test_a_failing_service_is_logged_even_if_the_caller_raises_its_own_exception
     assert len(warnings_of(caplog)) == 1
 
 
+@pytest.mark.slow
 def test_a_missing_service_is_reported_with_the_id(cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(ServiceUnreachable) as caught, cluster.transaction(timeout=2) as tx:
         cluster.service("payments").call("charge")
@@ -217,6 +220,7 @@ def test_a_conflict_names_what_has_changed_and_keeps_keys_out_of_the_log(
     assert "ada@" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("retries", "reason"), [(1, "conflict"), (None, "deadline")])
 def test_a_function_that_never_gets_through_is_reported_once(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture, retries: int | None, reason: str
@@ -236,6 +240,7 @@ def test_a_function_that_never_gets_through_is_reported_once(
     assert bool(re.search(TIMES, str(caught.value))) == (reason == "deadline")
 
 
+@pytest.mark.slow
 @pytest.mark.threads_only("the holder is a thread")
 @pytest.mark.parametrize("has_other_lock", [False, True])
 def test_a_wait_for_a_lock_names_the_lock_and_its_holder(
@@ -252,6 +257,7 @@ def test_a_wait_for_a_lock_names_the_lock_and_its_holder(
     assert isinstance(caught.value, TransactionConflict) == has_other_lock
 
 
+@pytest.mark.slow
 @pytest.mark.threads_only("the holder is a thread")
 def test_an_earlier_wait_that_has_used_most_of_the_time_comes_first(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
@@ -272,6 +278,7 @@ def test_an_earlier_wait_that_has_used_most_of_the_time_comes_first(
     check_report(caught.value, caplog, "deadline", "waiting for lock 'report' took ")
 
 
+@pytest.mark.slow
 def test_a_service_that_had_little_time_is_not_blamed_first(
     cluster: coordlib.Cluster, payments: Payments, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -293,6 +300,7 @@ def test_a_lost_lock_is_named(cluster: coordlib.Cluster, caplog: pytest.LogCaptu
     check_report(caught.value, caplog, "lock-lost", "lock '{a}report'")
 
 
+@pytest.mark.slow
 def test_slow_code_is_not_blamed_on_anything_else(cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(TransactionAborted, match=TIMES) as caught, cluster.transaction(timeout=2) as tx:
         until(lambda: not tx.remaining())

@@ -157,6 +157,7 @@ def test_exported_calls_and_service_calls_can_be_nested_in_any_order(cluster: co
     assert sorted(store.rows) == ["", "", "c", "c", "cssc", "sc", "ssc"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("writer", "reader"),
     [
@@ -269,6 +270,7 @@ async def test_services_can_be_called_in_parallel(cluster: coordlib.AsyncCluster
         assert await asyncio.gather(*calls) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 def test_a_vote_counts_only_for_its_own_call(cluster: coordlib.Cluster) -> None:
     with pytest.raises(VoteMissing), cluster.transaction(timeout=LONG_TIMEOUT):
         first, second = cluster.export_transaction("call"), cluster.export_transaction("call")
@@ -312,6 +314,7 @@ def test_a_header_from_another_cluster_with_the_same_secret_is_refused(
         raise Undo
 
 
+@pytest.mark.slow
 def test_a_header_that_was_altered_or_comes_from_another_cluster_is_refused(cluster: coordlib.Cluster) -> None:
     with pytest.raises(UsageError, match="no transaction"):
         cluster.export_transaction("call")

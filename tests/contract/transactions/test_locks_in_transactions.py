@@ -374,6 +374,7 @@ def test_a_lock_on_any_shard_waits_for_the_branches(names: list[str]) -> None:
             assert slow.rows == ["row"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_forget_lost", [False, True])
 @pytest.mark.parametrize("map_name", ["{x}-map", "{y}-map", "{z}-map"])
 def test_a_pin_on_any_shard_is_removed_by_forget_or_by_the_sweep(

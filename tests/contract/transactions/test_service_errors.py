@@ -142,6 +142,7 @@ def test_a_caller_may_have_its_own_protocol_and_its_own_copy_of_the_class(cluste
         remote.count()
 
 
+@pytest.mark.slow
 def test_a_subclass_arrives_as_its_nearest_declared_base(cluster: coordlib.Cluster, stock: Stock) -> None:
     stock.error = Discontinued("plums", missing=1)
     error = error_of(cluster, Stock.reserve)

@@ -106,6 +106,7 @@ def test_a_service_gets_its_abort_hook_when_another_one_votes_no(cluster: coordl
     assert ran == ["a aborted"]
 
 
+@pytest.mark.slow
 def test_a_service_that_another_one_calls_follows_the_outcome(cluster: coordlib.Cluster) -> None:
     ran: list[str] = []
     shop = host(cluster, [], partial(host(cluster, ran, name="bank").step, "inner"))

@@ -181,6 +181,7 @@ def test_calls_are_distributed_round_robin_among_hosts(connect: Connect) -> None
         assert Counter(call() for _ in range(6)) == {"a": 3, "b": 3}
 
 
+@pytest.mark.slow
 def test_a_call_that_has_waited_too_long_for_a_thread_is_refused_without_running(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -551,6 +551,7 @@ def test_a_cluster_that_is_merely_named_local_needs_a_journal_directory() -> Non
         client.host_services()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_wait_for_hosts")
 def test_services_hosted_by_members_and_clients_take_part_in_a_transaction(
     start_three_members: Callable[..., ThreeMembers], tmp_path: Path
@@ -578,6 +579,7 @@ def test_services_hosted_by_members_and_clients_take_part_in_a_transaction(
         caller.service("till").add(1, b=1)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_wait_for_hosts")
 def test_a_dead_replica_is_skipped(start_three_members: Callable[..., ThreeMembers]) -> None:
     """

@@ -34,6 +34,7 @@ def _begins_or_ends(frame: FrameType) -> bool:
     return str(frame.f_globals["__name__"]).startswith(modules)
 
 
+@pytest.mark.slow
 @pytest.mark.threads_only("signal handlers interrupt the main thread")
 def test_work_after_an_interrupted_function_is_stored(cluster: coordlib.Cluster) -> None:
     """

@@ -26,6 +26,7 @@ def test_only_resources_can_be_enlisted(cluster: coordlib.Cluster, wrong: Any) -
     assert cluster.map("stock")["sku-1"] == 1
 
 
+@pytest.mark.slow
 def test_a_look_alike_of_a_resource_or_branch_is_told_its_base_class(cluster: coordlib.Cluster) -> None:
     """mypy reports unused `type: ignore` comments, so this also checks that type checkers reject these calls."""
     store = cluster.resource(Store("orders"))

@@ -63,6 +63,7 @@ async def test_tasks_that_enlist_one_resource_share_its_connection(cluster: coor
         assert first is second
 
 
+@pytest.mark.slow
 def test_a_transaction_that_is_too_large_is_a_usage_error(cluster: coordlib.Cluster) -> None:
     files = cluster.map("files")
     with pytest.raises(UsageError, match=r"rolled back.*entry_size_bytes_max"), cluster.transaction(timeout=60):
@@ -577,6 +578,7 @@ def test_the_hooks_of_an_undone_savepoint_are_dropped(cluster: coordlib.Cluster)
         assert hook_calls == expected
 
 
+@pytest.mark.slow
 async def test_an_async_hook_runs_in_the_task_of_its_block(cluster: coordlib.AsyncCluster) -> None:
     """The hook may need locks that belong to the task running the block."""
     tasks = []

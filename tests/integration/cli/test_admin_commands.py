@@ -85,6 +85,7 @@ def test_a_restore_keeps_all_data_and_never_reissues_a_token_id_or_revision(
         assert ids.inspect(ids.mint()).time > leased_until
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "source"), [("-", "-"), pytest.param("/dev/stdout", "/dev/stdin", marks=pytest.mark.slow)]
 )
@@ -127,6 +128,7 @@ def test_a_backup_fails_if_standard_output_cannot_take_it(
     assert ended.returncode == 2 and reason in ended.stderr.decode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("redirection", "code"), [("2>&-", 0), ("2>&1", 2)])
 def test_no_message_ends_up_inside_a_streamed_backup(
     cluster: coordlib.Cluster, tmp_path: Path, redirection: str, code: int
@@ -264,6 +266,7 @@ def test_an_offline_command_with_unsuitable_settings_creates_no_files(
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stuck", ["write", pytest.param("apply", marks=pytest.mark.slow)])
 def test_a_leader_that_hangs_is_replaced(cli_members: Members, monkeypatch: pytest.MonkeyPatch, stuck: str) -> None:
     """A leader that hangs keeps its connections open, so the other members cannot rely on seeing a disconnection."""

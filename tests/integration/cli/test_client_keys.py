@@ -34,6 +34,7 @@ def test_a_host_in_client_mode_shares_the_environment_of_the_members(
     assert not (tmp_path / "worker").exists()
 
 
+@pytest.mark.slow
 def test_a_client_key_allows_application_calls_but_not_administration(
     cli_members: Members, cli: CommandLine, tmp_path: Path
 ) -> None:
@@ -67,6 +68,7 @@ def test_a_list_that_is_too_long_is_a_usage_error(cluster: coordlib.Cluster, cli
         assert not client.map("m")
 
 
+@pytest.mark.slow
 def test_a_read_only_key_reads_and_watches_without_a_session(
     cli_members: Members, cli: CommandLine, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -120,6 +122,7 @@ def test_a_read_only_key_reads_and_watches_without_a_session(
     assert "refused a client: the read-only key 'dashboard'" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_read_only_client_does_not_upload_eventual_maps_when_it_switches_members(
     cli_members: Members, cli: CommandLine, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -155,6 +158,7 @@ def test_holders_of_different_keys_and_of_the_secret_share_a_transaction(solo: M
         assert orders.counter("calls").add() == 4
 
 
+@pytest.mark.slow
 def test_commands_accept_a_read_only_key(cluster: coordlib.Cluster, cli: CommandLine, tmp_path: Path) -> None:
     cluster.map("m")["k"] = 1
     cli.set(secret=cli("keys client dashboard --read-only"))
@@ -183,6 +187,7 @@ def test_a_read_only_key_reaches_every_shard(cli: CommandLine, tmp_path: Path) -
                     reader.map(name).clear()
 
 
+@pytest.mark.slow
 def test_a_connected_client_is_told_that_its_key_has_expired(solo: Members, cli: CommandLine, tmp_path: Path) -> None:
     ahead_ms = 0
     with patch.object(MemberDriver, "wall_clock", staticmethod(lambda: wall_ms() + ahead_ms)):

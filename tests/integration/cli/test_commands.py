@@ -44,6 +44,7 @@ def test_a_row_limit_that_is_out_of_range_is_refused(capsys: pytest.CaptureFixtu
     assert "must be a positive number" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_command_fails_quietly_if_the_reader_of_its_output_has_exited() -> None:
     reader, writer = os.pipe()
     os.close(reader)
@@ -54,6 +55,7 @@ def test_a_command_fails_quietly_if_the_reader_of_its_output_has_exited() -> Non
     assert (result.returncode, result.stderr) == (2, b"")
 
 
+@pytest.mark.slow
 def test_the_help_lists_every_command_and_the_common_ones_first(capsys: pytest.CaptureFixture[str]) -> None:
     text = subprocess.check_output([sys.executable, "-m", "coordlib", "--help"], text=True)
     listed = re.findall(r"^  (\w+)  ", text, re.MULTILINE)
@@ -95,6 +97,7 @@ def test_doctor_passes_on_a_healthy_machine_and_leaves_no_files(tmp_path: Path, 
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_doctor_reports_a_busy_port_an_unwritable_directory_and_invalid_settings(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, cli: CommandLine, solo: Members
 ) -> None:
@@ -108,6 +111,7 @@ def test_doctor_reports_a_busy_port_an_unwritable_directory_and_invalid_settings
     assert "FAIL settings" in cli("doctor", 1)
 
 
+@pytest.mark.slow
 def test_doctor_examines_a_running_member(cli: CommandLine, solo: Members) -> None:
     cli.use(solo, "solo")
     # The member's port is in use, but by the member itself, which is not a problem.
@@ -118,6 +122,7 @@ def test_doctor_examines_a_running_member(cli: CommandLine, solo: Members) -> No
         assert words in out
 
 
+@pytest.mark.slow
 def test_doctor_detects_damaged_events(cluster: coordlib.Cluster, cli: CommandLine, tmp_path: Path) -> None:
     cluster.stream("prices").append(("Set", {"tea": "costs 100"}))
     assert "ok   events of solo: all are intact" in cli("doctor --events")
@@ -130,6 +135,7 @@ def test_doctor_detects_damaged_events(cluster: coordlib.Cluster, cli: CommandLi
         list(cluster.stream("prices").read())
 
 
+@pytest.mark.slow
 def test_doctor_names_the_member_whose_state_differs(
     cli: CommandLine, cli_members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -183,6 +189,7 @@ def test_doctor_examines_a_client(cli: CommandLine, solo: Members) -> None:
     assert "FAIL cluster: nothing answers" in cli("doctor", 1)
 
 
+@pytest.mark.slow
 def test_doctor_notices_a_lost_directory(cli: CommandLine, cli_members: Members) -> None:
     cli_members.close("c")
     until(lambda: cli_members.clusters["a"].stats()["leader"] in ("a", "b"))
@@ -192,6 +199,7 @@ def test_doctor_notices_a_lost_directory(cli: CommandLine, cli_members: Members)
     assert "members replace c" in cli("doctor", 1)
 
 
+@pytest.mark.slow
 def test_doctor_fails_while_a_member_or_the_whole_cluster_is_down(cli: CommandLine, cli_members: Members) -> None:
     cli_members.close("c")
     cli.use(cli_members)

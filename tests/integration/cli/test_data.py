@@ -16,6 +16,7 @@ def interrupt(*_: object) -> None:
     raise KeyboardInterrupt
 
 
+@pytest.mark.slow
 def test_the_map_command_and_the_application_see_the_same_values(cluster: Cluster, cli: CommandLine) -> None:
     rates = cluster.map("rates")
     cli("maps put rates eur 1.09")
@@ -38,6 +39,7 @@ def test_bad_values_are_explained(cluster: Cluster, cli: CommandLine) -> None:
     assert "JSON object" in cli.refusal("streams append order-1 Paid 7")
 
 
+@pytest.mark.slow
 def test_stream_appends_reads_and_follows(cluster: Cluster, cli: CommandLine, monkeypatch: pytest.MonkeyPatch) -> None:
     assert cli("streams append order-1 Placed {}") == "1"
     assert cli("""streams append order-1 Paid '{"amount": 7}' --expected 1""") == "2"
@@ -56,6 +58,7 @@ def test_stream_appends_reads_and_follows(cluster: Cluster, cli: CommandLine, mo
     assert json.loads(lines[0]) == {"stream": "order-1", **events[0]}
 
 
+@pytest.mark.slow
 def test_watch_fits_the_screen_and_does_not_interpret_markup_in_names(
     cluster: Cluster, cli: CommandLine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -70,6 +73,7 @@ def test_watch_fits_the_screen_and_does_not_interpret_markup_in_names(
     assert len(out.splitlines()) <= 24
 
 
+@pytest.mark.slow
 def test_text_from_applications_neither_controls_the_terminal_nor_forges_a_line(
     cluster: Cluster, cli: CommandLine
 ) -> None:

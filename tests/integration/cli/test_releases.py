@@ -59,6 +59,7 @@ def test_the_current_version_has_a_saved_backup_and_data_directory() -> None:
     assert {path.name for path in (RELEASES / coordlib.__version__).iterdir()} == {"backup", "data.tar.gz"}
 
 
+@pytest.mark.slow
 @each_release
 def test_a_member_starts_from_the_data_directory(release: Path, tmp_path: Path) -> None:
     (tmp_path / "a").mkdir(mode=0o700)
@@ -71,6 +72,7 @@ def test_a_member_starts_from_the_data_directory(release: Path, tmp_path: Path) 
         _check(cluster)
 
 
+@pytest.mark.slow
 @each_release
 def test_the_backup_is_restored(release: Path, cli: CommandLine, tmp_path: Path) -> None:
     members = Members(["a"], tmp_path)

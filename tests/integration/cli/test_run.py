@@ -43,6 +43,7 @@ def run_to_completion(*arguments: str) -> tuple[int, str, str]:
     return wrapper.returncode, output, errors
 
 
+@pytest.mark.slow
 def test_the_command_waits_for_the_lock_and_gets_its_token_and_its_own_arguments(cluster: Cluster) -> None:
     # `coordlib.connect()` must not reject COORDLIB_LOCK_TOKEN as an unknown setting.
     code = (
@@ -61,11 +62,13 @@ def test_the_command_waits_for_the_lock_and_gets_its_token_and_its_own_arguments
     assert not lock.locked()
 
 
+@pytest.mark.slow
 def test_the_exit_status_survives_a_parent_that_ignores_sigchld() -> None:
     parent = ["bash", "-c", 'trap "" CHLD; exec "$@"', "bash"]
     assert subprocess.call([*parent, *RUN, "a", "--", "sh", "-c", "exit 7"]) == 7
 
 
+@pytest.mark.slow
 def test_a_busy_lock_is_skipped_or_times_out(cluster: Cluster) -> None:
     with cluster.lock("a"):
         assert run_to_completion("--skip", "a", "--", "echo", "ran") == (0, "", "")
@@ -86,6 +89,7 @@ def test_an_unreachable_cluster_is_not_a_skip(cluster: Cluster, monkeypatch: pyt
     assert run_to_completion("--skip", "a", "--", "echo", "ran")[:2] == (125, "")
 
 
+@pytest.mark.slow
 @needs_linux("tracking the descendants of a command")
 @pytest.mark.parametrize("send", [os.kill, os.killpg])
 def test_a_signal_is_forwarded_and_the_lock_is_held_until_all_processes_exit(cluster: Cluster, send: Any) -> None:
@@ -102,6 +106,7 @@ def test_a_signal_is_forwarded_and_the_lock_is_held_until_all_processes_exit(clu
     assert wrapper.returncode == 128 + signal.SIGTERM and not cluster.lock("a").locked()
 
 
+@pytest.mark.slow
 def test_a_signal_during_the_wait_withdraws_the_request(cluster: Cluster) -> None:
     lock = cluster.lock("a")
     with lock, running("a", "--", "echo", "ran") as wrapper:
@@ -111,6 +116,7 @@ def test_a_signal_during_the_wait_withdraws_the_request(cluster: Cluster) -> Non
         assert lock.info().waiters == 0
 
 
+@pytest.mark.slow
 @needs_linux("signalling the descendants of a command")
 @pytest.mark.parametrize("shell", ["sh", "setsid sh"])
 def test_a_lost_lock_stops_the_command_and_its_children_even_if_they_ignore_sigterm(
@@ -124,6 +130,7 @@ def test_a_lost_lock_stops_the_command_and_its_children_even_if_they_ignore_sigt
     assert wrapper.returncode == 123 and "the command was stopped" in errors
 
 
+@pytest.mark.slow
 @needs_linux("killing a child when its parent dies")
 def test_the_command_does_not_outlive_a_killed_wrapper() -> None:
     with running("a", "--", "sh", "-c", "echo $$; exec sleep 1000") as wrapper:
@@ -132,6 +139,7 @@ def test_the_command_does_not_outlive_a_killed_wrapper() -> None:
         until(lambda: has_ended(child))
 
 
+@pytest.mark.slow
 def test_killing_the_process_group_kills_the_whole_command() -> None:
     with running("a", "--", "sh", "-c", "sleep 1000 & echo $!; wait") as wrapper:
         grandchild = int(read_line(wrapper))
@@ -139,6 +147,7 @@ def test_killing_the_process_group_kills_the_whole_command() -> None:
         until(lambda: has_ended(grandchild))
 
 
+@pytest.mark.slow
 def test_at_a_terminal_the_command_can_read_and_gets_ctrl_c() -> None:
     primary, terminal = pty.openpty()
     login = "import os, sys; os.login_tty(0); os.execv(sys.argv[1], sys.argv[1:])"

@@ -68,6 +68,7 @@ def shop(cluster: Cluster) -> Shop:
     return Shop(cluster)
 
 
+@pytest.mark.slow
 def test_decisions_are_listed_newest_first(shop: Shop, cli: CommandLine) -> None:
     assert "no decided transactions" in cli("tx list")
     old, aborted, pending = shop.gtid(5000), shop.gtid(3000), shop.gtid()
@@ -175,6 +176,7 @@ def test_old_unfinished_branches_change_the_exit_code(shop: Shop, cli: CommandLi
     assert counts["pending_oldest_ms"] >= 300_000
 
 
+@pytest.mark.slow
 def test_an_undecided_transaction_can_be_aborted_with_force_but_never_committed(shop: Shop, cli: CommandLine) -> None:
     gtid = shop.gtid()
     abort = f"tx resolve {gtid.hex()} --abort --branch {shop.bqual(1).hex()}"
@@ -190,6 +192,7 @@ def test_an_undecided_transaction_can_be_aborted_with_force_but_never_committed(
     assert "nothing to do" in cli(f"tx resolve {gtid.hex()} --abort --force")
 
 
+@pytest.mark.slow
 def test_a_manually_resolved_branch_is_recorded_until_it_is_forgotten(shop: Shop, cli: CommandLine) -> None:
     """Resolving a branch removes it from the pending list, but does not change the transaction's outcome."""
     gtid, gone, other = shop.gtid(), shop.bqual(1), shop.bqual(2)
@@ -224,6 +227,7 @@ def test_an_abort_is_refused_if_the_transaction_commits_in_the_meantime(
     assert shop.state(gtid)[0] == TxStatus.COMMITTED
 
 
+@pytest.mark.slow
 def test_branches_with_an_unknown_outcome_are_resolved_and_forgotten_one_at_a_time(
     shop: Shop, cli: CommandLine
 ) -> None:

@@ -101,6 +101,7 @@ def test_a_new_thread_can_begin_by_asking_for_the_version(cluster: coordlib.Clus
     assert rows() == ["committed"]
 
 
+@pytest.mark.slow
 def test_an_error_that_the_timeout_caused_says_so(cluster: coordlib.Cluster, register: Register) -> None:
     register()
     with pytest.raises(django.db.Error, match="The transaction timed out in resource"), cluster.transaction(timeout=1):
@@ -643,6 +644,7 @@ def test_the_lock_warning_points_at_the_applications_code(cluster: coordlib.Clus
     assert caught[0].filename == __file__
 
 
+@pytest.mark.slow
 @only_postgresql
 def test_an_explicit_acquire_of_the_django_lock_is_refused_inside_atomic(
     cluster: coordlib.Cluster, register: Register
@@ -1540,6 +1542,7 @@ def kill_session(session: int) -> None:
     run("SELECT pg_terminate_backend(%s, 60000)" if connection.vendor == "postgresql" else "KILL %s", session)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["consumer", "projection", "watch", "service"])
 def test_a_callback_replaces_a_persistent_connection_that_was_lost(
     cluster: coordlib.Cluster, register: Register, kind: str

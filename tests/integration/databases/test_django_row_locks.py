@@ -278,6 +278,7 @@ def test_a_row_can_be_locked_before_django_knows_the_servers_version(stock: Any)
         assert locked_rows(stock.Item) == {1}
 
 
+@pytest.mark.slow
 def test_eight_workers_on_overlapping_rows_neither_deadlock_nor_lose_an_update(
     stock: Any, cluster: coordlib.Cluster
 ) -> None:

@@ -312,6 +312,7 @@ BLOCKS = [
 ]
 
 
+@pytest.mark.slow
 @on_one_driver
 @pytest.mark.parametrize("write", BLOCKS)
 def test_the_rows_of_a_psycopg_block_are_saved_by_a_commit_or_else_the_transaction_aborts(
@@ -678,6 +679,7 @@ DISCARDS: dict[str, Callable[[Any], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", DISCARDS)
 def test_discarding_the_work_of_an_enlisted_session_aborts_the_transaction(app: Application, way: str) -> None:
     with pytest.raises(TransactionAborted, match="begin_nested"), app.committing() as tx:

@@ -64,6 +64,7 @@ def insert(connection: Any, name: str) -> None:
     connection.cursor().execute(INSERT, (name,))
 
 
+@pytest.mark.slow
 def test_only_a_transaction_that_writes_and_has_several_branches_needs_a_log_entry(
     cluster: coordlib.Cluster, orders: PostgreSQL, bills: MariaDB, postgres: Postgres, maria: Maria
 ) -> None:
@@ -200,6 +201,7 @@ def test_a_dropped_transaction_shares_no_connection_with_the_application(
     assert postgres.rows() == []
 
 
+@pytest.mark.slow
 def test_a_task_cancelled_while_it_enlists_gets_its_connection_back(maria: Maria) -> None:
     """The branch must be rolled back before the task continues, or the rollback could undo the task's next writes."""
 
@@ -263,6 +265,7 @@ def run_cleanup(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None]]
     may_finish.set()
 
 
+@pytest.mark.slow
 def test_background_cleanup_does_not_share_a_pymysql_connection(
     cluster: coordlib.Cluster, bills: MariaDB, maria: Maria, run_cleanup: Callable[[], None]
 ) -> None:
@@ -459,6 +462,7 @@ READ = "SELECT * FROM item"
 REPEATABLE = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "before", "runs"),
     [
@@ -511,6 +515,7 @@ def test_an_exhausted_sqlalchemy_pool_aborts_the_transaction(cluster: coordlib.C
     assert "none" not in cluster.map("stock")
 
 
+@pytest.mark.slow
 def test_the_applications_own_connections_can_be_enlisted_and_reused_afterwards(
     cluster: coordlib.Cluster, orders: PostgreSQL, bills: MariaDB, postgres: Postgres, maria: Maria
 ) -> None:
@@ -525,6 +530,7 @@ def test_the_applications_own_connections_can_be_enlisted_and_reused_afterwards(
     assert postgres.rows() == maria.rows() == ["a"]
 
 
+@pytest.mark.slow
 def test_an_async_transaction_can_combine_async_and_blocking_drivers(postgres: Postgres, maria: Maria) -> None:
     async def check() -> None:
         async with coordlib.AsyncCluster.local() as cluster:

@@ -271,6 +271,7 @@ def test_spans_are_children_of_the_applications_span_and_end_with_a_cancelled_ta
     assert all(span.parent == request.context for span in spans)
 
 
+@pytest.mark.slow
 def test_one_worker_reports_the_operations_of_all(tmp_path: Path) -> None:
     code = """
 import prometheus_client

@@ -168,6 +168,7 @@ def test_a_node_that_has_stopped_is_not_alive(cluster: coordlib.Cluster, site: S
     assert [site.ask("livez")[0], site.ask("readyz")[0], site.metrics()["up"]] == [503, 503, 0]
 
 
+@pytest.mark.slow
 def test_a_client_of_a_cluster_that_was_recreated_is_not_alive(tmp_path: Path) -> None:
     endpoint = free_endpoint()
     settings: dict[str, Any] = {"cluster": "shop", "node": "a", "members": {"a": endpoint}, "secret": SECRET}
@@ -208,6 +209,7 @@ def test_closing_the_cluster_stops_the_status_pages_thread(cluster: coordlib.Clu
     assert {site.ask(path)[0] for path in ("livez", "readyz", "overview")} == {503}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [pytest.param("attached", marks=pytest.mark.slow), "client"])
 def test_the_page_follows_a_cluster_into_an_outage(tmp_path: Path, kind: str) -> None:
     """Without a quorum, a node is alive but not ready, and its status page still shows the last known state."""

@@ -336,6 +336,7 @@ def test_the_constructor_opens_no_descriptor_and_starts_no_thread() -> None:
     transport.close()
 
 
+@pytest.mark.slow
 def test_close_leaks_no_descriptors_after_failed_connections_and_early_wake_ups(
     server: Station, client: Station
 ) -> None:
@@ -511,6 +512,7 @@ def test_undelivered_bytes_are_counted() -> None:
             assert raw.undelivered == 0
 
 
+@pytest.mark.slow
 def test_a_peer_cannot_predict_the_routes_of_a_new_process() -> None:
     """
     A peer that could predict routing ids could crash the process by claiming the next id for itself.

@@ -376,6 +376,7 @@ def _locks(draw: st.DrawFn) -> list[Operation]:
     return operations
 
 
+@pytest.mark.slow
 @settings(max_examples=250)
 @given(_registers())
 def test_registers_get_the_same_verdict_as_from_the_naive_checker(operations: list[Operation]) -> None:
@@ -384,6 +385,7 @@ def test_registers_get_the_same_verdict_as_from_the_naive_checker(operations: li
     assert bool(verdict.explanation) == (verdict.result == "illegal")
 
 
+@pytest.mark.slow
 @settings(max_examples=250)
 @given(_locks())
 def test_locks_get_the_same_verdict_as_from_the_naive_checker(operations: list[Operation]) -> None:

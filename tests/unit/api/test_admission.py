@@ -234,6 +234,7 @@ async def test_only_a_limited_number_of_transactions_run_without_a_slot(monkeypa
     end(second)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 async def test_random_bursts_of_nested_work_stay_within_capacity_and_finish(seed: int, idle_timers: list[Any]) -> None:
     """A deadlock would surface as `TransactionAborted`, when the wait for a slot reaches its deadline."""

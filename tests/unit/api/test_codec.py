@@ -51,6 +51,7 @@ values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @fuzz
 @given(values)
 def test_a_value_survives_a_round_trip(value: Any) -> None:
@@ -207,6 +208,7 @@ def test_a_key_is_limited_to_4_kib() -> None:
         encode_key("x" * KEY_SIZE_BYTES_MAX)
 
 
+@pytest.mark.slow
 @fuzz
 @given(st.dictionaries(st.text("abé", max_size=30), st.integers(0, 300) | st.just(1.5), max_size=4))
 def test_a_dict_is_encoded_canonically(value: dict[str, Any]) -> None:

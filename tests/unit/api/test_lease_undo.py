@@ -15,6 +15,7 @@ from coordlib.errors import IndeterminateError
 from tests.support.harnesses.node import TIMEOUT_MS, follower_of, leader_of, run, running
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_session", [False, True])
 @pytest.mark.parametrize("is_held", [False, True])
 def test_the_undo_frees_only_the_lease_that_it_acquired(

@@ -282,6 +282,7 @@ class Run:
                 assert model.version(name) == queue.version
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_streams_agree_with_a_model(seed: int) -> None:
     run = Run(seed)

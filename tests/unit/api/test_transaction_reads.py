@@ -136,6 +136,7 @@ def busy_member(keys: int) -> Member:
     return member
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", READS)
 def test_later_reads_cost_no_more_than_earlier_ones_while_other_clients_write(kind: str) -> None:
     member = busy_member(120)
@@ -373,6 +374,7 @@ def outcomes_of(seed: int) -> list[Any]:
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("low_limits")
 def test_asking_what_has_changed_finds_the_same_conflicts_as_checking_every_read(
     monkeypatch: pytest.MonkeyPatch,
@@ -382,6 +384,7 @@ def test_asking_what_has_changed_finds_the_same_conflicts_as_checking_every_read
     assert by_changes == [outcomes_of(seed) for seed in SEEDS]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("low_limits")
 def test_tasks_that_share_a_transaction_see_one_revision_in_any_order_of_replies() -> None:
     for seed in SEEDS:

@@ -164,6 +164,7 @@ def _pairs(define: Define) -> st.SearchStrategy[Pair]:
     return classes(plain | containers(classes(plain)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "define",
     [_dataclass, partial(_dataclass, frozen=True, slots=True), _model, _struct],

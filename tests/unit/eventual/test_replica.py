@@ -144,6 +144,7 @@ def change_something(replica: Replica, rng: random.Random) -> None:
         replica.write(map, key, lambda state, stamp: WRITES[strategy.name](state, value, stamp))
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(seed=st.integers(0, 1 << 32))
 def test_replicas_converge_after_random_writes_and_exchanges_with_skewed_clocks(seed: int) -> None:

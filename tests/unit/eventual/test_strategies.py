@@ -125,6 +125,7 @@ def test_last_writer_wins_keeps_one_value_that_has_not_been_replaced(steps: Any)
         assert values(strategy, process.state) in allowed
 
 
+@pytest.mark.slow
 @given(steps=STEPS)
 def test_keep_all_keeps_every_value_that_has_not_been_replaced(steps: Any) -> None:
     strategy = BY_NAME["keep-all"]
@@ -143,6 +144,7 @@ def test_an_add_wins_over_a_remove_that_has_not_seen_it(steps: Any) -> None:
         assert values(BY_NAME["set"], process.state) == expected
 
 
+@pytest.mark.slow
 @given(steps=STEPS)
 @pytest.mark.parametrize(("name", "choose"), [("max", max), ("min", min)])
 def test_the_greatest_and_the_smallest_value_stay_until_they_are_deleted(name: str, choose: Any, steps: Any) -> None:
@@ -177,6 +179,7 @@ def test_a_counter_is_the_sum_of_the_additions_that_no_deletion_has_seen(steps: 
         assert strategy.value(process.state) == sum(adds[n][0] for n in process.seen if n in adds and n not in gone)
 
 
+@pytest.mark.slow
 @given(steps=STEPS)
 @pytest.mark.parametrize("strategy", STRATEGIES.values(), ids=lambda strategy: strategy.name)
 def test_merging_is_commutative_associative_and_idempotent(strategy: Strategy, steps: Any) -> None:

@@ -39,6 +39,7 @@ operations = st.lists(
 )
 
 
+@pytest.mark.slow
 @both_modes
 @pytest.mark.parametrize(
     "layout", [TINY, TINY_BETWEEN, TINY_WAITING, TINY_SLOW], ids=["lowest", "between", "waiting", "slow"]

@@ -40,6 +40,7 @@ def test_every_id_survives_a_round_trip(form: Form, number: int) -> None:
     assert form.read(text) == number
 
 
+@pytest.mark.slow
 @each_form
 @given(numbers=st.lists(ids, max_size=20))
 def test_texts_sort_like_the_numbers(form: Form, numbers: list[int]) -> None:

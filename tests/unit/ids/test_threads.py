@@ -46,6 +46,7 @@ class RacingClock:
         return (reading - 6 * (reading % 11 == 0)) * MS // 2
 
 
+@pytest.mark.slow
 @both_modes
 @pytest.mark.parametrize("layout", [DEFAULT, TWITTER], ids=["default", "twitter"])
 def test_eight_threads_mint_no_id_twice(locked: bool, layout: Layout) -> None:
@@ -166,6 +167,7 @@ def _switched_at(nth: int, first: str, then: str, *, locked: bool) -> tuple[bool
     return trace.reached, bool(others)
 
 
+@pytest.mark.slow
 @both_modes
 @pytest.mark.parametrize("first", ["mint", "refill", "many"])
 @pytest.mark.parametrize("then", ["mint", "many", "later"])

@@ -176,6 +176,7 @@ def read_as_node(machine: Machine) -> dict[str, Any]:
     }
 
 
+@pytest.mark.slow
 def test_a_twin_that_restarts_from_snapshots_agrees_on_every_command_and_query(monkeypatch: pytest.MonkeyPatch) -> None:
     # Like a cursor, the overflow is local and keeps old revisions readable. `test_full_history` restarts with one.
     monkeypatch.setattr("coordlib.machine.history_overflow.AGE_MS_MAX", -1)

@@ -213,6 +213,7 @@ def attack(declared: Command[...], seed: int) -> None:
     driver.machine.check_invariants()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("declared", SENDABLE, ids=lambda declared: declared.name)
 @pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 1000), marks=pytest.mark.slow)], ids=len)
 def test_an_ordinary_workload_succeeds_after_an_extreme_command(declared: Command[...], seeds: range) -> None:

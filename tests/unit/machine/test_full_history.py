@@ -68,6 +68,7 @@ def test_a_write_outlasts_the_older_changes_of_a_bulk_import_into_many_maps(full
     assert full.count_changes(before) == 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("busy_maps", [1, 2, 10])
 def test_busy_maps_push_out_only_their_own_changes(full: FullMachine, busy_maps: int) -> None:
     before = full.update(WATCHED, 50)
@@ -159,12 +160,14 @@ def digest_of_runs(seeds: int, restart_every: int) -> str:
     return digest.hexdigest()[:16]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart_every", [7, 1000])
 def test_replies_and_snapshots_are_those_of_version_0_4_whatever_the_overflow_holds(restart_every: int) -> None:
     """Version 0.4.0 produced the digest. If it changes, members of different versions no longer agree."""
     assert digest_of_runs(5, restart_every) == "b96d84dbd55134d0"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_watch_gets_either_every_change_or_an_error(seed: int) -> None:
     past: dict[int, dict[bytes, dict[bytes, bytes]]] = {}

@@ -248,6 +248,7 @@ def test_only_a_limited_number_of_deleted_maps_keep_their_history() -> None:
         assert changes(driver, caught.value.oldest, name=name) == (driver.index, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_every_retained_revision_can_be_read_and_replayed_to_the_present(
     seed: int, monkeypatch: pytest.MonkeyPatch

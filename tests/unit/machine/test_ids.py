@@ -639,6 +639,7 @@ def reach_every_situation(model: Model) -> None:
     model.agrees()
 
 
+@pytest.mark.slow
 def test_no_unit_of_time_is_granted_twice() -> None:
     run_model(
         Model,

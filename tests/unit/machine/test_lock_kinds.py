@@ -39,6 +39,7 @@ class ModelCheckedDriver(MachineDriver):
         return applied
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_random_commands_agree_with_the_model_and_with_snapshots(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_LockTable, "KEYS_MAX", 2)  # so that the locks of a multilock are in different leaves

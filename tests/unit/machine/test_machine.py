@@ -270,6 +270,7 @@ def reach_every_situation(model: Model) -> None:
     model.agrees()
 
 
+@pytest.mark.slow
 def test_the_machine_agrees_with_the_model() -> None:
     run_model(
         Model,
@@ -308,6 +309,7 @@ def garbage(rng: random.Random) -> bytes:
     return bytes(operation)
 
 
+@pytest.mark.slow
 def test_a_corrupt_command_is_refused_or_stops_the_machine_without_changing_the_state() -> None:
     driver, session = ready()
     driver.run(session, Locks.acquire.encode(b"lock"))
@@ -370,6 +372,7 @@ def test_checking_a_command_or_garbage_changes_nothing() -> None:
     assert before == driver.machine.digest()
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.binary(max_size=60))
 def test_arbitrary_bytes_get_a_reply_or_raise_unknown_command(data: bytes) -> None:

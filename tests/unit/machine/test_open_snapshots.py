@@ -203,6 +203,7 @@ def test_every_command_has_a_situation() -> None:
     assert seen == set(COMMANDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0, 0.3, 0.6])
 @pytest.mark.parametrize("situation", SITUATIONS)
 def test_no_command_changes_an_open_snapshot(situation: str, share: float) -> None:

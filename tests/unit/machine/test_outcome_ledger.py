@@ -65,6 +65,7 @@ def test_a_line_with_the_largest_field_values_fits() -> None:
         ledger.insert(b"\xff" * 16, line)
 
 
+@pytest.mark.slow
 def test_a_record_needs_under_26_bytes_even_if_inserted_slightly_out_of_order() -> None:
     rng = random.Random(1)
     ledger = Ledger()

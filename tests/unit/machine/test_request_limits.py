@@ -65,6 +65,7 @@ LONGEST_QUERIES: dict[str, tuple[int, Callable[[int], bytes]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LONGEST_COMMANDS)
 def test_the_longest_command_is_applied_and_a_longer_one_is_refused(name: str) -> None:
     length, make = LONGEST_COMMANDS[name]
@@ -108,6 +109,7 @@ def test_nested_lists_are_limited_together() -> None:
         driver.machine.check(session, 1, 0, encode([Locks.claim.number, [[[[0] * 20] * 20] * 20] * 20]))
 
 
+@pytest.mark.slow
 def test_a_transaction_can_be_filled_with_events() -> None:
     driver, session = ready()
     writes = [Streams.append_events.part(name, [SMALLEST_EVENT] * 4096) for name in names(46)]

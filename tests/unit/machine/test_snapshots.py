@@ -114,6 +114,7 @@ def test_snapshot_bytes_depend_on_neither_the_slice_size_nor_the_member() -> Non
     assert expected == snapshot(restore(expected), 4096)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_a_snapshot_holds_the_state_from_when_it_was_started(seed: int) -> None:
     driver = populated(seed)
@@ -176,6 +177,7 @@ def test_a_restore_replaces_the_state_in_one_step() -> None:
     assert driver.machine.counters["garbage_leaves"] == 0
 
 
+@pytest.mark.slow
 def test_a_damaged_snapshot_leaves_the_state_as_it_was() -> None:
     """
     If the machine rejects a truncated or corrupt snapshot, it must keep its previous state.

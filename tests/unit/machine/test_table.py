@@ -37,6 +37,7 @@ def filled(count: int, reclaimer: Reclaimer | None = None) -> BytesTable:
     return table
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(CHANGES, max_size=80), KEYS, KEYS)
 def test_table_and_its_views_agree_with_sorted_dicts(

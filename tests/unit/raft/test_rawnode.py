@@ -654,6 +654,7 @@ any_message = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(booleans, st.lists(st.tuples(st.sampled_from(["a", "b", "c", "z", ""]), any_message), max_size=12))
 def test_no_message_makes_a_node_raise(is_leading: bool, messages: list[tuple[str, RaftMessage]]) -> None:

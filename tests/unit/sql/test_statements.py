@@ -104,6 +104,7 @@ def test_the_impact_of_a_statement_is_recognised(dialect: Dialect, sql: str, imp
     assert (describe(sql.encode(), dialect) is PLAIN_READ) == (not impact)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, len(GAPS)), st.sampled_from([str.lower, str.upper, str.title])), min_size=1))
 def test_case_spacing_and_comments_never_change_a_verdict(styles: list[tuple[int, Callable[[str], str]]]) -> None:
     for dialect, sql, _ in EXAMPLES:
@@ -124,6 +125,7 @@ def test_invalid_sql_is_left_for_the_server_to_reject(words: list[str], dialect:
     assert Impact.READS in describe(" ".join(words), dialect).impact
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dialect", Dialect)
 @pytest.mark.parametrize(
     ("start", "piece"), [("'", "0a"), ("", "a"), ("", " "), ("", "/* "), ("$a$", "$b$"), ("E'", "\\'")]

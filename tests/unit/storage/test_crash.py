@@ -59,6 +59,7 @@ def test_the_simulated_disk_ends_with_the_same_files_as_a_real_one(tmp_path: Pat
     assert fs.open_files == 1
 
 
+@pytest.mark.slow
 def test_a_crash_before_any_disk_operation_loses_nothing_acknowledged() -> None:
     for crash_at, driver in enumerate(crashed_runs()):
         for number, fate in enumerate(FATES):
@@ -95,6 +96,7 @@ def test_a_crash_during_or_after_recovery_from_a_kill_loses_nothing_acknowledged
         survivor.open()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "operation", ["allocate", "pwrite", "datasync", "create", "sync_directory", "rename", "unlink"]
 )
@@ -120,6 +122,7 @@ def test_a_failure_of_any_disk_operation_is_final_and_loses_nothing_acknowledged
         driver.open()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["datasync", "sync_directory"])
 def test_writes_after_a_failed_fsync_and_a_restart_survive_a_power_cut(operation: str) -> None:
     """
@@ -205,11 +208,13 @@ def test_the_first_start_syncs_the_parent_of_an_existing_directory() -> None:
         make_storage(fs).open()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_random_runs_with_crashes_lose_nothing_acknowledged(seed: int) -> None:
     run_with_crashes(seed, rounds=12)
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(st.integers(min_value=1000, max_value=10**9), st.sampled_from([64, 300, 4096]))
 def test_runs_with_random_segment_sizes_lose_nothing_acknowledged(seed: int, fill: int) -> None:
@@ -294,6 +299,7 @@ def _open_with(driver: StorageDriver, keep: list[PendingChange]) -> tuple[bool, 
     return is_there, notes
 
 
+@pytest.mark.slow
 def test_a_last_write_torn_at_any_byte_is_discarded_entirely() -> None:
     driver, offset, data = _last_write(60, 3)
     for size in range(len(data) + 1):
@@ -302,6 +308,7 @@ def test_a_last_write_torn_at_any_byte_is_discarded_entirely() -> None:
         assert len(notes) == (0 < size < len(data))
 
 
+@pytest.mark.slow
 def test_a_last_write_without_its_beginning_is_discarded_entirely() -> None:
     """Blocks can reach the disk in any order, so a crash may keep the end of a write and lose its beginning."""
     driver, offset, data = _last_write(60, 3)

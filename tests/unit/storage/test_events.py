@@ -114,6 +114,7 @@ def test_a_crash_before_any_disk_operation_loses_no_event_of_a_snapshot() -> Non
             survivor.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["datasync", "sync_directory"])
 def test_a_snapshot_after_a_failed_fsync_and_a_restart_has_its_events(operation: str) -> None:
     """After a failed fsync, the next process can read events that are not on disk, so it must write them again."""
@@ -135,6 +136,7 @@ def test_a_snapshot_after_a_failed_fsync_and_a_restart_has_its_events(operation:
         assert member.next == end
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_random_runs_with_crashes_and_failures_lose_no_event_of_a_snapshot(seed: int) -> None:
     fs = SimulatedFileSystem()

@@ -83,6 +83,7 @@ def test_a_branch_and_a_map_write_always_have_the_same_outcome() -> None:
     assert explore(scenario, 3) > 100
 
 
+@pytest.mark.slow
 def test_a_single_branch_commits_in_one_phase_without_a_log_entry() -> None:
     def scenario(choices: Choices) -> None:
         world = CommitWorld(choices)

@@ -267,6 +267,7 @@ def test_services_do_their_work_once_or_not_at_all(names: list[str]) -> None:
     assert {"CommitResult", "TransactionAborted", "NoneType"} <= set(seen)
 
 
+@pytest.mark.slow
 def test_a_single_service_commits_in_one_phase_without_a_log_entry() -> None:
     def scenario(choices: Choices) -> None:
         world = ServiceWorld(choices)

@@ -774,6 +774,7 @@ def attempt(left: Dialing, right: Accepting, frame: bytes) -> None:
             pass
 
 
+@pytest.mark.slow
 @fuzz
 @given(st.binary(max_size=200), st.sampled_from([b"", b"\xc1\x00", b"\xc1\x01", b"\xc1\x01\x83", b"\xc1\x01\x84"]))
 def test_arbitrary_frames_raise_only_protocol_errors(body: bytes, head: bytes) -> None:
@@ -783,6 +784,7 @@ def test_arbitrary_frames_raise_only_protocol_errors(body: bytes, head: bytes) -
     assert isinstance(right.receive(ROUTE, left.seal(b"still here")), Received)
 
 
+@pytest.mark.slow
 @fuzz
 @given(st.data())
 def test_changed_frames_raise_only_protocol_errors(data: st.DataObject) -> None:

@@ -150,6 +150,7 @@ def test_messages_open_in_any_order_within_the_window() -> None:
     assert open_frame(opener, frames[136]) == b"136"
 
 
+@pytest.mark.slow
 @fuzz
 @given(st.lists(st.integers(0, 200), max_size=60))
 def test_the_window_agrees_with_a_simple_model(order: list[int]) -> None:

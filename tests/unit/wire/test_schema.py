@@ -267,6 +267,7 @@ def test_a_batch_that_is_too_large_is_neither_sent_nor_decoded() -> None:
 BAD_SCALARS: list[object] = [None, -1, 2**63, 2**64 - 1, 1.0, True, "1", b"1", [], {}, [1]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
 def test_every_field_of_every_message_has_one_type_and_range(message: Message) -> None:
     data = rows((0, message))
@@ -373,6 +374,7 @@ def longer(where: tuple[str, str], by: int) -> Message:
     return message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", [where for where in LIMITS if where != ("Entry", "kind")], ids=".".join)
 def test_every_length_is_bounded_and_the_bound_itself_is_allowed(where: tuple[str, str]) -> None:
     allowed = longer(where, 0)
@@ -479,6 +481,7 @@ def assert_agrees_with_cbor2(data: bytes) -> None:
     assert repr(ours) == repr(read_by_cbor2(data))  # compare reprs, because True == 1
 
 
+@pytest.mark.slow
 @fuzz
 @given(BATCHES)
 def test_any_batch_is_valid_cbor_with_the_same_values(batch: list[tuple[int, Message]]) -> None:
@@ -487,6 +490,7 @@ def test_any_batch_is_valid_cbor_with_the_same_values(batch: list[tuple[int, Mes
     assert repr(decode_messages(data)) == repr(batch)
 
 
+@pytest.mark.slow
 @fuzz
 @given(BATCHES, st.data())
 def test_a_damaged_batch_is_accepted_if_and_only_if_cbor2_finds_it_valid(
@@ -499,6 +503,7 @@ def test_a_damaged_batch_is_accepted_if_and_only_if_cbor2_finds_it_valid(
     assert_agrees_with_cbor2(bytes(damaged))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
 def test_the_decoder_agrees_with_cbor2_about_every_truncation_and_damaged_byte(message: Message) -> None:
     data = encode_messages([(0, message)])
@@ -522,6 +527,7 @@ def test_a_message_cannot_declare_a_field_of_an_unsupported_type() -> None:
         layout_of(Measurement, {})
 
 
+@pytest.mark.slow
 def test_the_lists_in_a_batch_from_a_client_are_limited_together() -> None:
     requests = Requests((WireRequest(1, 1, 1, 1, 1, b""),) * 512)
     query = GossipQuery(1, 1, 1, Place(0, 0), (b"map",) * schema.LIMITS["GossipQuery", "maps"], ())

@@ -71,6 +71,7 @@ def test_a_client_that_reaches_only_a_follower_can_do_everything() -> None:
         assert seen == list(range(1, 13))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_a_session_that_is_relayed_by_a_follower_survives_a_leader_crash(seed: int) -> None:
     with Simulation(seed, session_ttl=SESSION_TTL) as sim:

@@ -90,6 +90,7 @@ def test_bootstrap_forms_no_cluster_without_a_quorum(world: World) -> None:
     assert formed(world) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_crashes_during_formation_still_result_in_one_cluster(seed: int) -> None:
     with World(seed) as world:

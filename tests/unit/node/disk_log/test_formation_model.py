@@ -132,6 +132,7 @@ class Founders:
             self.deliver(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 3, 4, 5])
 @pytest.mark.parametrize("bootstrap_share", [0.0, 0.5, 1.0])
 def test_exactly_one_cluster_forms_despite_lost_and_reordered_messages_and_restarts(

@@ -125,6 +125,7 @@ def test_a_received_snapshot_replaces_one_that_is_being_written(world: World) ->
     assert (snapshots_installed(back), own.is_closed, world.fatal) == (1, True, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_a_full_send_queue_delays_a_transfer_only_briefly(seed: int) -> None:
     tuning = Tuning(snapshot_entries=30, entries_retained=5, chunk_size_bytes=500)
@@ -138,6 +139,7 @@ def test_a_full_send_queue_delays_a_transfer_only_briefly(seed: int) -> None:
         assert all(not process._disk._readers for process in world.up_members if process._disk)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", [SnapshotChunk, SnapshotAck])
 @pytest.mark.parametrize("number", [0, 1, 3])
 def test_a_lost_chunk_or_acknowledgement_does_not_restart_the_transfer(world: World, what: type, number: int) -> None:
@@ -171,6 +173,7 @@ def test_an_installed_snapshot_survives_a_crash(world: World) -> None:
     assert snapshots_sent(world) == before
 
 
+@pytest.mark.slow
 def test_a_new_leader_sends_no_snapshot_to_up_to_date_followers_even_if_connections_break(world: World) -> None:
     write(leader_of(world), MANY)
     assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))

@@ -324,6 +324,7 @@ def test_a_large_state_is_not_saved_for_a_few_small_writes(
     assert len(fleet.stored(b"state/")) == 1
 
 
+@pytest.mark.slow
 def test_the_stored_changes_of_an_eventual_map_do_not_pile_up(fleet: EphemeralMembers) -> None:
     member = fleet.launch()
     for number in range(330):
@@ -410,6 +411,7 @@ def test_no_member_starts_on_damaged_data(fleet: EphemeralMembers, key: bytes, d
     assert "etcd" in str(fleet.launch().fatal)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [b"", b"hello"])
 @pytest.mark.parametrize(
     "key", [b"hello", LEADER, b"members/\xff", b"members/n1", b"members/n3", b"records/!", b"state/!", None]
@@ -437,6 +439,7 @@ def test_a_stray_key_in_etcd_does_not_stop_the_cluster(
     assert fleet.up_members == members
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [b"", b"hello"])
 @pytest.mark.parametrize("key", [CLUSTER, TAIL, b"replica", b"state"])
 def test_running_members_report_a_damaged_value_and_recover_when_it_is_restored(

@@ -88,6 +88,7 @@ def counters(process: Process) -> dict[str, int]:
     return process.kernel.gossip.counters
 
 
+@pytest.mark.slow
 def test_a_write_reaches_every_process_promptly_and_about_once(world: World) -> None:
     one, two = world.start_client("c1"), world.start_client("c2")
     put(one, "c1")
@@ -112,6 +113,7 @@ def test_there_is_no_gossip_while_there_are_no_eventual_maps(world: World) -> No
     assert all(not process.kernel.gossip._peers for process in processes)
 
 
+@pytest.mark.slow
 def test_both_sides_of_a_partition_keep_working_and_converge_within_three_rounds_of_healing(world: World) -> None:
     client = world.start_client("c1", [world.members["n5"]])
     put(client, "c1")
@@ -195,6 +197,7 @@ def test_a_client_loads_a_new_map_without_rereading_the_others(world: World, mon
         assert counters(client)["changes_received"] == before + size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("large_is", ["unused", "deleted", "opened", "loading", "awaited", "uploading"])
 def test_a_map_loads_promptly_beside_a_large_one(large_is: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 2)
@@ -224,6 +227,7 @@ def test_a_map_loads_promptly_beside_a_large_one(large_is: str, monkeypatch: pyt
             assert (len(contents(client)), counters(client)["changes_received"]) == (300, 305)
 
 
+@pytest.mark.slow
 def test_a_large_state_arrives_in_pieces(world: World) -> None:
     for number in range(3000):
         put(world.member("n1"), f"key {number}", "x" * 300)
@@ -404,6 +408,7 @@ def test_a_write_that_is_lost_with_its_member_is_flushed_through_another(world: 
     assert safe.reply == b"" and "a" in agreed_contents(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("world", [10 * MEMORY_MS], indirect=True)
 def test_a_client_leaves_a_silent_member_and_returns_later(world: World) -> None:
     # This world remembers deletions for longer than usual, because expiring them would delay the last write.
@@ -436,6 +441,7 @@ def test_a_client_that_only_reads_leaves_a_silent_member(world: World) -> None:
     assert "a" in contents(client)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_data", [True, False])
 def test_a_client_leaves_a_member_that_is_cut_off_from_the_others(world: World, has_data: bool) -> None:
     client = world.start_client("c1")
@@ -499,6 +505,7 @@ def isolate_during_deletion(world: World, process: MemberProcess | ClientProcess
     world.run(15_000)
 
 
+@pytest.mark.slow
 def test_deletions_are_forgotten_everywhere(world: World) -> None:
     client = world.start_client("c1")
     put(client, "a")
@@ -512,12 +519,14 @@ def test_deletions_are_forgotten_everywhere(world: World) -> None:
     assert all(counters(process)["new_starts"] == 0 for process in world.processes.values())
 
 
+@pytest.mark.slow
 def test_a_deleted_key_stays_deleted_although_a_member_was_away_for_too_long(world: World) -> None:
     isolate_during_deletion(world, world.member("n5"), 2 * MEMORY_MS // 1000)
     assert agreed_contents(world) == {"b": "", "c": "", "mine": "", "new": ""}
     assert counters(world.member("n5"))["new_starts"] == 1
 
 
+@pytest.mark.slow
 def test_a_deleted_key_stays_deleted_although_a_client_was_away_for_too_long(world: World) -> None:
     isolate_during_deletion(world, world.start_client("c1"), 2 * MEMORY_MS // 1000)
     assert agreed_contents(world) == {"b": "", "c": "", "mine": "", "new": ""}
@@ -529,6 +538,7 @@ def test_a_member_that_was_away_briefly_needs_no_resync(world: World) -> None:
     assert counters(world.member("n5"))["new_starts"] == 0
 
 
+@pytest.mark.slow
 def test_a_minority_forgets_no_deletions(world: World) -> None:
     """If a minority could forget deletions, the rest of the cluster might never learn of them."""
     for key in "ab":
@@ -648,6 +658,7 @@ def test_a_flush_waits_for_a_key_that_was_overwritten_behind_a_members_unsaved_b
         assert "key" in contents(world.start_member("n1"))
 
 
+@pytest.mark.slow
 def test_a_restart_does_not_bring_back_a_deleted_key(world: World) -> None:
     for key in "ab":
         put(world.member("n1"), key)

@@ -48,6 +48,7 @@ def piece(member: MemberProcess, number: int = 0, name: str = "") -> tuple[str, 
     return name, data
 
 
+@pytest.mark.slow
 def test_a_backup_contains_the_state_and_events_from_the_moment_it_started(world: World) -> None:
     """The cluster discards its old events while the backup is running, but the backup must still contain them."""
     leader = leader_of(world)

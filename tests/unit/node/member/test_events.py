@@ -53,6 +53,7 @@ def positions(process: MemberProcess) -> list[int]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_power_cut", [True, False])
 def test_all_events_survive_a_restart(world: World, is_power_cut: bool) -> None:
     append(follower_of(world), 100)
@@ -86,6 +87,7 @@ def test_a_member_fetches_the_events_that_it_lacks(world: World) -> None:
     assert positions(back) == list(range(1, 171))
 
 
+@pytest.mark.slow
 def test_a_member_fetches_the_retained_events_despite_crashing_at_every_step_of_the_transfer(world: World) -> None:
     append(leader_of(world), 20)
     assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
@@ -257,6 +259,7 @@ def test_a_reader_waits_for_the_repair(world: World, kind: RequestKind) -> None:
     assert world.fatal == []
 
 
+@pytest.mark.slow
 def test_a_repair_waits_until_the_disk_has_enough_free_space(world: World) -> None:
     append_and_save(world)
     member = follower_of(world)
@@ -293,6 +296,7 @@ def test_a_member_that_starts_without_its_event_files_fetches_them(world: World)
     assert positions(member) == list(range(1, 101))
 
 
+@pytest.mark.slow
 def test_an_event_that_is_damaged_on_every_member_fails_only_its_readers_until_it_is_dropped(world: World) -> None:
     """A backup that reaches the damaged event must fail, even on a retry, instead of appearing to be complete."""
     append_and_save(world)

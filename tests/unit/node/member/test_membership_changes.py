@@ -113,6 +113,7 @@ def cluster() -> Iterator[ChangingCluster]:
         assert cluster.fatal == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tuning", [Tuning(), Tuning(snapshot_entries=2, entries_retained=0)], ids=["log", "snapshot"])
 def test_all_members_can_be_replaced_without_interrupting_writes(tuning: Tuning) -> None:
     with ChangingCluster(tuning=tuning) as cluster:
@@ -280,6 +281,7 @@ def test_a_member_that_missed_its_removal_stops_without_causing_an_election(clus
     assert cluster.member("n1").raft.term == term
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("endpoint", [None, "memory://elsewhere"])
 def test_a_lost_disk_is_replaced_with_the_command_that_the_error_suggests(
     cluster: ChangingCluster, endpoint: str | None
@@ -346,6 +348,7 @@ def test_a_configuration_entry_carries_the_member_list(cluster: ChangingCluster)
     assert not kernel.admits("n3", old_disk)
 
 
+@pytest.mark.slow
 def test_a_returning_member_finds_the_cluster_after_all_the_peers_it_knew_were_replaced(
     cluster: ChangingCluster,
 ) -> None:
@@ -384,6 +387,7 @@ def test_a_replaced_member_is_shown_only_at_its_new_address(cluster: ChangingClu
     assert cluster.shown("n3") == {"memory://new"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["n3", "n4"], ids=["a founder", "an added member"])
 def test_the_cluster_follows_a_member_to_its_new_address(cluster: ChangingCluster, name: str) -> None:
     if name == "n4":
@@ -414,6 +418,7 @@ def test_the_cluster_follows_a_member_to_its_new_address(cluster: ChangingCluste
     assert (cluster.shown(name), cluster.shown("n5"), cluster.fatal) == ({"memory://new"}, {f"memory://{name}"}, [])
 
 
+@pytest.mark.slow
 def test_all_members_can_move_at_once_even_to_each_others_addresses(cluster: ChangingCluster) -> None:
     for name in ("n4", "n5"):
         cluster.start(name, endpoints("n1"))

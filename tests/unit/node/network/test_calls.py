@@ -772,6 +772,7 @@ def test_a_handler_can_be_removed_and_set_again(apps: CallingClients) -> None:
         assert apps.ask(source, session).error is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer_after_ms", [0, 300, 8000])
 @pytest.mark.parametrize("role", ["leader", "second hop"])
 def test_a_member_that_stops_gracefully_loses_no_call(apps: CallingClients, role: str, answer_after_ms: int) -> None:

@@ -57,6 +57,7 @@ def answered(requests: list[Request]) -> int:
     return sum(bool(request.reply) and request.error is None for request in requests)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_forwarded", [False, True])
 def test_each_read_of_a_burst_is_answered_once(world: World, is_forwarded: bool) -> None:
     if is_forwarded:
