@@ -25,8 +25,10 @@ import redis
 
 from benchmarks.network import HOST
 from coordlib.errors import StartError
-from coordlib.testing.databases import DatabaseServer, ServerMissing, _binary, _postgresql_binaries, _Temporary
+from coordlib.testing.databases import DatabaseServer, ServerMissing, postgresql_binaries
 from coordlib.testing.ports import free_port
+from coordlib.testing.programs import require_program
+from coordlib.testing.servers import TemporaryServers
 
 __all__ = ["RedisServer", "ReplicatedRedis", "ZooKeeperEnsemble", "ZooKeeperServer", "peer_versions", "wait_for"]
 
@@ -49,7 +51,7 @@ class RedisServer(DatabaseServer):
 
     def __init__(self, *options: str, parent: str | None = None) -> None:
         self.port = free_port()
-        program = _binary("redis-server", package="redis-server")
+        program = require_program("redis-server", package="redis-server")
         self._arguments = [program, "--bind", HOST, "--port", str(self.port), *options]
         super().__init__(parent)
 
@@ -83,7 +85,7 @@ class ZooKeeperServer(DatabaseServer):
     def __init__(self, number: int, peers: Sequence[str], parent: str | None) -> None:
         if not ZOOKEEPER_JAR.exists():
             raise ServerMissing("ZooKeeper is not installed: apt-get install libzookeeper-java default-jre-headless")
-        self._java = _binary("java", package="default-jre-headless")
+        self._java = require_program("java", package="default-jre-headless")
         self._number = number
         self._peers = peers
         self.port = free_port()
@@ -130,7 +132,7 @@ class ZooKeeperServer(DatabaseServer):
 _Server = TypeVar("_Server", bound=DatabaseServer)
 
 
-class _Group(_Temporary, Generic[_Server]):
+class _Group(TemporaryServers, Generic[_Server]):
     """Servers that replicate each other."""
 
     servers: list[_Server]
@@ -218,7 +220,7 @@ def _version(*command: str | Path) -> str:
 def peer_versions() -> str:
     """Return the names and versions of the installed servers, as part of a sentence."""
     try:
-        postgresql = _version(_postgresql_binaries() / "postgres", "--version")
+        postgresql = _version(postgresql_binaries() / "postgres", "--version")
     except ServerMissing:
         postgresql = "missing"
     etcd = _version("etcd", "--version")

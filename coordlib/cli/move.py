@@ -33,8 +33,8 @@ from coordlib.cli.settings import stored_cluster
 from coordlib.errors import UsageError
 from coordlib.node.loop import wall_ms
 from coordlib.node.process.restore import open_directory
-from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
+from coordlib.storage.posix import PosixFileSystem
 from coordlib.system import fork
 
 if TYPE_CHECKING:

@@ -34,8 +34,8 @@ from coordlib.node.member.driver import STOP_SECONDS, ServerDriver
 from coordlib.node.process.directory import MemberDirectory, Run
 from coordlib.node.process.server import Server, driver_maker
 from coordlib.node.process.versions import MemberVersion
-from coordlib.storage.files import PosixLock
-from coordlib.storage.segments import directory_error
+from coordlib.storage.os_errors import directory_error
+from coordlib.storage.posix import PosixLock
 from coordlib.system import fork
 
 __all__ = ["add_arguments", "run"]

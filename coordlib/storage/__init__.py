@@ -6,7 +6,8 @@ tests/support/conformance/storage.py:
 
 * `segments.SegmentStorage` writes append-only files. `records.py` defines their byte layout, `recovery.py` reads them
   after a restart, and `snapshots.py` and `identity.py` deal with the other files in the directory. All file access goes
-  through `files.FileSystem`, which the simulator replaces.
+  through `files.FileSystem`, which `posix.py` implements and the simulator replaces.
+  `os_errors.py` translates its errors.
 * `memory.MemoryStorage` keeps everything in memory, for `coordlib.local()` and for tests.
 
 The remaining modules store what is not in the log:

@@ -31,7 +31,8 @@ from zlib import crc32
 
 from coordlib import system
 from coordlib.errors import StorageCorrupt, StorageFailed
-from coordlib.storage.files import File, PosixFileSystem
+from coordlib.storage.files import File
+from coordlib.storage.posix import PosixFileSystem
 from coordlib.system import fork
 from coordlib.system.ownership import chown_advice
 

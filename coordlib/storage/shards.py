@@ -20,8 +20,8 @@ from contextlib import suppress
 
 from coordlib.errors import StartError
 from coordlib.sharding import counts_in, directory_of, place_of
-from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
+from coordlib.storage.posix import PosixFileSystem
 
 __all__ = ["check_shards", "mark_shard"]
 

@@ -16,8 +16,9 @@ from http.client import HTTPConnection, HTTPException
 from typing import Final
 
 from coordlib.errors import StartError
-from coordlib.testing.databases import DatabaseServer, _binary, _Temporary
 from coordlib.testing.ports import free_port
+from coordlib.testing.programs import require_program
+from coordlib.testing.servers import DatabaseServer, TemporaryServers
 
 __all__ = ["EtcdCluster", "EtcdServer", "etcd_command", "free_ports"]
 
@@ -44,7 +45,7 @@ def etcd_command(number: int, directory: str, peer_ports: Sequence[int], client_
     """
     peers = [f"http://127.0.0.1:{port}" for port in peer_ports]
     return [
-        _binary("etcd", package="etcd-server"),
+        require_program("etcd", package="etcd-server"),
         f"--name=e{number}",
         f"--data-dir={directory}",
         "--log-level=error",
@@ -87,7 +88,7 @@ class EtcdServer(DatabaseServer):
             return False
 
 
-class EtcdCluster(_Temporary):
+class EtcdCluster(TemporaryServers):
     """
     A temporary cluster of etcd servers with default settings.
 

@@ -45,8 +45,9 @@ from typing import Final, NamedTuple
 from coordlib.errors import CoordError
 from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from coordlib.storage.base import LogStorage, Persist, RecoveredDisk, RecoveredGroup
-from coordlib.storage.files import Buffer, File, PosixFileSystem
+from coordlib.storage.files import Buffer, File
 from coordlib.storage.memory import MemoryStorage
+from coordlib.storage.posix import PosixFileSystem
 from coordlib.storage.segments import SegmentStorage
 from tests.faults.rig import capabilities
 from tests.faults.rig.disks import LoopDisk

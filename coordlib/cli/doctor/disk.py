@@ -21,8 +21,8 @@ from coordlib.errors import CoordError
 from coordlib.monitoring.health import Survey, disk_problem
 from coordlib.sharding import directory_of
 from coordlib.storage.base import check_identity
-from coordlib.storage.files import PosixFileSystem, check_mode
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
+from coordlib.storage.posix import PosixFileSystem, check_mode
 from coordlib.storage.shards import check_shards
 from coordlib.system import ownership
 

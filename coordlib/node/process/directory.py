@@ -44,8 +44,8 @@ from coordlib.node.process.owners import owner_problem
 from coordlib.node.process.versions import MemberVersion
 from coordlib.sharding import directory_of, place_of
 from coordlib.storage.base import check_identity
-from coordlib.storage.files import PosixFileSystem, PosixLock, describe_holder
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
+from coordlib.storage.posix import PosixFileSystem, PosixLock, describe_holder
 from coordlib.storage.segments import LOCK_NAME
 from coordlib.storage.shards import check_shards
 from coordlib.system import fork, ownership

@@ -39,8 +39,8 @@ from coordlib.node.process.spawning import KILLED, SpawnedMember
 from coordlib.node.process.versions import MemberVersion, choose_version
 from coordlib.node.timers import NEVER
 from coordlib.operations.backoff import backoff
-from coordlib.storage.files import PosixLock
-from coordlib.storage.segments import directory_error
+from coordlib.storage.os_errors import directory_error
+from coordlib.storage.posix import PosixLock
 
 if TYPE_CHECKING:
     from coordlib.node.process.server import Server

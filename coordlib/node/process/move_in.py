@@ -47,9 +47,9 @@ from coordlib.node.process.restore import check_clock, load_backup, needs_repair
 from coordlib.node.process.stored_cluster import StoredCluster
 from coordlib.storage.base import RecoveredDisk
 from coordlib.storage.eventual import EventualFile, SavedState
-from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.identity import write_identity
 from coordlib.storage.memory import MemoryEvents
+from coordlib.storage.posix import PosixFileSystem
 from coordlib.wire.messages import Piece
 
 __all__ = ["move_in", "restore_into_etcd"]

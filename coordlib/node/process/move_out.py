@@ -43,8 +43,8 @@ from coordlib.node.etcd_log.requests import Compare, GetOp, PutOp
 from coordlib.node.member.backup import event_pieces
 from coordlib.node.process.restore import BackupHeader, check_clock, restore
 from coordlib.node.process.stored_cluster import StoredCluster
-from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.memory import MemoryEvents
+from coordlib.storage.posix import PosixFileSystem
 from coordlib.wire.messages import Piece
 
 __all__ = ["move_out"]

@@ -47,8 +47,8 @@ from coordlib.raft.quorum import VoteResult, vote_result
 from coordlib.sharding import counts_in, directory_of, group_of
 from coordlib.storage.base import DiskIdentity, EventStorage, LogStorage, Persist, RecoveredDisk
 from coordlib.storage.eventual import EventualFile, SavedState
-from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.identity import IDENTITY_NAME, write_identity
+from coordlib.storage.posix import PosixFileSystem
 from coordlib.storage.segments import SegmentStorage
 from coordlib.storage.shards import mark_shard
 from coordlib.wire.messages import Piece

@@ -33,7 +33,7 @@ from coordlib.node.member.driver import STOP_SECONDS, MemberDriver, ServerDriver
 from coordlib.node.process.directory import MemberDirectory
 from coordlib.node.process.versions import MemberVersion, choose_version
 from coordlib.storage.eventual import EventualFile
-from coordlib.storage.files import PosixFileSystem, PosixLock
+from coordlib.storage.posix import PosixFileSystem, PosixLock
 from coordlib.storage.segments import SegmentStorage
 from coordlib.system import fork
 from coordlib.wire.messages import LogLine

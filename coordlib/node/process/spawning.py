@@ -20,7 +20,7 @@ from coordlib.errors import CoordError, StartError
 from coordlib.machine import commands
 from coordlib.node.log_thread import log
 from coordlib.node.process.versions import MemberVersion
-from coordlib.storage.files import PosixLock
+from coordlib.storage.posix import PosixLock
 from coordlib.system import fork
 
 __all__ = ["KILLED", "SpawnedMember"]

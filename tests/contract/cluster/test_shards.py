@@ -25,7 +25,8 @@ from coordlib.machine.maps import Maps
 from coordlib.machine.transaction_replies import TxPage, TxRow, TxStatus
 from coordlib.operations.request import AllShards, Request, wake_all
 from coordlib.sharding import shard_of, tag_of
-from coordlib.storage.files import DirectoryLocked, PosixFileSystem
+from coordlib.storage.files import DirectoryLocked
+from coordlib.storage.posix import PosixFileSystem
 from coordlib.testing.ports import free_endpoints
 from coordlib.txn.outcomes import ALL_LISTED
 from coordlib.wire.messages import RequestKind

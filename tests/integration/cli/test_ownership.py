@@ -20,7 +20,7 @@ import coordlib
 from coordlib.config.model import MemberSettings
 from coordlib.node.process.directory import MemberDirectory
 from coordlib.storage.backups import BackupWriter
-from coordlib.storage.segments import directory_error
+from coordlib.storage.os_errors import directory_error
 from tests.support.clusters import SECRET
 from tests.support.command_line import CommandLine, Members
 

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from coordlib.errors import CoordError, UsageError
-from coordlib.testing import databases
+from coordlib.testing import databases, programs, servers
 from coordlib.testing.databases import DatabaseServer, MariaDBServer, MySQLServer, PostgreSQLServer, ServerMissing
 from tests.support.platforms import install_command
 
@@ -46,8 +46,8 @@ class Interrupted(Sleeper):
 @pytest.fixture(autouse=True)
 def server_parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Configure temporary servers to run as the current user and keep their files in `tmp_path`. Return `tmp_path`."""
-    monkeypatch.setattr(databases, "_unprivileged", lambda names: None)
-    monkeypatch.setattr(databases, "_parent_directory", lambda user: str(tmp_path))
+    monkeypatch.setattr(servers, "_unprivileged", lambda names: None)
+    monkeypatch.setattr(servers, "_parent_directory", lambda user: str(tmp_path))
     return tmp_path
 
 
@@ -136,7 +136,7 @@ def test_a_server_that_exits_during_startup_shows_its_log(server_parent: Path) -
 def test_a_missing_server_is_named_in_one_line(
     kind: type[DatabaseServer], apt: str, brew: str, server_parent: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(databases, "_FOLDERS", ())
+    monkeypatch.setattr(programs, "_FOLDERS", ())
     monkeypatch.setattr(databases, "_POSTGRESQL_FOLDERS", ())
     monkeypatch.setenv("PATH", "")
     with pytest.raises(ServerMissing, match=f"^[^\n]* not installed: {install_command(apt=apt, brew=brew)}$"):
@@ -150,7 +150,7 @@ def test_mysql_and_mariadb_are_not_mistaken_for_each_other(tmp_path: Path, monke
         folder.mkdir()
         (folder / "mysqld").write_text(f"#!/bin/sh\necho mysqld Ver {version}\n")
         (folder / "mysqld").chmod(0o755)
-    monkeypatch.setattr(databases, "_FOLDERS", ())
+    monkeypatch.setattr(programs, "_FOLDERS", ())
 
     monkeypatch.setenv("PATH", str(mariadb))
     with pytest.raises(ServerMissing, match="MySQL's mysqld is not on the PATH"):
@@ -182,7 +182,7 @@ def test_the_server_directory_is_accessible_to_its_user_and_short_enough_for_a_s
     private.mkdir(mode=0o700)
     for name in (str(private), "/tmp/" + "x" * 60):
         monkeypatch.setattr("tempfile.gettempdir", lambda name=name: name)
-        assert databases._parent_directory(user) in map(os.path.realpath, ("/tmp", "/var/tmp"))
-    monkeypatch.setattr(databases, "_PARENT_CHARACTERS_MAX", 0)
+        assert servers._parent_directory(user) in map(os.path.realpath, ("/tmp", "/var/tmp"))
+    monkeypatch.setattr(servers, "_PARENT_CHARACTERS_MAX", 0)
     with pytest.raises(CoordError, match="TMPDIR"):
-        databases._parent_directory(user)
+        servers._parent_directory(user)

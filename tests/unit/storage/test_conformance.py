@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from coordlib.storage.base import LogStorage
-from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.memory import MemoryStorage
+from coordlib.storage.posix import PosixFileSystem
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import SimulatedFileSystem
 from tests.support.conformance.storage import StorageSuite

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from coordlib.errors import StorageFailed, StorageFull
 from coordlib.raft.messages import HardState
 from coordlib.storage.base import Persist
-from coordlib.storage.files import PosixFileSystem
+from coordlib.storage.posix import PosixFileSystem
 from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
 from tests.support.conformance.storage import make_entries, make_meta
 from tests.support.harnesses.storage import (

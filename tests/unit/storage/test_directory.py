@@ -17,9 +17,9 @@ import pytest
 
 from coordlib.errors import StartError, StorageFailed, StorageFull
 from coordlib.raft.messages import HardState
-from coordlib.storage import files
+from coordlib.storage import posix
 from coordlib.storage.base import DiskIdentity, Persist
-from coordlib.storage.files import PosixFileSystem
+from coordlib.storage.posix import PosixFileSystem
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFile, SimulatedFileSystem
 from tests.support.conformance.storage import make_entries, make_meta, write_snapshot
@@ -198,7 +198,7 @@ def test_a_forked_child_keeps_a_dead_parents_lock_unless_it_closed_its_files(
             os.close(fd)
 
 
-WRITES = {"pwrite": files._PosixFile.pwrite, "datasync": files._PosixFile.datasync}
+WRITES = {"pwrite": posix._PosixFile.pwrite, "datasync": posix._PosixFile.datasync}
 
 
 @pytest.mark.parametrize("operation", WRITES)
@@ -216,7 +216,7 @@ def test_after_a_failed_write_this_process_never_opens_the_directory_again(
             make(path).open()
 
     def next_process() -> None:
-        files._failed_directories.clear()
+        posix._failed_directories.clear()
         recovered = make(tmp_path).open()
         assert make_entries(1, 2) == recovered.groups[0].entries[:2]
 
@@ -232,7 +232,7 @@ def _fail_and_close(tmp_path: Path, operation: str, error: int, patch: pytest.Mo
     calls = {name: create_autospec(method, side_effect=method) for name, method in WRITES.items()}
     calls[operation].side_effect = OSError(error, os.strerror(error))
     for name, call in calls.items():
-        patch.setattr(files._PosixFile, name, call)
+        patch.setattr(posix._PosixFile, name, call)
     with pytest.raises(StorageFailed if error == errno.EIO else StorageFull, match="restart") as first:
         storage.write([Persist(0, None, make_entries(3, 3))])
     for call in calls.values():

@@ -11,7 +11,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordlib.storage.files import UNLIMITED_BYTES, File, PosixFileSystem, describe_holder
+from coordlib.storage.files import UNLIMITED_BYTES, File
+from coordlib.storage.posix import PosixFileSystem, describe_holder
 from tests.support.platforms import needs_linux
 
 

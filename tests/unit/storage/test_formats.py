@@ -9,7 +9,7 @@ import pytest
 
 from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity, Persist, RecoveredDisk, RecoveredGroup
-from coordlib.storage.files import PosixFileSystem
+from coordlib.storage.posix import PosixFileSystem
 from coordlib.storage.segments import SegmentStorage
 from tests.support.harnesses.storage import make_storage
 

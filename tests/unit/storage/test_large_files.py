@@ -17,7 +17,7 @@ from unittest.mock import Mock
 import psutil
 import pytest
 
-from coordlib.storage.files import LARGE_FILE_BYTES, PosixFileSystem
+from coordlib.storage.posix import LARGE_FILE_BYTES, PosixFileSystem
 from tests.support.programs import until
 
 

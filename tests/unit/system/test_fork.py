@@ -18,7 +18,8 @@ import pytest
 from coordlib.errors import ForkedError
 from coordlib.ids.layout import DEFAULT
 from coordlib.ids.minter import Minter, NeedsWindow
-from coordlib.storage.files import DirectoryLocked, PosixFileSystem
+from coordlib.storage.files import DirectoryLocked
+from coordlib.storage.posix import PosixFileSystem
 from coordlib.system import fork
 from tests.support.forking import fork_without_hooks, in_child
 
