@@ -133,7 +133,7 @@ class _Standby(PostgreSQLServer):
 
     def _create(self) -> None:
         options = "--pgdata=data", "--write-recovery-conf", "--checkpoint=fast", "--no-sync"
-        self._run([str(self._binaries / "pg_basebackup"), f"--dbname={self._primary.dsn()}", *options])
+        self._run_setup([str(self._binaries / "pg_basebackup"), f"--dbname={self._primary.dsn()}", *options])
 
     def promote(self) -> None:
         """Take over as a failover manager would: first make sure that the primary is dead, and then promote."""

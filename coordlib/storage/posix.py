@@ -46,7 +46,7 @@ class PosixFileSystem:
     """
 
     def __init__(self, held: PosixLock | None = None) -> None:
-        self._held = held
+        self._held_lock = held
 
     def make_directory(self, path: str) -> None:
         if os.path.isdir(path):
@@ -79,14 +79,14 @@ class PosixFileSystem:
             os.unlink(path)
             return
         # The file is freed when it is last closed. Do that on another thread, so that the node doesn't have to wait.
-        file = system.with_reserve(lambda: os.open(path, os.O_RDWR))
+        fd = system.with_reserve(lambda: os.open(path, os.O_RDWR))
         try:
             os.unlink(path)
         finally:
             try:
-                DaemonThread(_free_gradually, file, name="coordlib-freeing").start()
+                DaemonThread(_free_gradually, fd, name="coordlib-freeing").start()
             except RuntimeError:  # no more threads can be started
-                os.close(file)
+                os.close(fd)
 
     def sync_directory(self, path: str) -> None:
         system.sync_directory(path)
@@ -101,15 +101,15 @@ class PosixFileSystem:
         return status.f_bavail * status.f_frsize
 
     def lock(self, path: str) -> PosixLock:
-        if self._held is not None:
-            self._held.sign()
-            return self._held
+        if self._held_lock is not None:
+            self._held_lock.record_holder()
+            return self._held_lock
         lock = PosixLock(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600))
         if not system.try_lock(lock.fileno()):
             holder = describe_holder(os.pread(lock.fileno(), 256, 0))
             lock.hand_over()  # this only closes the descriptor
             raise DirectoryLocked(holder)
-        lock.sign()
+        lock.record_holder()
         return lock
 
     def mark_failed(self, directory: str, reason: str) -> None:
@@ -131,20 +131,20 @@ def check_mode(directory: str) -> None:
         )
 
 
-def _free_gradually(file: int) -> None:
+def _free_gradually(fd: int) -> None:
     """
     Close a deleted file, after truncating it in small steps.
 
     Freeing a large file all at once can stall writes to the log while the disk discards the blocks.
     """
     with suppress(OSError):
-        status = os.fstat(file)
+        status = os.fstat(fd)
         # Truncating destroys the content, so the file must have no other name (a hard link) and no other reader.
-        if not status.st_nlink and system.is_only_user(file):
+        if not status.st_nlink and system.is_only_user(fd):
             for size in range(status.st_size, 0, -FREE_STEP_BYTES):
-                os.ftruncate(file, size)
+                os.ftruncate(fd, size)
                 time.sleep(FREE_PAUSE_SECONDS)
-    os.close(file)
+    os.close(fd)
 
 
 # -- open files ------------------------------------------------------------------------------------
@@ -234,21 +234,21 @@ class PosixLock:
     shares it, and `hand_over` leaves it to the others. An application uses the latter after starting a member process.
 
     Attributes:
-        is_kept: While this is true, `release` does nothing. The member process sets it in order to keep the lock after
-            its storage has closed, until it has recorded its exit. It is unrelated to the argument of `fork.register`.
+        is_pinned: While this is true, `release` does nothing. The member process sets it in order to keep the lock
+            after its storage has closed, until it has recorded its exit.
     """
 
-    __slots__ = ("__weakref__", "_fd", "is_kept")
+    __slots__ = ("__weakref__", "_fd", "is_pinned")
 
     def __init__(self, fd: int) -> None:
         self._fd = fd  # -1 once it is closed
-        self.is_kept = False
+        self.is_pinned = False
         fork.register(self, is_kept=False)
 
     def fileno(self) -> int:
         return self._fd
 
-    def sign(self) -> None:
+    def record_holder(self) -> None:
         """Write this process's id to the lock file, so that other processes can report which one holds the lock."""
         os.ftruncate(self._fd, 0)
         os.pwrite(self._fd, f"pid {os.getpid()}\nboot {_boot_id()}\n".encode(), 0)
@@ -257,7 +257,7 @@ class PosixLock:
         # A forked child must not unlock its parent's lock. If the fork ran no hooks, as under uWSGI, this call runs
         # `after_fork_in_child` now, which leaves nothing to unlock below.
         fork.process()
-        if self.is_kept:
+        if self.is_pinned:
             return
         fd, self._fd = self._fd, -1
         if fd >= 0:
@@ -286,12 +286,12 @@ class PosixLock:
     def __del__(self) -> None:
         # This is a safety net. A signal handler can raise an exception, such as KeyboardInterrupt, after the lock was
         # acquired but before the caller has stored it. The lock would then be held until the process exits.
-        if not self.is_kept:
+        if not self.is_pinned:
             self.hand_over()
 
 
 def describe_holder(content: bytes) -> str:
-    """Say which process holds a directory lock and what to do, given what `PosixLock.sign` wrote to the lock file."""
+    """Say which process holds a directory lock and what to do, given what `PosixLock.record_holder` wrote."""
     # The content is "pid <number>" and "boot <id>" on two lines, but may be empty or incomplete.
     words = content.decode("ascii", "replace").split()
     fields = dict(zip(words[::2], words[1::2], strict=False))

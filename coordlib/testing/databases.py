@@ -39,6 +39,8 @@ from coordlib.testing.servers import DatabaseServer
 
 __all__ = ["DatabaseServer", "MariaDBServer", "MySQLServer", "PostgreSQLServer", "ServerMissing"]
 
+# -- PostgreSQL ------------------------------------------------------------------------------------
+
 _POSTGRESQL_FOLDERS = (
     "/usr/lib/postgresql/*/bin",
     "/opt/homebrew/opt/postgresql*/bin",
@@ -90,7 +92,7 @@ class PostgreSQLServer(DatabaseServer):
     def _create(self) -> None:
         data = str(self.directory / "data")
         options = ("--auth=trust", "--username=coordlib", "--encoding=UTF8", "--locale=C", "--no-sync")
-        self._run([str(self._binaries / "initdb"), f"--pgdata={data}", *options])
+        self._run_setup([str(self._binaries / "initdb"), f"--pgdata={data}", *options])
 
     def _command(self) -> list[str]:
         settings = {"listen_addresses": "", "unix_socket_directories": self.directory, **self._settings}
@@ -104,11 +106,11 @@ class PostgreSQLServer(DatabaseServer):
         """The path of the Unix socket on which the server listens."""
         return self.directory / ".s.PGSQL.5432"
 
-    def _clean_up(self) -> None:
+    def _free_leftovers(self) -> None:
         with contextlib.suppress(OSError, IndexError):
             # A killed server leaves its shared memory segment behind, together with postmaster.pid. One line of that
             # file holds the segment's key and then its id.
-            lines = (self.directory / "data" / "postmaster.pid").read_text().splitlines()
+            lines = self._read_pid_file()
             segment_id = int(lines[_SHARED_MEMORY_LINE].split()[1])
             _LIBC.shmctl(segment_id, _IPC_RMID, None)
 
@@ -116,13 +118,17 @@ class PostgreSQLServer(DatabaseServer):
         # Read the status from postmaster.pid, as pg_ctl does, so that we need no driver. Requiring psycopg 3 would
         # affect the application, because Django prefers it to psycopg2 once it is installed.
         try:
-            lines = (self.directory / "data" / "postmaster.pid").read_text().splitlines()
+            lines = self._read_pid_file()
         except FileNotFoundError:
             return False
         if len(lines) <= _STATUS_LINE:
             return False
         # Compare the process id too, because the file may be left over from a server that was killed.
         return lines[_PID_LINE] == str(self.pid) and lines[_STATUS_LINE].strip() == "ready"
+
+    def _read_pid_file(self) -> list[str]:
+        """Return the lines of postmaster.pid."""
+        return (self.directory / "data" / "postmaster.pid").read_text().splitlines()
 
     def dsn(self, database: str = "postgres", user: str = "coordlib") -> str:
         """
@@ -131,6 +137,26 @@ class PostgreSQLServer(DatabaseServer):
         The database must already exist.
         """
         return f"host={self.directory} dbname={database} user={user}"
+
+
+def postgresql_binaries() -> Path:
+    """Return the binary directory of the newest PostgreSQL that is on the PATH or in `_POSTGRESQL_FOLDERS`."""
+
+    def version(initdb: Path) -> list[int]:
+        output = subprocess.run([initdb, "--version"], capture_output=True, text=True, check=False).stdout
+        return [int(number) for number in re.findall(r"\d+", output)[:2]]
+
+    candidates: list[Path] = []
+    for folder in _POSTGRESQL_FOLDERS:
+        candidates += map(Path, glob.glob(f"{folder}/initdb"))
+    # Also consider the version on the PATH. Without any candidate, `require_program` finds one or raises the error.
+    if not candidates or shutil.which("initdb"):
+        candidates.append(Path(require_program("initdb", package="postgresql")).resolve())
+    newest = max(candidates, key=version) if len(candidates) > 1 else candidates[0]
+    return newest.parent
+
+
+# -- MariaDB and MySQL -----------------------------------------------------------------------------
 
 
 class _MySQLFamilyServer(DatabaseServer):
@@ -228,7 +254,9 @@ class MariaDBServer(_MySQLFamilyServer):
 
     def _create(self) -> None:
         setup_options = ["--auth-root-authentication-method=normal", "--skip-test-db", "--skip-name-resolve"]
-        self._run([self._installer, "--no-defaults", *self._directory_options(), *self._FAST_OPTIONS, *setup_options])
+        self._run_setup(
+            [self._installer, "--no-defaults", *self._directory_options(), *self._FAST_OPTIONS, *setup_options]
+        )
 
 
 class MySQLServer(_MySQLFamilyServer):
@@ -269,7 +297,9 @@ class MySQLServer(_MySQLFamilyServer):
 
     def _create(self) -> None:
         setup_options = ["--initialize-insecure", "--innodb-flush-method=nosync", "--innodb-flush-log-at-trx-commit=0"]
-        self._run([self._program, "--no-defaults", *self._directory_options(), *self._FAST_OPTIONS, *setup_options])
+        self._run_setup(
+            [self._program, "--no-defaults", *self._directory_options(), *self._FAST_OPTIONS, *setup_options]
+        )
 
 
 def _find_mysql() -> str | None:
@@ -279,20 +309,3 @@ def _find_mysql() -> str | None:
         if b"-MariaDB" not in result.stdout:
             return os.path.realpath(program)  # the server finds its other files relative to this path
     return None
-
-
-def postgresql_binaries() -> Path:
-    """Return the binary directory of the newest PostgreSQL that is on the PATH or in `_POSTGRESQL_FOLDERS`."""
-
-    def version(initdb: Path) -> list[int]:
-        output = subprocess.run([initdb, "--version"], capture_output=True, text=True, check=False).stdout
-        return [int(number) for number in re.findall(r"\d+", output)[:2]]
-
-    candidates: list[Path] = []
-    for folder in _POSTGRESQL_FOLDERS:
-        candidates += map(Path, glob.glob(f"{folder}/initdb"))
-    # Also consider the version on the PATH. Without any candidate, `require_program` finds one or raises the error.
-    if not candidates or shutil.which("initdb"):
-        candidates.append(Path(require_program("initdb", package="postgresql")).resolve())
-    newest = max(candidates, key=version) if len(candidates) > 1 else candidates[0]
-    return newest.parent

@@ -17,7 +17,7 @@ import sys
 import tempfile
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Self
 
@@ -38,7 +38,7 @@ _PARENT_CHARACTERS_MAX = 60
 #
 # It changes the user first, because that would cancel the request to be killed. It then checks that the parent has not
 # already exited. Finally, it restores the two signals that Python ignores, which the server would otherwise ignore too.
-_LAUNCH = f"""
+_LAUNCHER_SOURCE = f"""
 import ctypes, os, signal, sys
 end = sys.argv.index("--")
 parent, *ids = map(int, sys.argv[1:end])
@@ -105,7 +105,7 @@ class DatabaseServer(TemporaryServers):
     """
 
     def __init__(self, parent: str | None = None) -> None:
-        self._user = None if self.users is None else _unprivileged(self.users)
+        self._user = None if self.users is None else _unprivileged_user(self.users)
         self.directory = Path(tempfile.mkdtemp(prefix="coordlib-db-", dir=parent or _parent_directory(self._user)))
         """The directory that contains the data, the socket and `server.log`."""
         self._process: subprocess.Popen[bytes] | None = None
@@ -147,7 +147,7 @@ class DatabaseServer(TemporaryServers):
         """Return True if the server that has just been started accepts connections."""
         raise NotImplementedError
 
-    def _clean_up(self) -> None:
+    def _free_leftovers(self) -> None:
         """Free any resources that a killed server leaves outside its directory."""
 
     # -- starting and stopping
@@ -195,7 +195,7 @@ class DatabaseServer(TemporaryServers):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
         process.wait(_STOP_SECONDS_MAX)
-        _wait_until(lambda: _live_processes().keys().isdisjoint(family))
+        _wait_until_gone(family)
         self._process = None
 
     def restart(self) -> None:
@@ -212,7 +212,7 @@ class DatabaseServer(TemporaryServers):
         """Kill the server and remove its files and shared memory. It is safe to call this more than once."""
         # A clean shutdown would spend seconds writing data that we are about to delete.
         self.kill()
-        self._clean_up()
+        self._free_leftovers()
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def _spawn(self, command: list[str], output: int) -> subprocess.Popen[bytes]:
@@ -221,7 +221,7 @@ class DatabaseServer(TemporaryServers):
         ids = [] if user is None else [user.pw_uid, user.pw_gid]
         arguments = [os.getpid(), *ids, "--", *command]
         return subprocess.Popen(
-            [sys.executable, "-I", "-S", "-c", _LAUNCH, *map(str, arguments)],
+            [sys.executable, "-I", "-S", "-c", _LAUNCHER_SOURCE, *map(str, arguments)],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
@@ -229,7 +229,7 @@ class DatabaseServer(TemporaryServers):
             start_new_session=True,
         )
 
-    def _run(self, command: list[str]) -> None:
+    def _run_setup(self, command: list[str]) -> None:
         """Run a set-up program such as initdb until it exits, and raise `StartError` if it fails."""
         with self._log.open("ab") as log:
             self._process = self._spawn(command, log.fileno())
@@ -241,7 +241,10 @@ class DatabaseServer(TemporaryServers):
             raise StartError(f"{command[0]} failed ({code}):\n{self._log_end()}")
 
 
-def _unprivileged(names: tuple[str, ...]) -> pwd.struct_passwd | None:
+# -- choosing a user and a directory ---------------------------------------------------------------
+
+
+def _unprivileged_user(names: tuple[str, ...]) -> pwd.struct_passwd | None:
     """Return the first of `names` that is a user, or else `nobody`. Return None if we are not running as root."""
     if os.geteuid() != 0:
         return None
@@ -265,16 +268,19 @@ def _parent_directory(user: pwd.struct_passwd | None) -> str:
     )
 
 
+# -- finding a server's processes ------------------------------------------------------------------
+
+
 def _descendants(pid: int) -> Iterator[int]:
     """Yield all descendants of a process. The process must be stopped, so that it cannot start new children."""
-    parents = _live_processes()
+    parents = _parents_of_live_processes()
     family = [pid]
     for parent in family:  # the loop also visits the children that it appends
         family += [child for child, its_parent in parents.items() if its_parent == parent]
     yield from family[1:]
 
 
-def _live_processes() -> dict[int, int]:
+def _parents_of_live_processes() -> dict[int, int]:
     """Return a mapping from the id of every process, except zombies, to the id of its parent."""
     if sys.platform == "linux":  # small containers have no `ps`
         rows = []
@@ -291,9 +297,9 @@ def _live_processes() -> dict[int, int]:
     return {int(pid): int(parent) for pid, state, parent in rows if state[0] not in "ZX"}
 
 
-def _wait_until(condition: Callable[[], bool]) -> None:
+def _wait_until_gone(pids: list[int]) -> None:
     deadline = time.monotonic() + _STOP_SECONDS_MAX
-    while not condition():
+    while not _parents_of_live_processes().keys().isdisjoint(pids):
         if time.monotonic() > deadline:
             raise RuntimeError("processes of a killed server still exist")
         time.sleep(0.002)  # poll, because the kernel does not notify us

@@ -76,7 +76,7 @@ class _PostgreSQLStandby(PostgreSQLServer):
 
     def _create(self) -> None:
         options = "--pgdata=data", "--write-recovery-conf", "--checkpoint=fast", "--no-sync", "--no-manifest"
-        self._run([str(self._binaries / "pg_basebackup"), f"--dbname={self._primary.dsn()}", *options])
+        self._run_setup([str(self._binaries / "pg_basebackup"), f"--dbname={self._primary.dsn()}", *options])
 
 
 class ReplicatedPostgreSQL(Replicated[PostgreSQLServer]):

@@ -75,7 +75,7 @@ def driver_maker(settings: MemberSettings) -> DriverMaker:
     def make(settings: MemberSettings, lock: PosixLock) -> ServerDriver:
         # Signing writes our pid into the lock file, only for error messages. This member can run without a disk.
         with contextlib.suppress(OSError):
-            lock.sign()
+            lock.record_holder()
         return EtcdDriver(settings, settings.local_socket)
 
     return make
@@ -112,10 +112,10 @@ class Server:
         self.driver = make(settings, lock)
         self._lock = lock
         # The storage releases the lock when it closes. Make that do nothing, because `finish` still needs the lock.
-        lock.is_kept = True
+        lock.is_pinned = True
         self.linger_ms = LINGER_MS
         with contextlib.suppress(OSError):  # the storage will hit the same error and report it
-            lock.sign()
+            lock.record_holder()
         self._version = version
         self._directory = MemberDirectory(settings)
         self._needed_ms = monotonic_ms()  # when the member was last known to be needed
@@ -203,7 +203,7 @@ class Server:
 
         The lock is kept if the member's thread is still running, for example because it is stuck in a write.
         """
-        self._lock.is_kept = self.driver.is_running  # while this is true, `release` does nothing
+        self._lock.is_pinned = self.driver.is_running  # while this is true, `release` does nothing
         self._lock.release()
 
 

@@ -21,8 +21,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cache, partial
 from importlib.util import find_spec
-from typing import Any, Final, NamedTuple
-from weakref import WeakKeyDictionary, WeakSet, ref
+from typing import Any, Final, NamedTuple, NewType, TypeAlias
+from weakref import ReferenceType, WeakKeyDictionary, WeakSet, ref
 
 from coordlib.api.context.scope import current_context
 from coordlib.api.locks.acquisition import context_holds
@@ -42,46 +42,49 @@ log = logging.getLogger("coordlib")
 
 _READS_MAX: Final = 1000  # for each table in a block; the oldest are forgotten
 
-_sessions: Final[WeakKeyDictionary[object, object]] = WeakKeyDictionary()
+# Transactions and locks are only ever compared, so we refer to them weakly, which keeps none of them alive. Comparing
+# the references with `is` works, because `ref(x)` returns the existing reference to `x` if there is one.
+_TransactionRef: TypeAlias = ReferenceType[object]
+"""A reference to a result of `_transaction_of`."""
+
+_LockRef: TypeAlias = ReferenceType[object]
+"""A reference to the `Hold` of a `cluster.lock()`, or to a transaction, which stands for all its database locks."""
+
+_SessionId = NewType("_SessionId", object)
 """
-For each transaction of SQLAlchemy, a marker for the session that it belongs to.
+A marker for the SQLAlchemy session that a transaction belongs to.
 
 Two transactions have the same marker only if a query in the later one refreshes the objects that the earlier one has
 loaded. For that, they must belong to one session, which must expire its objects when it commits.
 """
 
+_session_ids: Final[WeakKeyDictionary[object, _SessionId]] = WeakKeyDictionary()  # by SQLAlchemy's transaction
+
 
 class _Statement(NamedTuple):
-    """
-    A statement that is being observed.
-
-    Its transaction and its locks are weak references, which are only ever compared. Comparing them with `is` works,
-    because `ref(x)` returns the existing reference to `x` if there is one.
-    """
+    """A statement that is being observed."""
 
     sql: str
     dialect: Dialect
     parameters: Any
     keys: TableKeys  # the unique keys of each locked table
-    transaction: object  # the result of `_lock_owner`, or None outside a database transaction
-    # Every lock that is held during the statement. That means each `cluster.lock()` of the caller, and also
-    # `transaction` if it has taken any lock in the database, because we do not track those locks individually.
-    locks: frozenset[object]
+    transaction: _TransactionRef | None  # None outside a database transaction
+    locks: frozenset[_LockRef]  # all that are held during the statement, including any that it takes itself
 
-    def rows_in(self, table: str) -> Rows:
-        """Return the rows of `table` that the statement selects by key, or an empty set if they are not known."""
-        return find_rows(self.sql, self.dialect, self.keys, table, self.parameters)
+    def rows_in(self, table: str) -> Rows | None:
+        """Return the rows of `table` that the statement selects by key, or None if they are not known."""
+        return find_rows(self.sql, self.dialect, self.keys, table, self.parameters) or None
 
 
 class _Read(NamedTuple):
-    """A query's use of one table. It refers weakly to transactions and locks, so that it keeps none of them alive."""
+    """A query's use of one table."""
 
     access: Access
-    rows: Rows  # the rows that the query is known to have locked
-    is_locked: bool  # True if the query has locked every row that it has read
-    transaction: object  # as in `_Statement`
-    locks: frozenset[object]  # as in `_Statement`
-    session: object  # the marker from `_sessions`, or None if there is none, as with Django
+    locked_rows: Rows  # the rows that the query is known to have locked
+    is_locked: bool  # True if the query has locked every row that it has read, even if we do not know which
+    transaction: _TransactionRef | None
+    locks: frozenset[_LockRef]
+    session: _SessionId | None  # None if the transaction has no session, as with Django
     stack: Stack
 
 
@@ -102,49 +105,62 @@ class UnlockedWriteCheck:
         if find_spec("sqlalchemy"):
             _watch_sessions()
 
-    def __call__(self, block: LockingBlock, *statement: Any) -> None:
-        while block.parent is not None:  # nested blocks share the history of the outermost one
-            block = block.parent
-        try:
-            if statement_observers[-1:] == [self]:  # if several checks are on, only the latest one reports
-                self._observe(block, *statement)
-        except Exception:
-            log.exception("the check for unlocked writes has skipped a statement of %r", block.name)
-
-    def _observe(
+    def __call__(
         self,
         block: LockingBlock,
         tables: LockedTables,
         connection: OrmConnection,
         sql: str,
         parameters: Any,
-        locked: frozenset[str],
+        tables_just_locked: frozenset[str],
     ) -> None:
-        """Check a write or record a read. `locked` names the tables in which coordlib has locked rows for it."""
+        """Observe a statement, for which coordlib has just locked rows in `tables_just_locked`."""
+        while block.parent is not None:  # nested blocks share the history of the outermost one
+            block = block.parent
+        latest_check = next(reversed(statement_observers), None)
+        if latest_check is not self:  # if several checks are on, only the latest one reports
+            return
+        try:
+            self._check_or_record(block, tables, connection, sql, parameters, tables_just_locked)
+        except Exception:
+            log.exception("the check for unlocked writes has skipped a statement of %r", block.name)
+
+    def _check_or_record(
+        self,
+        block: LockingBlock,
+        tables: LockedTables,
+        connection: OrmConnection,
+        sql: str,
+        parameters: Any,
+        tables_just_locked: frozenset[str],
+    ) -> None:
+        """Check the statement if it writes, and otherwise record its reads."""
         history = self._histories.setdefault(block, _History())
         dialect = connection.dialect
         impact = describe(sql, dialect).impact
 
         # Collect the locks that are held during the statement, including any that it takes itself.
-        owner = _lock_owner(connection)
-        transaction = None if owner is None else ref(owner)
-        if owner is not None and (locked or impact & Impact.LOCKS):
-            history.locking_transactions.add(owner)
-        locks: set[object] = {ref(hold) for hold in context_holds()}
-        if owner in history.locking_transactions:
-            locks.add(transaction)
+        transaction = _transaction_of(connection)
+        locks: set[_LockRef] = {ref(hold) for hold in context_holds()}
+        transaction_ref: _TransactionRef | None = None
+        if transaction is not None:
+            transaction_ref = ref(transaction)
+            if tables_just_locked or impact & Impact.LOCKS:
+                history.locking_transactions.add(transaction)
+            if transaction in history.locking_transactions:
+                locks.add(transaction_ref)
 
-        statement = _Statement(sql, dialect, parameters, tables.keys, transaction, frozenset(locks))
+        statement = _Statement(sql, dialect, parameters, tables.keys, transaction_ref, frozenset(locks))
         if Impact.WRITES in impact:
             self._check_write(block.name, history, statement)
         else:
-            _record_reads(history, statement, locked, _session_of(connection))
+            _record_reads(history, statement, tables_just_locked, _session_of(connection))
 
     def _check_write(self, request: str, history: _History, statement: _Statement) -> None:
         """Report each unprotected read that a write may depend on. `request` is the block's name, for the report."""
         for table, access in find_writes(statement.sql, statement.dialect, statement.keys):
-            rows = statement.rows_in(table)
-            unprotected = _find_unprotected(history.reads[table], statement, access, rows)
+            written_rows = statement.rows_in(table)
+            unprotected = _find_unprotected(history.reads[table], statement, access, written_rows)
             for stack in dict.fromkeys(read.stack for read in unprotected):  # each place only once, in order
                 self._reporter.report_write(request, table, stack, current_stack(with_views=True))
         # The statement may also read rows itself, in a subquery.
@@ -153,17 +169,22 @@ class UnlockedWriteCheck:
             self._reporter.report_reading_write(request, target, current_stack(with_views=True))
 
 
-def _record_reads(history: _History, query: _Statement, locked: frozenset[str], session: object) -> None:
+# -- recording reads and their transactions --------------------------------------------------------
+
+
+def _record_reads(
+    history: _History, query: _Statement, tables_just_locked: frozenset[str], session: _SessionId | None
+) -> None:
     for use in find_reads(query.sql, query.dialect, query.keys):
         # Outside a database transaction, the locks of a FOR UPDATE clause end with the query.
         is_locked_by_query = use.has_locking_clause and query.transaction is not None
-        is_locked_by_coordlib = use.table in locked
-        rows: Rows = frozenset()
+        is_locked_by_coordlib = use.table in tables_just_locked
+        locked_rows: Rows | None = None
         if is_locked_by_query or is_locked_by_coordlib:
-            rows = query.rows_in(use.table)
+            locked_rows = query.rows_in(use.table)
         read = _Read(
             access=use.access,
-            rows=rows,
+            locked_rows=locked_rows or frozenset(),
             # coordlib only locks the rows that a query selects by key, so any other use of the table is unlocked.
             is_locked=is_locked_by_query or (is_locked_by_coordlib and use.is_by_key),
             transaction=query.transaction,
@@ -174,25 +195,25 @@ def _record_reads(history: _History, query: _Statement, locked: frozenset[str], 
         history.reads[use.table].append(read)
 
 
-def _session_of(connection: OrmConnection) -> object:
+def _session_of(connection: OrmConnection) -> _SessionId | None:
     transaction = connection.transaction
-    return _sessions.get(transaction) if transaction else None
+    return _session_ids.get(transaction) if transaction else None
 
 
 @cache
 def _watch_sessions() -> None:
-    """Start to fill `_sessions`. Only the first call has an effect."""
+    """Start to fill `_session_ids`. Only the first call has an effect."""
     with fork.importing:
         from sqlalchemy import event, orm
 
     @event.listens_for(orm.Session, "after_begin")
-    def note(session: orm.Session, _: object, connection: Any) -> None:
+    def record_session(session: orm.Session, _: object, connection: Any) -> None:
         # Without `expire_on_commit`, a later transaction does not refresh the objects, so each gets a unique value.
         identity = ref(session) if session.expire_on_commit else object()
-        _sessions[connection.get_transaction()] = identity
+        _session_ids[connection.get_transaction()] = _SessionId(identity)
 
 
-def _lock_owner(connection: OrmConnection) -> object:
+def _transaction_of(connection: OrmConnection) -> object:
     """
     Return the object whose end releases the row locks of `connection`, or None outside a database transaction.
 
@@ -205,42 +226,46 @@ def _lock_owner(connection: OrmConnection) -> object:
     return connection.transaction
 
 
-def _find_unprotected(reads: Iterable[_Read], write: _Statement, access: Access, rows: Rows) -> Iterator[_Read]:
+# -- the rules -------------------------------------------------------------------------------------
+
+
+def _find_unprotected(
+    reads: Iterable[_Read], write: _Statement, write_access: Access, written_rows: Rows | None
+) -> Iterator[_Read]:
     """
     Yield each of the earlier `reads` of a table whose result may be out of date when `write` changes the table.
 
-    `access` is the kind of write, and `rows` are the rows that it changes, or an empty set if they are not known.
+    `written_rows` is None if we do not know which rows the write changes.
     """
     reads = list(reads)
     reads_still_locked = [read for read in reads if read.is_locked and read.transaction is write.transaction]
-    rows_locked_so_far: set[tuple[str, str]] = set()
+    rows_locked_so_far: set[tuple[str, str]] = set()  # by the writing transaction, up to and including `read`
     for read in reads:
         is_same_transaction = read.transaction is write.transaction
         if is_same_transaction:
-            rows_locked_so_far |= read.rows
+            rows_locked_so_far |= read.locked_rows
 
         if read.is_locked and is_same_transaction:
             is_protected = True  # the read's locks are still held
         elif read.is_locked and reads_still_locked:
-            # The read's locks ended with an earlier transaction. That is harmless if the writing transaction has locked
-            # and read the same rows again, in a session in which that refreshes the objects from the first read.
-            rows_at_risk = read.rows & rows
-            is_protected = rows_at_risk <= _rows_read_in(read.session, reads_still_locked)
-        elif read.access is Access.LOAD and access is Access.OVERWRITE:
+            # The read's locks ended with an earlier transaction, but the writing transaction has made locked reads
+            # too. We report only if we know of a written row that those have not refreshed.
+            is_protected = written_rows is None or _is_refreshed(read, written_rows, reads_still_locked)
+        elif read.access is Access.LOAD and write_access is Access.OVERWRITE:
             # Values that were loaded may be written back. The writing transaction must therefore have locked all the
-            # written rows no later than this read, which we cannot confirm if we do not know the rows.
-            is_protected = bool(rows) and rows <= rows_locked_so_far
+            # written rows no later than this read. We report unless we know that it has.
+            is_protected = written_rows is not None and written_rows.issubset(rows_locked_so_far)
         else:
             # For a count, an insert or a deletion, any lock that was held at both the read and the write will do.
-            is_protected = bool(read.locks & write.locks)
+            is_protected = not read.locks.isdisjoint(write.locks)
         if not is_protected:
             yield read
 
 
-def _rows_read_in(session: object, reads: list[_Read]) -> set[tuple[str, str]]:
-    """Return the rows that were locked by those of `reads` that have the marker `session`."""
-    rows: set[tuple[str, str]] = set()
-    for read in reads:
-        if read.session is session:
-            rows |= read.rows
-    return rows
+def _is_refreshed(old_read: _Read, written_rows: Rows, new_reads: list[_Read]) -> bool:
+    """Return True if `new_reads` have locked and reloaded every written row of `old_read`, in the same session."""
+    stale_rows = old_read.locked_rows & written_rows
+    for new_read in new_reads:
+        if new_read.session is old_read.session:
+            stale_rows -= new_read.locked_rows
+    return not stale_rows

@@ -23,7 +23,7 @@ class Sleeper(DatabaseServer):
     answers = True
 
     def _create(self) -> None:
-        self._run(["true"])
+        self._run_setup(["true"])
 
     def _command(self) -> list[str]:
         return ["sleep", "1000"]
@@ -46,7 +46,7 @@ class Interrupted(Sleeper):
 @pytest.fixture(autouse=True)
 def server_parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Configure temporary servers to run as the current user and keep their files in `tmp_path`. Return `tmp_path`."""
-    monkeypatch.setattr(servers, "_unprivileged", lambda names: None)
+    monkeypatch.setattr(servers, "_unprivileged_user", lambda names: None)
     monkeypatch.setattr(servers, "_parent_directory", lambda user: str(tmp_path))
     return tmp_path
 
@@ -81,7 +81,7 @@ def test_a_creation_that_is_interrupted_leaves_nothing(server_parent: Path, monk
 
     class Slow(Sleeper):
         def _create(self) -> None:
-            self._run(["sleep", "1000"])
+            self._run_setup(["sleep", "1000"])
 
     wait = subprocess.Popen.wait
 
@@ -110,7 +110,7 @@ def test_a_start_runs_no_fork_hooks(server_parent: Path) -> None:
 def test_a_failed_creation_says_why_and_leaves_nothing(server_parent: Path) -> None:
     class Failing(Sleeper):
         def _create(self) -> None:
-            self._run(["ls", "/nothing-is-here"])
+            self._run_setup(["ls", "/nothing-is-here"])
 
     with pytest.raises(CoordError, match=r"ls failed \([12]\):\n.*nothing-is-here"):
         Failing()
