@@ -21,40 +21,28 @@ import errno
 import os
 from collections import Counter
 from collections.abc import Callable
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from coordlib.storage.files import Buffer, DirectoryLocked
+from coordlib.testing.pending_changes import (
+    PendingChange,
+    RandomSource,
+    apply_change,
+    draw_surviving_parts,
+    shuffle_changes,
+)
 
-__all__ = ["CrashNow", "PendingChange", "RandomSource", "SimulatedFile", "SimulatedFileSystem"]
+__all__ = ["CrashNow", "SimulatedFile", "SimulatedFileSystem"]
 
-_SECTOR_SIZES = (512, 4096)  # in bytes
 _CLOSED = -1  # the generation of a closed file or a released lock, which never equals that of the file system
 
-# The chances in a `crash`. One random number decides the fate of each pending write: it is lost below the first limit,
-# kept whole below the second, and otherwise torn.
-_LOST_BELOW = 0.35
-_WHOLE_BELOW = 0.65
+# The chances in a `crash`.
 _KEEP_NAME_CHANCE = 0.5
 _REORDER_CHANCE = 0.3
 
 
 class CrashNow(BaseException):
     """Raised to simulate a crash just before operation number `crash_at`. It bypasses `except Exception` clauses."""
-
-
-class RandomSource(Protocol):
-    """The methods of `random.Random` that `crash` needs."""
-
-    def random(self) -> float: ...
-
-    def randrange(self, stop: int, /) -> int: ...
-
-
-class PendingChange(NamedTuple):
-    """An unsynced file change: a write of `data` at `offset` or, if `data` is None, an extension to `offset` bytes."""
-
-    offset: int
-    data: bytes | None
 
 
 class _Inode:
@@ -83,127 +71,6 @@ class _Fault(NamedTuple):
     path: str
     skip: int
     is_sticky: bool
-
-
-def _directory_of(path: str) -> str:
-    return path.rpartition("/")[0]
-
-
-def _apply(content: bytearray, change: PendingChange) -> None:
-    offset, data = change
-    if data is None:
-        content.extend(bytes(max(0, offset - len(content))))
-        return
-    if offset > len(content):
-        content.extend(bytes(offset - len(content)))
-    content[offset : offset + len(data)] = data
-
-
-class SimulatedFile:
-    """An open `File` in a simulated file system. After a crash or a kill, its operations fail with EBADF."""
-
-    __slots__ = ("_fs", "_generation", "_inode", "_path")
-
-    def __init__(self, fs: SimulatedFileSystem, path: str, inode: _Inode) -> None:
-        self._fs = fs
-        self._path = path
-        self._inode = inode
-        self._generation = fs.generation  # the file is open for as long as these two are equal
-        fs.open_files += 1
-
-    def _enter(self, operation: str) -> _Inode:
-        """Return the inode for `operation`, after raising any error or crash that should prevent the operation."""
-        fs = self._fs
-        if self._generation != fs.generation:
-            raise OSError(errno.EBADF, os.strerror(errno.EBADF), self._path)
-        fs._start_operation(operation, self._path)
-        return self._inode
-
-    def pread(self, size: int, offset: int) -> bytes:
-        return bytes(self._enter("pread").buffered[offset : offset + size])
-
-    def pwrite(self, data: Buffer, offset: int) -> None:
-        fs = self._fs
-        try:
-            inode = self._enter("pwrite")
-        except OSError as exc:
-            if exc.errno == errno.EBADF:
-                raise
-            # A failed write still writes part of its data.
-            self._put(self._inode, bytes(data[: len(data) // 2]), offset)
-            raise
-        content = bytes(data)
-        if fs.capacity is not None:
-            # Overwriting bytes that the file already has takes no new space.
-            room = fs.capacity - fs.used() + max(0, len(inode.buffered) - offset)
-            if len(content) > room:
-                self._put(inode, content[: max(room, 0)], offset)
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self._path)
-        self._put(inode, content, offset)
-
-    @staticmethod
-    def _put(inode: _Inode, data: bytes, offset: int) -> None:
-        """Make a write visible to readers, and record it as pending."""
-        if data:
-            change = PendingChange(offset, data)
-            _apply(inode.buffered, change)
-            inode.pending.append(change)
-
-    def datasync(self) -> None:
-        try:
-            inode = self._enter("datasync")
-        except OSError as exc:
-            if exc.errno != errno.EBADF:
-                # Like Linux, mark the pages clean: readers still see them, but they are never written.
-                self._inode.pending.clear()
-            raise
-        durable = inode.durable
-        for change in inode.pending:
-            _apply(durable, change)
-        inode.pending.clear()
-        self._fs.on_sync()
-
-    def start_writeback(self, offset: int, size: int) -> None:
-        """Do nothing, because a crash may already keep or lose any data that has not been synced."""
-
-    def allocate(self, size: int) -> None:
-        fs = self._fs
-        inode = self._enter("allocate")
-        growth = size - len(inode.buffered)
-        if growth > 0:
-            if fs.capacity is not None and fs.used() + growth > fs.capacity:
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self._path)
-            change = PendingChange(size, None)
-            _apply(inode.buffered, change)
-            inode.pending.append(change)
-
-    def size(self) -> int:
-        return len(self._inode.buffered)
-
-    def data_size(self) -> int:
-        """Return the size without the zeros at the end, which stand for space that was allocated but never written."""
-        return max(len(content.rstrip(b"\0")) for content in (self._inode.buffered, self._inode.durable))
-
-    def close(self) -> None:
-        if self._generation == self._fs.generation:
-            self._generation = _CLOSED
-            self._fs.open_files -= 1
-
-
-class _SimulatedLock:
-    """The lock on a data directory. Like an open file, it is lost in a crash or a kill."""
-
-    __slots__ = ("_fs", "_generation", "_path")
-
-    def __init__(self, fs: SimulatedFileSystem, path: str) -> None:
-        self._fs = fs
-        self._path = path
-        self._generation = fs.generation
-
-    def release(self) -> None:
-        if self._generation == self._fs.generation:
-            self._generation = _CLOSED
-            self._fs._locks.discard(self._path)
 
 
 class SimulatedFileSystem:
@@ -388,19 +255,13 @@ class SimulatedFileSystem:
         """Simulate a power failure, in which unsynced changes are randomly kept, lost, torn or reordered."""
 
         def keep_change(change: PendingChange) -> list[PendingChange]:
-            draw = rng.random()
-            if draw < _LOST_BELOW:
-                return []
-            # An extension of the file or a write of a single byte cannot be torn.
-            if draw < _WHOLE_BELOW or change.data is None or len(change.data) < 2:
-                return [change]
-            return _tear(change, rng)
+            return draw_surviving_parts(change, rng)
 
         def keep_name() -> bool:
             return rng.random() < _KEEP_NAME_CHANCE
 
         def shuffle(changes: list[PendingChange]) -> None:
-            _shuffle(changes, rng)
+            shuffle_changes(changes, rng)
 
         is_reordered = rng.random() < _REORDER_CHANCE
         self.crash_with(keep_change, keep_name, order=shuffle if is_reordered else None)
@@ -432,7 +293,7 @@ class SimulatedFileSystem:
                 if order is not None:
                     order(kept)
                 for part in kept:
-                    _apply(inode.durable, part)
+                    apply_change(inode.durable, part)
                 inode.pending.clear()
                 inode.buffered = bytearray(inode.durable)
             elif inode.buffered != inode.durable:
@@ -449,8 +310,8 @@ class SimulatedFileSystem:
     def overwrite(self, path: str, offset: int, data: bytes) -> None:
         """Corrupt part of a file directly on the disk, as a zeroed sector or a misdirected write would."""
         inode = self._names[path]
-        _apply(inode.buffered, PendingChange(offset, data))
-        _apply(inode.durable, PendingChange(offset, data))
+        apply_change(inode.buffered, PendingChange(offset, data))
+        apply_change(inode.durable, PendingChange(offset, data))
 
     def damage(self, path: str, content: bytes) -> None:
         """Replace a file's content on the disk, saving the original so that `repair` can restore it."""
@@ -536,26 +397,112 @@ class SimulatedFileSystem:
         return fs
 
 
-def _shuffle(changes: list[PendingChange], rng: RandomSource) -> None:
-    """Shuffle `changes` in place with the Fisher-Yates algorithm, because a `RandomSource` has no `shuffle`."""
-    for position in range(len(changes) - 1, 0, -1):
-        other = rng.randrange(position + 1)
-        changes[position], changes[other] = changes[other], changes[position]
+class SimulatedFile:
+    """An open `File` in a simulated file system. After a crash or a kill, its operations fail with EBADF."""
+
+    __slots__ = ("_fs", "_generation", "_inode", "_path")
+
+    def __init__(self, fs: SimulatedFileSystem, path: str, inode: _Inode) -> None:
+        self._fs = fs
+        self._path = path
+        self._inode = inode
+        self._generation = fs.generation  # the file is open for as long as these two are equal
+        fs.open_files += 1
+
+    def _enter(self, operation: str) -> _Inode:
+        """Return the inode for `operation`, after raising any error or crash that should prevent the operation."""
+        fs = self._fs
+        if self._generation != fs.generation:
+            raise OSError(errno.EBADF, os.strerror(errno.EBADF), self._path)
+        fs._start_operation(operation, self._path)
+        return self._inode
+
+    def pread(self, size: int, offset: int) -> bytes:
+        return bytes(self._enter("pread").buffered[offset : offset + size])
+
+    def pwrite(self, data: Buffer, offset: int) -> None:
+        fs = self._fs
+        try:
+            inode = self._enter("pwrite")
+        except OSError as exc:
+            if exc.errno == errno.EBADF:
+                raise
+            # A failed write still writes part of its data.
+            self._put(self._inode, bytes(data[: len(data) // 2]), offset)
+            raise
+        content = bytes(data)
+        if fs.capacity is not None:
+            # Overwriting bytes that the file already has takes no new space.
+            room = fs.capacity - fs.used() + max(0, len(inode.buffered) - offset)
+            if len(content) > room:
+                self._put(inode, content[: max(room, 0)], offset)
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self._path)
+        self._put(inode, content, offset)
+
+    @staticmethod
+    def _put(inode: _Inode, data: bytes, offset: int) -> None:
+        """Make a write visible to readers, and record it as pending."""
+        if data:
+            change = PendingChange(offset, data)
+            apply_change(inode.buffered, change)
+            inode.pending.append(change)
+
+    def datasync(self) -> None:
+        try:
+            inode = self._enter("datasync")
+        except OSError as exc:
+            if exc.errno != errno.EBADF:
+                # Like Linux, mark the pages clean: readers still see them, but they are never written.
+                self._inode.pending.clear()
+            raise
+        durable = inode.durable
+        for change in inode.pending:
+            apply_change(durable, change)
+        inode.pending.clear()
+        self._fs.on_sync()
+
+    def start_writeback(self, offset: int, size: int) -> None:
+        """Do nothing, because a crash may already keep or lose any data that has not been synced."""
+
+    def allocate(self, size: int) -> None:
+        fs = self._fs
+        inode = self._enter("allocate")
+        growth = size - len(inode.buffered)
+        if growth > 0:
+            if fs.capacity is not None and fs.used() + growth > fs.capacity:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self._path)
+            change = PendingChange(size, None)
+            apply_change(inode.buffered, change)
+            inode.pending.append(change)
+
+    def size(self) -> int:
+        return len(self._inode.buffered)
+
+    def data_size(self) -> int:
+        """Return the size without the zeros at the end, which stand for space that was allocated but never written."""
+        return max(len(content.rstrip(b"\0")) for content in (self._inode.buffered, self._inode.durable))
+
+    def close(self) -> None:
+        if self._generation == self._fs.generation:
+            self._generation = _CLOSED
+            self._fs.open_files -= 1
 
 
-def _tear(change: PendingChange, rng: RandomSource) -> list[PendingChange]:
-    """Simulate a torn write by returning either a random prefix of `change` or a random subset of its sectors."""
-    offset, data = change
-    assert data is not None
-    if rng.random() < 0.5:
-        return [PendingChange(offset, data[: 1 + rng.randrange(len(data) - 1)])]
-    sector = _SECTOR_SIZES[rng.randrange(len(_SECTOR_SIZES))]
-    parts: list[PendingChange] = []
-    start = 0
-    while start < len(data):
-        next_sector_offset = ((offset + start) // sector + 1) * sector
-        end = min(len(data), next_sector_offset - offset)
-        if rng.random() < 0.5:
-            parts.append(PendingChange(offset + start, data[start:end]))
-        start = end
-    return parts
+class _SimulatedLock:
+    """The lock on a data directory. Like an open file, it is lost in a crash or a kill."""
+
+    __slots__ = ("_fs", "_generation", "_path")
+
+    def __init__(self, fs: SimulatedFileSystem, path: str) -> None:
+        self._fs = fs
+        self._path = path
+        self._generation = fs.generation
+
+    def release(self) -> None:
+        if self._generation == self._fs.generation:
+            self._generation = _CLOSED
+            self._fs._locks.discard(self._path)
+
+
+def _directory_of(path: str) -> str:
+    return path.rpartition("/")[0]

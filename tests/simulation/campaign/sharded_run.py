@@ -26,8 +26,8 @@ from coordlib.node.actions import Actions
 from coordlib.node.member.leadership import RETRY_MS, STALLS_MS
 from coordlib.node.network.links import Links
 from coordlib.sharding import SHARDS_MAX, group_of
-from coordlib.testing.simulation.application import SimulatedDriver
 from coordlib.testing.simulation.client_process import ClientProcess
+from coordlib.testing.simulation.driver import SimulatedDriver
 from coordlib.testing.simulation.faults.injector import FaultInjector
 from coordlib.testing.simulation.faults.kinds import SPOILING_KINDS, Fault
 from coordlib.testing.simulation.network import Network

@@ -22,7 +22,8 @@ from coordlib.errors import CoordError
 from coordlib.node.client.kernel import ClientKernel
 from coordlib.node.network.links import Links
 from coordlib.storage.base import DiskIdentity
-from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
+from coordlib.testing.disk import CrashNow, SimulatedFileSystem
+from coordlib.testing.pending_changes import PendingChange
 from coordlib.testing.simulation.client_process import ClientProcess
 from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.network import Network

@@ -23,7 +23,8 @@ from coordlib.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
-from coordlib.testing.simulation.network import NetworkHost, SimulatedTransport
+from coordlib.testing.simulation.transport import SimulatedTransport
+from coordlib.testing.simulation.wires import NetworkHost
 from coordlib.testing.simulation.world import World
 from coordlib.wire.channel import Channel, ChannelIdentity, Opened
 from coordlib.wire.faults import UnknownSession

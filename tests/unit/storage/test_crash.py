@@ -19,7 +19,8 @@ from coordlib.errors import StorageFailed, StorageFull
 from coordlib.raft.messages import HardState
 from coordlib.storage.base import Persist
 from coordlib.storage.posix import PosixFileSystem
-from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
+from coordlib.testing.disk import CrashNow, SimulatedFileSystem
+from coordlib.testing.pending_changes import PendingChange
 from tests.support.conformance.storage import make_entries, make_meta
 from tests.support.harnesses.storage import (
     DIRECTORY,

@@ -23,7 +23,8 @@ import pytest
 
 from coordlib.raft.messages import HardState
 from coordlib.storage.base import Persist
-from coordlib.testing.disk import PendingChange, SimulatedFileSystem
+from coordlib.testing.disk import SimulatedFileSystem
+from coordlib.testing.pending_changes import PendingChange
 from tests.support.conformance.storage import make_entries
 from tests.support.harnesses.storage import StorageDriver, crashed_runs, lose_unsynced, script
 
