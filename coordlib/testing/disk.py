@@ -34,8 +34,6 @@ from coordlib.testing.pending_changes import (
 
 __all__ = ["CrashNow", "SimulatedFile", "SimulatedFileSystem"]
 
-_CLOSED = -1  # the generation of a closed file or a released lock, which never equals that of the file system
-
 # The chances in a `crash`.
 _KEEP_NAME_CHANCE = 0.5
 _REORDER_CHANCE = 0.3
@@ -55,16 +53,40 @@ class _Inode:
         self.durable = bytearray()  # the content that is certain to survive a crash
         self.pending: list[PendingChange] = []
 
+    def write(self, data: bytes, offset: int) -> None:
+        if data:
+            self.add_pending(PendingChange(offset, data))
+
+    def add_pending(self, change: PendingChange) -> None:
+        """Make a change visible to readers, without making it durable."""
+        apply_change(self.buffered, change)
+        self.pending.append(change)
+
 
 class _NameChange(NamedTuple):
     """An unsynced create, unlink or rename."""
 
-    removed: str  # empty if no name was removed
-    added: str  # empty if no name was added
+    removed: str | None  # the path that is unlinked or renamed
+    added: str | None  # the path that is created, or the new path in a rename
     inode: _Inode
 
+    @property
+    def directory(self) -> str:
+        """The directory whose sync makes the change durable."""
+        path = self.added or self.removed
+        assert path is not None
+        return _directory_of(path)
 
-class _Fault(NamedTuple):
+
+class _Undamaged(NamedTuple):
+    """A file as it was before `SimulatedFileSystem.damage` changed it."""
+
+    path: str
+    buffered: bytes
+    durable: bytes
+
+
+class _InjectedError(NamedTuple):
     """An injected error. See `SimulatedFileSystem.fail` for the fields."""
 
     error: int
@@ -109,19 +131,17 @@ class SimulatedFileSystem:
         self.open_files = 0
         self.generation = 0  # increases with each crash or kill, which invalidates open files and locks
 
-        # The files by path as readers see them, the same as of the last syncs, and the changes between the two.
-        self._names: dict[str, _Inode] = {}
-        self._durable_names: dict[str, _Inode] = {}
-        self._pending_names: list[_NameChange] = []
+        self._names: dict[str, _Inode] = {}  # the files by path, as readers see them
+        self._durable_names: dict[str, _Inode] = {}  # the paths that are certain to survive a crash
+        self._pending_names: list[_NameChange] = []  # the changes that lead from `_durable_names` to `_names`
         self._directories: set[str] = {"/", "."}
 
         # The state that a crash or a kill clears.
-        self._locks: set[str] = set()
+        self._locked_paths: set[str] = set()
         self._failed_directories: dict[str, str] = {}  # the reason that was given to `mark_failed`, by directory
-        self._faults: dict[str, _Fault] = {}  # by the name of the operation
+        self._injected_errors: dict[str, _InjectedError] = {}  # by the name of the operation
 
-        # What `repair` restores: the path, the buffered content and the durable content of each damaged file.
-        self._before_damage: dict[_Inode, tuple[str, bytes, bytes]] = {}
+        self._before_damage: dict[_Inode, _Undamaged] = {}  # what `repair` restores
 
         # A stand-in for the SQLite file in which a member saves its eventual maps. `MemberProcess` fills it.
         # It maps (map id, key) to (change number, state). The notes are the other data that is saved with the maps.
@@ -137,16 +157,16 @@ class SimulatedFileSystem:
             if self.modifications == self.crash_at:
                 raise CrashNow(f"before effect {self.modifications}: {operation} {path}")
             self.modifications += 1
-        if not self._faults:
+        if not self._injected_errors:
             return
-        fault = self._faults.get(operation)
+        fault = self._injected_errors.get(operation)
         if fault is None or fault.path not in path:
             return
         if fault.skip:
-            self._faults[operation] = fault._replace(skip=fault.skip - 1)
+            self._injected_errors[operation] = fault._replace(skip=fault.skip - 1)
             return
         if not fault.is_sticky:
-            del self._faults[operation]
+            del self._injected_errors[operation]
         raise OSError(fault.error, os.strerror(fault.error), path)
 
     def make_directory(self, path: str) -> None:
@@ -165,7 +185,7 @@ class SimulatedFileSystem:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
         inode = _Inode()
         self._names[path] = inode
-        self._pending_names.append(_NameChange(removed="", added=path, inode=inode))
+        self._pending_names.append(_NameChange(removed=None, added=path, inode=inode))
         return SimulatedFile(self, path, inode)
 
     def names(self, directory: str) -> list[str]:
@@ -182,13 +202,13 @@ class SimulatedFileSystem:
         inode = self._names.pop(path, None)
         if inode is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-        self._pending_names.append(_NameChange(removed=path, added="", inode=inode))
+        self._pending_names.append(_NameChange(removed=path, added=None, inode=inode))
 
     def sync_directory(self, path: str) -> None:
         self._start_operation("sync_directory", path)
         still_pending: list[_NameChange] = []
         for change in self._pending_names:
-            if _directory_of(change.added or change.removed) == path:
+            if change.directory == path:
                 self._make_name_durable(change)
             else:
                 still_pending.append(change)
@@ -208,10 +228,10 @@ class SimulatedFileSystem:
         return max(0, self.size_bytes - self.used())
 
     def lock(self, path: str) -> _SimulatedLock:
-        if path in self._locks:
+        if path in self._locked_paths:
             raise DirectoryLocked("this process has it open already")
         self._start_operation("lock", path)
-        self._locks.add(path)
+        self._locked_paths.add(path)
         return _SimulatedLock(self, path)
 
     def mark_failed(self, directory: str, reason: str) -> None:
@@ -220,7 +240,7 @@ class SimulatedFileSystem:
     def failure_of(self, directory: str) -> str | None:
         return self._failed_directories.get(directory)
 
-    # -- faults ------------------------------------------------------------------------------------------
+    # -- failed calls ------------------------------------------------------------------------------
 
     def fail(
         self, operation: str, *, error: int = errno.EIO, path: str = "", skip: int = 0, is_sticky: bool = False
@@ -236,20 +256,22 @@ class SimulatedFileSystem:
                 make_directory. A new fault replaces any earlier fault for the same operation.
             is_sticky: If True, all later matching calls also fail until `heal` is called.
         """
-        self._faults[operation] = _Fault(error, path, skip, is_sticky)
+        self._injected_errors[operation] = _InjectedError(error, path, skip, is_sticky)
 
     def heal(self) -> None:
         """Remove all faults that were injected with `fail`."""
-        self._faults.clear()
+        self._injected_errors.clear()
+
+    # -- sudden stops ------------------------------------------------------------------------------
 
     def kill(self) -> None:
         """Simulate killing the process. Locks and open files are lost, but written data stays in the page cache."""
         self.generation += 1
         self.open_files = 0
         self.crash_at = None
-        self._locks.clear()
+        self._locked_paths.clear()
         self._failed_directories.clear()
-        self._faults.clear()
+        self._injected_errors.clear()
 
     def crash(self, rng: RandomSource) -> None:
         """Simulate a power failure, in which unsynced changes are randomly kept, lost, torn or reordered."""
@@ -300,6 +322,8 @@ class SimulatedFileSystem:
                 inode.buffered = bytearray(inode.durable)  # drop the changes that a failed datasync never wrote
         self._names = dict(self._durable_names)
 
+    # -- corruption --------------------------------------------------------------------------------
+
     def flip_bit(self, path: str, offset: int, bit: int = 0) -> None:
         """Flip one bit of a file, both in the page cache and on the disk."""
         inode = self._names[path]
@@ -317,7 +341,7 @@ class SimulatedFileSystem:
         """Replace a file's content on the disk, saving the original so that `repair` can restore it."""
         inode = self._names[path]
         if inode not in self._before_damage:
-            self._before_damage[inode] = (path, bytes(inode.buffered), bytes(inode.durable))
+            self._before_damage[inode] = _Undamaged(path, bytes(inode.buffered), bytes(inode.durable))
         inode.buffered[:] = content
         inode.durable[:] = content
         inode.pending.clear()
@@ -400,56 +424,49 @@ class SimulatedFileSystem:
 class SimulatedFile:
     """An open `File` in a simulated file system. After a crash or a kill, its operations fail with EBADF."""
 
-    __slots__ = ("_fs", "_generation", "_inode", "_path")
+    __slots__ = ("_fs", "_generation", "_inode", "_is_closed", "_path")
 
     def __init__(self, fs: SimulatedFileSystem, path: str, inode: _Inode) -> None:
         self._fs = fs
         self._path = path
         self._inode = inode
-        self._generation = fs.generation  # the file is open for as long as these two are equal
+        self._generation = fs.generation
+        self._is_closed = False
         fs.open_files += 1
 
-    def _enter(self, operation: str) -> _Inode:
+    def _start_operation(self, operation: str) -> _Inode:
         """Return the inode for `operation`, after raising any error or crash that should prevent the operation."""
         fs = self._fs
-        if self._generation != fs.generation:
+        if self._is_closed or self._generation != fs.generation:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF), self._path)
         fs._start_operation(operation, self._path)
         return self._inode
 
     def pread(self, size: int, offset: int) -> bytes:
-        return bytes(self._enter("pread").buffered[offset : offset + size])
+        return bytes(self._start_operation("pread").buffered[offset : offset + size])
 
     def pwrite(self, data: Buffer, offset: int) -> None:
         fs = self._fs
         try:
-            inode = self._enter("pwrite")
+            inode = self._start_operation("pwrite")
         except OSError as exc:
             if exc.errno == errno.EBADF:
                 raise
             # A failed write still writes part of its data.
-            self._put(self._inode, bytes(data[: len(data) // 2]), offset)
+            self._inode.write(bytes(data[: len(data) // 2]), offset)
             raise
         content = bytes(data)
         if fs.capacity is not None:
             # Overwriting bytes that the file already has takes no new space.
             room = fs.capacity - fs.used() + max(0, len(inode.buffered) - offset)
             if len(content) > room:
-                self._put(inode, content[: max(room, 0)], offset)
+                inode.write(content[: max(room, 0)], offset)
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self._path)
-        self._put(inode, content, offset)
-
-    @staticmethod
-    def _put(inode: _Inode, data: bytes, offset: int) -> None:
-        """Make a write visible to readers, and record it as pending."""
-        if data:
-            change = PendingChange(offset, data)
-            apply_change(inode.buffered, change)
-            inode.pending.append(change)
+        inode.write(content, offset)
 
     def datasync(self) -> None:
         try:
-            inode = self._enter("datasync")
+            inode = self._start_operation("datasync")
         except OSError as exc:
             if exc.errno != errno.EBADF:
                 # Like Linux, mark the pages clean: readers still see them, but they are never written.
@@ -466,14 +483,12 @@ class SimulatedFile:
 
     def allocate(self, size: int) -> None:
         fs = self._fs
-        inode = self._enter("allocate")
+        inode = self._start_operation("allocate")
         growth = size - len(inode.buffered)
         if growth > 0:
             if fs.capacity is not None and fs.used() + growth > fs.capacity:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self._path)
-            change = PendingChange(size, None)
-            apply_change(inode.buffered, change)
-            inode.pending.append(change)
+            inode.add_pending(PendingChange(offset=size, data=None))
 
     def size(self) -> int:
         return len(self._inode.buffered)
@@ -483,25 +498,26 @@ class SimulatedFile:
         return max(len(content.rstrip(b"\0")) for content in (self._inode.buffered, self._inode.durable))
 
     def close(self) -> None:
-        if self._generation == self._fs.generation:
-            self._generation = _CLOSED
+        if not self._is_closed and self._generation == self._fs.generation:
+            self._is_closed = True
             self._fs.open_files -= 1
 
 
 class _SimulatedLock:
     """The lock on a data directory. Like an open file, it is lost in a crash or a kill."""
 
-    __slots__ = ("_fs", "_generation", "_path")
+    __slots__ = ("_fs", "_generation", "_is_released", "_path")
 
     def __init__(self, fs: SimulatedFileSystem, path: str) -> None:
         self._fs = fs
         self._path = path
         self._generation = fs.generation
+        self._is_released = False
 
     def release(self) -> None:
-        if self._generation == self._fs.generation:
-            self._generation = _CLOSED
-            self._fs._locks.discard(self._path)
+        if not self._is_released and self._generation == self._fs.generation:
+            self._is_released = True
+            self._fs._locked_paths.discard(self._path)
 
 
 def _directory_of(path: str) -> str:

@@ -77,5 +77,5 @@ def test_damaged_and_foreign_frames_are_refused(is_sealed: bool) -> None:
         assert links["wrong-cluster"] > 0
         assert "malformed-authenticated" not in links
         assert world.fatal == []
-        world.rare_chance = 0.0
+        world.interference_chance = 0.0
         assert put(world, "n2", 1)

@@ -101,7 +101,7 @@ class SimulatedDriver:
             return
         self._is_stopping = True
         process = self._process
-        kernel = self._process.kernel
+        kernel = process.kernel
         now = process.clock()
         kernel.begin_close(now, now + max(0, round(timeout_seconds * 1000)))
         process.wake()
@@ -111,14 +111,14 @@ class SimulatedDriver:
         self.has_left = True
         process._deliver(kernel.fail(ClusterClosed("the node is closed")))
         process.end()
-        for member in self._members():  # a member stops when its last cluster object is closed
+        for member in self._others_on_host():  # a member stops when its last cluster object is closed
             member.leave()
             while member.is_up:
                 self._scheduler.wait(POLL_SECONDS)
                 member.wake()
 
-    def _members(self) -> list[Process]:
-        """Return a list containing the member that is running on this host, or an empty list if there is none."""
+    def _others_on_host(self) -> list[Process]:
+        """Return the other running processes on this host, which means its member, if it has one."""
         process = self._process
         return [other for other in process.world.on_host(process.host) if other is not process and other.is_up]
 
@@ -165,7 +165,7 @@ class SimulatedDriver:
         own = _status(self._process)
         if self._process.host == self._process.name:  # a client that has a host of its own, without a member
             return own
-        members = self._members()
+        members = self._others_on_host()
         member_status = _status(members[0]) if members else {}
         return {**member_status, "client": own}
 

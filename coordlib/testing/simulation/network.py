@@ -33,10 +33,10 @@ __all__ = ["Network", "application_name"]
 KEEPALIVE_MS: Final = 700
 """The time after which a connection to a silent peer is closed."""
 
-AT_ONCE_MAX = 20_000
+EVENTS_PER_INSTANT_MAX = 20_000
 """The maximum number of events at a single instant. Exceeding it is treated as an infinite loop."""
 
-NAMED_LAST = 10
+EVENTS_NAMED_MAX = 10
 """The number of events that the error about such a loop names, counting back from the last."""
 
 Pair = tuple[str, str]
@@ -100,8 +100,8 @@ class Network:
         # Random numbers and time.
         self.seed = seed
         self.choices = Choices(seed)
-        self.network_chance = self.choices.stream("network")
-        self.disk_chance = self.choices.stream("disk")
+        self.network_random = self.choices.stream("network")
+        self.disk_random = self.choices.stream("disk")
         self.now = 0  # in milliseconds
 
         # The settings. Each process picks one timing and one tuning at random when it starts.
@@ -129,7 +129,7 @@ class Network:
         self.cuts: Counter[Pair] = Counter()  # the number of cuts that are in force for each pair
         self.holds: Counter[Pair] = Counter()  # the same for holds
         self.blocked: set[Pair] = set()
-        self.held: dict[Wire, None] = {}  # the wires that have frames waiting in `Wire.held`, as an ordered set
+        self.backed_up_wires: dict[Wire, None] = {}  # those with frames in `Wire.waiting`, as an ordered set
 
         # What has happened so far, and which errors are expected.
         self.counts: Counter[str] = Counter()
@@ -160,9 +160,9 @@ class Network:
         self.write_delays = quantiles(
             disk.write_ms_min, disk.write_ms_mean, disk.write_ms_max, disk.slow_chance, disk.slow_ms_max
         )
-        self.rare_chance = network.duplicate_chance + network.replay_chance + network.corrupt_chance
-        # The frames that may be replayed, or None if this network does not replay any.
-        self.records: dict[Pair, list[bytes]] | None = {} if network.replay_chance else None
+        self.interference_chance = network.duplicate_chance + network.replay_chance + network.corrupt_chance
+        # A sample of the frames sent between each pair, or None if this network does not replay any.
+        self.replayable_frames: dict[Pair, list[bytes]] | None = {} if network.replay_chance else None
 
     # -- time
 
@@ -190,7 +190,7 @@ class Network:
         heap = self._heap
         ready = self.ready
         pop = heapq.heappop
-        events_left = AT_ONCE_MAX  # at this instant
+        events_left = EVENTS_PER_INSTANT_MAX
         last_events: list[str] = []
         while True:
             if until is not None and until():
@@ -199,50 +199,48 @@ class Network:
             next_at = heap[0][0] if heap else None  # the time of the earliest scheduled event
             if next_at is not None and next_at <= self.now:
                 _time_ms, _serial, action, arguments = pop(heap)
-                if events_left < NAMED_LAST:
+                if events_left < EVENTS_NAMED_MAX:
                     last_events.append(getattr(action, "__qualname__", repr(action)))
                 action(*arguments)
             elif ready:
                 process = ready.popleft()
-                if events_left < NAMED_LAST:
+                if events_left < EVENTS_NAMED_MAX:
                     last_events.append(f"a turn of {process.name}")
                 process.take_turn()
             elif next_at is not None and next_at <= end:
                 self.now = next_at
-                events_left = AT_ONCE_MAX
+                events_left = EVENTS_PER_INSTANT_MAX
                 last_events.clear()
             else:
                 break
             if events_left <= 0:
                 names = ", ".join(last_events)
-                raise Violation("no progress", f"more than {AT_ONCE_MAX} events at one moment, the last ones: {names}")
+                message = f"more than {EVENTS_PER_INSTANT_MAX} events at one moment, the last ones: {names}"
+                raise Violation("no progress", message)
         self.now = max(self.now, end)
         return until is None or until()
 
     # -- starts, delays and errors ------------------------------------------------------------------------------------
 
-    def number_start(self, name: str) -> int:
+    def count_start(self, name: str) -> int:
         """Count a start of the process `name`, and return how many times it has now been started."""
         self._starts[name] += 1
         return self._starts[name]
 
     def delay(self) -> int:
         """Return a random network delay for one frame, in milliseconds."""
-        return self.delays[int(self.network_chance.random() * len(self.delays))]
+        return self.delays[int(self.network_random.random() * len(self.delays))]
 
     def write_delay(self) -> int:
-        return self.write_delays[int(self.disk_chance.random() * len(self.write_delays))]
+        return self.write_delays[int(self.disk_random.random() * len(self.write_delays))]
 
     def expect(self, name: str, *kinds: type[CoordError]) -> None:
-        """
-        Declare that the member `name` is expected to stop with one of the error types `kinds`, because of a fault.
+        """Declare that a fault may make the member `name` stop with one of the error types `kinds`."""
+        self._expected[name] = self._expected.get(name, ()) + kinds
 
-        Calling this without any types clears the member's expected errors.
-        """
-        if kinds:
-            self._expected[name] = self._expected.get(name, ()) + kinds
-        else:
-            self._expected[name] = ()
+    def clear_expected(self, name: str) -> None:
+        """Undo all calls to `expect` for the member `name`."""
+        self._expected[name] = ()
 
     def note_error(self, name: str, error: CoordError) -> None:
         """Record that a process has stopped with `error`: in `stopped` if it was expected, and otherwise in `fatal`."""
@@ -251,7 +249,7 @@ class Network:
         else:
             self.fatal.append((name, error))
 
-    # -- cuts and holds ----------------------------------------------------------------------------------------------
+    # -- hosts -------------------------------------------------------------------------------------
 
     def on_host(self, name: str) -> list[Any]:
         """Return the most recent processes on a host, whether running or not, with the member first."""
@@ -265,7 +263,16 @@ class Network:
         """Expand pairs of hosts into all pairs of the processes on those hosts."""
         return [pair for one, other in pairs for pair in product(self._names_on(one), self._names_on(other))]
 
-    def is_apart(self, one: str, other: str) -> bool:
+    def pairs_around(self, name: str) -> list[Pair]:
+        """Return the (source, destination) pairs between the host `name` and every other host, in both directions."""
+        # A host has the name of its member or only client, so this skips just the applications on members' hosts.
+        hosts = [host for host, process in self.processes.items() if host == process.host]
+        others = [host for host in hosts if host != name]
+        return [(name, other) for other in others] + [(other, name) for other in others]
+
+    # -- cuts and holds ----------------------------------------------------------------------------
+
+    def is_blocked_either_way(self, one: str, other: str) -> bool:
         """Return True if traffic between the two processes is blocked in either direction."""
         return (one, other) in self.blocked or (other, one) in self.blocked
 
@@ -277,16 +284,16 @@ class Network:
         """
         Block messages for each (source, destination) pair.
 
-        Calls are counted, so a pair that was blocked twice needs two calls to `mend_all`. If `spares_applications`
+        Calls are counted, so a pair that was blocked twice needs two calls to `uncut_all`. If `spares_applications`
         is true, a member's name refers only to the member, and not to the application on its host.
         """
         self.cuts.update(pairs if spares_applications else self._process_pairs(pairs))
         self.blocked.update(self.cuts)
         self.after(KEEPALIVE_MS, self._reset_cut_links)
 
-    def mend_all(self, pairs: Iterable[Pair], *, spares_applications: bool = False) -> None:
+    def uncut_all(self, pairs: Iterable[Pair], *, spares_applications: bool = False) -> None:
         """Undo one call to `cut_all` for each (source, destination) pair."""
-        self._undo(self.cuts, pairs if spares_applications else self._process_pairs(pairs))
+        self._unblock_once(self.cuts, pairs if spares_applications else self._process_pairs(pairs))
 
     def hold_all(self, pairs: Iterable[Pair]) -> None:
         """Delay all messages for each (source, destination) pair. Nothing is lost, and the connections stay open."""
@@ -295,26 +302,19 @@ class Network:
 
     def release_all(self, pairs: Iterable[Pair]) -> None:
         """Undo one call to `hold_all` for each (source, destination) pair, and deliver the unblocked messages."""
-        self._undo(self.holds, self._process_pairs(pairs))
+        self._unblock_once(self.holds, self._process_pairs(pairs))
 
     def isolate(self, name: str) -> None:
         self.cut_all(self.pairs_around(name))
-
-    def pairs_around(self, name: str) -> list[Pair]:
-        """Return the (source, destination) pairs between the host `name` and every other host, in both directions."""
-        # A host has the name of its member or only client, so this skips just the applications on members' hosts.
-        hosts = [host for host, process in self.processes.items() if host == process.host]
-        others = [host for host in hosts if host != name]
-        return [(name, other) for other in others] + [(other, name) for other in others]
 
     def heal(self) -> None:
         """Unblock all network traffic, and deliver any frames that were delayed."""
         self.cuts.clear()
         self.holds.clear()
         self.blocked.clear()
-        self.let_through()
+        self.deliver_waiting_frames()
 
-    def _undo(self, counts: Counter[Pair], pairs: Iterable[Pair]) -> None:
+    def _unblock_once(self, counts: Counter[Pair], pairs: Iterable[Pair]) -> None:
         """Take one cut or hold off each pair in `counts`, and deliver the frames that are no longer blocked."""
         for pair in pairs:
             if counts[pair] > 1:
@@ -322,21 +322,21 @@ class Network:
             else:
                 del counts[pair]
         self.blocked = {*self.cuts, *self.holds}
-        self.let_through()
+        self.deliver_waiting_frames()
 
-    def let_through(self) -> None:
+    def deliver_waiting_frames(self) -> None:
         """Deliver all delayed frames that are no longer blocked, in the order in which they were sent."""
-        for wire in list(self.held):
-            is_still_held = False
+        for wire in list(self.backed_up_wires):
+            is_still_backed_up = False
             for direction, receiver in ((TO_LISTENER, wire.listener), (TO_DIALER, wire.link.dialer)):
-                if not wire.held[direction] or not receiver.process.is_up:
+                if not wire.waiting[direction] or not receiver.process.is_up:
                     continue
                 if wire.pairs[direction] in self.blocked or receiver.is_full:
-                    is_still_held = True
+                    is_still_backed_up = True
                 else:
-                    receiver.let_through(wire, direction)
-            if not is_still_held:
-                del self.held[wire]
+                    receiver.deliver_waiting_frames(wire, direction)
+            if not is_still_backed_up:
+                del self.backed_up_wires[wire]
 
     def _reset_cut_links(self) -> None:
         """Break each connection that is cut in either direction, as its keep-alive timeout would."""
@@ -345,6 +345,8 @@ class Network:
             assert wire is not None
             if wire.pairs[TO_LISTENER] in self.cuts or wire.pairs[TO_DIALER] in self.cuts:
                 link.dialer.reset(link)
+
+    # -- resetting connections ---------------------------------------------------------------------
 
     def links(self) -> list[Link]:
         """Return all links that are currently connected."""

@@ -38,7 +38,7 @@ _frame_received = tuple.__new__
 
 
 class SimulatedTransport:
-    """A `FrameTransport` over the wires of a `Network`."""
+    """A `FrameTransport` over the wires of a `Network`, which in practice is a `World`."""
 
     def __init__(self, world: Network, process: NetworkHost) -> None:
         self.world = world
@@ -68,37 +68,37 @@ class SimulatedTransport:
         if not process.is_up or not link.is_wanted or link.wire is not None:
             return
         listener = world.listeners.get(link.endpoint)
-        if listener is None or world.is_apart(process.name, listener.process.name):
-            world.after(world.network_chance.randint(*_REDIAL_AFTER_FAILURE_MS), self._dial, link)
+        if listener is None or world.is_blocked_either_way(process.name, listener.process.name):
+            world.after(world.network_random.randint(*_REDIAL_AFTER_FAILURE_MS), self._dial, link)
             return
         route = b"route-%d" % world.next_serial()
-        network = world.network
-        queue_max = network.bulk_queue_frames_max if link.lane == Lane.BULK else network.queue_frames_max
+        profile = world.network
+        queue_max = profile.bulk_queue_frames_max if link.lane == Lane.BULK else profile.queue_frames_max
         link.wire = Wire(link, listener, route, queue_max)
         listener.routes[route] = link.wire
-        self._receive(ConnectionUp(link.id))
+        self._deliver(ConnectionUp(link.id))
 
     def reset(self, link: Link) -> None:
         """Break a connection, losing some of the frames in transit, and schedule a reconnection."""
         if link.wire is None:
             return
-        self._disconnect(link)
+        self._break_wire(link)
         if self.process.is_up:
-            self._receive(ConnectionDown(link.id))
-            self.world.after(self.world.network_chance.randint(*_REDIAL_AFTER_RESET_MS), self._dial, link)
+            self._deliver(ConnectionDown(link.id))
+            self.world.after(self.world.network_random.randint(*_REDIAL_AFTER_RESET_MS), self._dial, link)
 
-    def _disconnect(self, link: Link) -> None:
+    def _break_wire(self, link: Link) -> None:
         wire, link.wire = link.wire, None
         if wire is not None:
             wire.is_up = False
             wire.listener.routes.pop(wire.route, None)
-            self.world.held.pop(wire, None)
+            self.world.backed_up_wires.pop(wire, None)
 
     def disconnect(self, connection: int) -> None:
         link = self.links.pop(connection, None)
         if link is not None:
             link.is_wanted = False
-            self._disconnect(link)
+            self._break_wire(link)
 
     def has_room(self) -> bool:
         """Return True, because a simulated transport accepts any number of connections."""
@@ -120,15 +120,15 @@ class SimulatedTransport:
         for endpoint in endpoints:
             del world.listeners[endpoint]
         for wire in list(self.routes.values()):
-            delay = world.network_chance.randint(20, KEEPALIVE_MS) if is_silent else world.delay()
-            world.after(delay, self._notice_end, wire)
+            delay = world.network_random.randint(20, KEEPALIVE_MS) if is_silent else world.delay()
+            world.after(delay, self._notice_listener_stopped, wire)
         for link in self.links.values():
-            self._disconnect(link)
+            self._break_wire(link)
         self.routes.clear()
         self.inbox.clear()
 
     @staticmethod
-    def _notice_end(wire: Wire) -> None:
+    def _notice_listener_stopped(wire: Wire) -> None:
         """Let the dialer notice that the listener has stopped, unless the link no longer uses `wire`."""
         if wire.link.wire is wire:
             wire.link.dialer.reset(wire.link)
@@ -155,31 +155,31 @@ class SimulatedTransport:
         link = wire.link
         return self._transmit(wire, TO_DIALER, link.dialer, _frame_received(FrameReceived, (link.id, b"", frame)))
 
-    def _transmit(self, wire: Wire, direction: int, to: WireEnd, event: FrameReceived) -> bool:
+    def _transmit(self, wire: Wire, direction: int, receiver: WireEnd, event: FrameReceived) -> bool:
         """Schedule the arrival of a frame after a random delay. Return False if the wire's queue is full."""
         world = self.world
         in_transit = wire.in_transit
-        arrivals = wire.arrivals
+        last_arrival_ms = wire.last_arrival_ms
         if in_transit[direction] >= wire.queue_max:
             world.counts["frames_refused"] += 1
             return False
         in_transit[direction] += 1
         world.trace = crc32(event.frame, world.trace)
-        draw = world.network_chance.random()
+        draw = world.network_random.random()
         # The one number `draw` selects the delay from the table. If it is very small, it also causes the frame to be
         # duplicated, replayed or corrupted.
-        at = world.now + self.process.lag_ms
+        arrival_ms = world.now + self.process.lag_ms
         if wire.is_remote:
-            at += world.delays[int(draw * QUANTILES)]
-        if at < arrivals[direction]:  # a frame never overtakes an earlier one
-            at = arrivals[direction]
+            arrival_ms += world.delays[int(draw * QUANTILES)]
+        if arrival_ms < last_arrival_ms[direction]:  # a frame never overtakes an earlier one
+            arrival_ms = last_arrival_ms[direction]
         else:
-            arrivals[direction] = at
-        if world.records is not None:
-            _record(world.records, wire.pairs[direction], event.frame)
-        if draw < world.rare_chance:
-            event = self._interfere(wire, direction, to, event, at)
-        world.at(at, to.arrive, wire, direction, event)
+            last_arrival_ms[direction] = arrival_ms
+        if world.replayable_frames is not None:
+            _keep_for_replay(world.replayable_frames, wire.pairs[direction], event.frame)
+        if draw < world.interference_chance:
+            event = self._interfere(wire, direction, receiver, event, arrival_ms)
+        world.at(arrival_ms, receiver.arrive, wire, direction, event)
         return True
 
     def arrive(self, wire: Wire, direction: int, event: FrameReceived) -> None:
@@ -190,15 +190,15 @@ class SimulatedTransport:
             return
         if not wire.is_up:
             # The connection has closed, so the frame is either lost or delivered late.
-            is_late = world.network_chance.random() < world.network.late_chance
+            is_late = world.network_random.random() < world.network.late_chance
             if is_late and wire.pairs[direction] not in world.blocked:
-                self._receive(event)
+                self._deliver(event)
             return
         is_blocked = wire.pairs[direction] in world.blocked
-        earlier_frames = wire.held[direction]  # they must arrive first
+        earlier_frames = wire.waiting[direction]  # they must arrive first
         if is_blocked or earlier_frames or (process.is_paused and self.is_full):
-            wire.held[direction].append(event)
-            world.held[wire] = None
+            wire.waiting[direction].append(event)
+            world.backed_up_wires[wire] = None
             return
         wire.in_transit[direction] -= 1
         self.inbox.append(event)
@@ -209,15 +209,15 @@ class SimulatedTransport:
         """True if the process is paused and its inbox cannot accept any more frames."""
         return self.process.is_paused and len(self.inbox) >= INBOX_MAX
 
-    def let_through(self, wire: Wire, direction: int) -> None:
+    def deliver_waiting_frames(self, wire: Wire, direction: int) -> None:
         """Deliver, in order, all the frames that are waiting in one direction of the connection `wire`."""
-        events = wire.held[direction]
+        events = wire.waiting[direction]
         wire.in_transit[direction] -= len(events)
         self.inbox.extend(events)
         events.clear()
         self.process.wake()
 
-    def _receive(self, event: TransportEvent) -> None:
+    def _deliver(self, event: TransportEvent) -> None:
         if self.process.is_up:
             self.inbox.append(event)
             self.process.wake()
@@ -231,22 +231,24 @@ class SimulatedTransport:
 
     # -- damage that the encryption must detect
 
-    def _interfere(self, wire: Wire, direction: int, to: WireEnd, event: FrameReceived, at: int) -> FrameReceived:
+    def _interfere(
+        self, wire: Wire, direction: int, receiver: WireEnd, event: FrameReceived, arrival_ms: int
+    ) -> FrameReceived:
         """Randomly duplicate, replay or corrupt a frame, and return the frame to deliver in place of `event`."""
         world = self.world
-        chance = world.network_chance
-        network = world.network
+        chance = world.network_random
+        profile = world.network
         counts = world.counts
-        # `rare_chance` is the sum of the three chances, so this chooses among them in proportion.
-        draw = chance.random() * world.rare_chance
+        # `interference_chance` is the sum of the three chances, so this chooses among them in proportion.
+        draw = chance.random() * world.interference_chance
         extra: bytes | None = None  # a frame that arrives in addition to `event`
-        if draw < network.duplicate_chance:
+        if draw < profile.duplicate_chance:
             counts["frames_duplicated"] += 1
             extra = event.frame
-        elif draw < network.duplicate_chance + network.replay_chance:
-            assert world.records is not None
+        elif draw < profile.duplicate_chance + profile.replay_chance:
+            assert world.replayable_frames is not None
             counts["frames_replayed"] += 1
-            extra = chance.choice(world.records[wire.pairs[direction]])
+            extra = chance.choice(world.replayable_frames[wire.pairs[direction]])
         else:
             counts["frames_corrupted"] += 1
             damage = chance.choice(("changed byte", "truncation", "noise", "foreign frame"))
@@ -259,7 +261,7 @@ class SimulatedTransport:
                 return event._replace(frame=frame[: chance.randrange(len(frame))])
             extra = chance.randbytes(chance.randint(1, 200)) if damage == "noise" else _foreign_frame()
         wire.in_transit[direction] += 1
-        world.at(at + chance.randint(0, 50), to.arrive, wire, direction, event._replace(frame=extra))
+        world.at(arrival_ms + chance.randint(0, 50), receiver.arrive, wire, direction, event._replace(frame=extra))
         return event
 
     # -- the rest of `FrameTransport`
@@ -268,11 +270,11 @@ class SimulatedTransport:
         return {}
 
 
-def _record(records: dict[Pair, list[bytes]], pair: Pair, frame: bytes) -> None:
+def _keep_for_replay(kept_frames: dict[Pair, list[bytes]], pair: Pair, frame: bytes) -> None:
     """Keep a frame for replay. Once `RECORDED_MAX` frames are kept, it replaces an arbitrary one."""
-    frames = records.get(pair)
+    frames = kept_frames.get(pair)
     if frames is None:
-        records[pair] = [frame]
+        kept_frames[pair] = [frame]
     elif len(frames) < RECORDED_MAX:
         frames.append(frame)
     else:

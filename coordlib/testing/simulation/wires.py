@@ -37,16 +37,16 @@ class Wire:
     """One established connection of a link, with separate state for the directions `TO_LISTENER` and `TO_DIALER`."""
 
     __slots__ = (
-        "arrivals",
-        "held",
         "in_transit",
         "is_remote",
         "is_up",
+        "last_arrival_ms",
         "link",
         "listener",
         "pairs",
         "queue_max",
         "route",
+        "waiting",
     )
 
     def __init__(self, link: Link, listener: WireEnd, route: bytes, queue_max: int) -> None:
@@ -59,10 +59,10 @@ class Wire:
         listener_name = listener.process.name
         self.is_remote = link.dialer.process.host != listener.process.host  # frames within a host have no delay
         self.pairs = ((dialer_name, listener_name), (listener_name, dialer_name))  # (sender, receiver)
-        self.arrivals = [0, 0]  # arrival time of the last frame in each direction
+        self.last_arrival_ms = [0, 0]
         self.in_transit = [0, 0]  # frames sent and not yet received
         # The frames that are due, but have to wait because of a cut, a hold or a full inbox.
-        self.held: tuple[list[FrameReceived], list[FrameReceived]] = ([], [])
+        self.waiting: tuple[list[FrameReceived], list[FrameReceived]] = ([], [])
 
 
 class WireEnd(Protocol):
@@ -76,7 +76,7 @@ class WireEnd(Protocol):
 
     def reset(self, link: Link) -> None: ...
     def arrive(self, wire: Wire, direction: int, event: FrameReceived) -> None: ...
-    def let_through(self, wire: Wire, direction: int) -> None: ...
+    def deliver_waiting_frames(self, wire: Wire, direction: int) -> None: ...
 
 
 class NetworkHost(Protocol):

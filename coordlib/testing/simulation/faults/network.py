@@ -4,7 +4,7 @@ Faults of the simulated network: partitions, delayed messages and reset connecti
 Traffic is blocked by *pair*. A pair is (sender, receiver), so it covers one direction. A member's name in a pair stands
 for its whole machine (its *host*), including the application that runs there. There are two ways to block a pair:
 
-* A *cut* blocks traffic, and the connections time out after `KEEPALIVE_MS`, losing their messages. `mend_all` ends it.
+* A *cut* blocks traffic, and the connections time out after `KEEPALIVE_MS`, losing messages. `uncut_all` ends it.
 * A *hold* only delays messages, and the connections stay open. `release_all` ends it, and the delayed messages then
   arrive together, in a *burst*.
 
@@ -89,7 +89,7 @@ class NetworkFaults:
         if not any(processes[one].is_up and processes[other].is_up for one, other in pairs):
             return False
         self._world.cut_all(pairs)
-        self._timeline.later(fault.duration_ms, self._world.mend_all, pairs)
+        self._timeline.later(fault.duration_ms, self._world.uncut_all, pairs)
         return True
 
     def isolate(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
@@ -113,7 +113,7 @@ class NetworkFaults:
         previous = muted[-1] if muted else None
         if world.now >= until_ms:
             if previous is not None:
-                world.mend_all(previous.pairs)
+                world.uncut_all(previous.pairs)
             return
         leader = world.leader
         raft = leader.raft if leader is not None else None
@@ -124,7 +124,7 @@ class NetworkFaults:
             if previous is not None:
                 # Unmute the previous leader only after its connections have timed out. Otherwise the messages that it
                 # sent while it was muted would be delivered instead of lost.
-                self._timeline.at(previous.since_ms + KEEPALIVE_MS + 1, world.mend_all, previous.pairs)
+                self._timeline.at(previous.since_ms + KEEPALIVE_MS + 1, world.uncut_all, previous.pairs)
             if len(muted) == 1:  # this is the second leader, so the fault has now taken effect
                 self._timeline.applied[fault.kind] += 1
             muted.append(_MutedLeader(world.now, leader.raft.term, pairs))
@@ -142,7 +142,7 @@ class NetworkFaults:
         one, other = self._some_pair(chance, target)
         pairs = [(one, other), (other, one)]
         self._world.cut_all(pairs, spares_applications=True)
-        self._timeline.later(fault.duration_ms, lambda: self._world.mend_all(pairs, spares_applications=True))
+        self._timeline.later(fault.duration_ms, lambda: self._world.uncut_all(pairs, spares_applications=True))
         return self._world.processes[one].is_up and self._world.processes[other].is_up
 
     def silent_link(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
@@ -211,7 +211,7 @@ class NetworkFaults:
         while at < fault.duration_ms:
             length = chance.randint(30, 900)
             self._timeline.later(at, self._world.cut_all, pairs)
-            self._timeline.later(at + length, self._end_block, self._world.mend_all, pairs, "flapping_mended", 1)
+            self._timeline.later(at + length, self._end_block, self._world.uncut_all, pairs, "flapping_mended", 1)
             at += length + chance.randint(30, 900)
         return True
 
@@ -239,8 +239,8 @@ class NetworkFaults:
     def _frames_held(self, pairs: Sequence[Pair]) -> int:
         """Return the number of frames of `pairs` that are waiting, in either direction of any connection (wire)."""
         return sum(
-            len(wire.held[direction])
-            for wire in self._world.held
+            len(wire.waiting[direction])
+            for wire in self._world.backed_up_wires
             for direction in (0, 1)
             if wire.pairs[direction] in pairs
         )
@@ -307,7 +307,7 @@ class NetworkFaults:
             if len(state.terms) > 1:  # it was re-elected and cut off again, and another member has now taken over
                 self._timeline.later(state.delay_ms, self._release_late, state, "return_leader_burst")
                 return
-            world.mend_all(state.cut)
+            world.uncut_all(state.cut)
             state.cut = []
             if leader.name == state.name and state.should_cut_again:
                 self._cut_again(state, raft.term)
@@ -330,7 +330,7 @@ class NetworkFaults:
     def _release_late(self, state: _ReturningLeader, mark: str = "") -> None:
         """Finish a `return_leader` fault by delivering the delayed replies and ending any cut."""
         self._end_block(self._world.release_all, state.held, mark, frames_min=1)
-        self._world.mend_all(state.cut)
+        self._world.uncut_all(state.cut)
 
     def _cut_again(self, state: _ReturningLeader, term: int) -> None:
         """Isolate the re-elected leader, so that another member takes over before the delayed replies are delivered."""

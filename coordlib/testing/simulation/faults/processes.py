@@ -148,7 +148,7 @@ class ProcessFaults:
         return True
 
     def _end_suspension(self, processes: list[Process], pairs: list[Pair], wall_step_ms: int) -> None:
-        self._world.mend_all(pairs)
+        self._world.uncut_all(pairs)
         for process in processes:
             # The monotonic clock kept running, whereas the wall clock was reset with a small error.
             process.wall_offset += wall_step_ms

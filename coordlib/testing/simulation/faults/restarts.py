@@ -167,7 +167,7 @@ class Restarter:
     def expect_failure_if_disk_full(self, name: str) -> None:
         """Expect a member to fail again if its disk is still full. Otherwise, clear its expected errors."""
         if self._world.disks[name].capacity is None:
-            self._world.expect(name)
+            self._world.clear_expected(name)
         else:
             self._world.expect(name, StorageFailed, StartError)
 
@@ -219,7 +219,7 @@ class Restarter:
             disk.crash_at = None
         self._make_unavailable(keep_dead)
         for name in world.members:
-            world.expect(name)
+            world.clear_expected(name)
             self.restart(name)
             self._restart_application(name)
         for _ in range(self._clients_gone):

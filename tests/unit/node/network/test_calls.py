@@ -861,7 +861,7 @@ def test_every_call_has_a_correct_outcome_under_faults(seed: int) -> None:
             elif draw < 0.14 and len(up) > 1:
                 one, other = chance.sample([p.name for p in up], 2)
                 world.cut(one, other)
-                world.after(chance.randint(100, 3000), world.mend_all, [(one, other)])
+                world.after(chance.randint(100, 3000), world.uncut_all, [(one, other)])
             callers = [p for p in up if isinstance(p, ClientProcess)] or world.up_clients
             known += [p.kernel.session.id for p in callers if p.kernel.session.id not in (0, *known)]
             for _ in range(3):
