@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 __all__ = [
     "FOREVER_MS",
     "GRACE_SECONDS",
+    "SESSION_ENDED",
     "AllShards",
     "Destination",
     "Do",
@@ -85,6 +86,9 @@ class SessionState(IntEnum):
 
 # Cached because looking up enum members is slow.
 _ALIVE: Final = (SessionState.CONNECTED, SessionState.SUSPENDED)
+
+SESSION_ENDED: Final = (SessionState.LOST, SessionState.CLOSED, SessionState.INHERITED)
+"""The states in which this process can no longer use a session, and so has lost the locks that it held in it."""
 
 
 class GrantListener(Protocol):
