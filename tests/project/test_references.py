@@ -97,7 +97,7 @@ def test_the_quick_suite_has_every_test_that_the_readme_cites() -> None:
         assert suites.is_in_quick_modules(module), module
         source = (ROOT / "tests" / module).read_text(encoding="utf-8")
         decorators = source.partition(f"def {function}(")[0].rpartition("\n\n")[2]
-        assert "mark.slow" not in decorators, function
+        assert "@pytest.mark.slow" not in decorators, function
         assert not re.search(r"^pytestmark = .*mark\.slow", source, re.MULTILINE), module
 
 

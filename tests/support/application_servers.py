@@ -319,6 +319,7 @@ class CeleryServer(Server):
         url = f"redis+socket://{redis_socket}"
         super().__init__(command, directory, conninfo, CELERY_BROKER_URL=url, CELERY_RESULT_BACKEND=url)
         self._celery = Celery(broker=url, backend=url, set_as_current=False, result_backend_thread_safe=True)
+        coordlib.independent(self._celery)  # an earlier test may have made this process defer its tasks
 
     def close(self) -> None:
         # Celery's close() leaves these sockets to the garbage collector, whose warning would fail a later test.

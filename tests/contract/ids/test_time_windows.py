@@ -230,8 +230,7 @@ def test_minting_too_fast_waits_and_then_fails() -> None:
     assert "Mint more slowly" in str(refused[0])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [2, pytest.param(0, marks=pytest.mark.slow), pytest.param(1, marks=pytest.mark.slow)])
 def test_no_id_is_repeated_under_faults(seed: int) -> None:
     # There are fewer worker numbers than processes, and leases are short, so the processes compete for the numbers.
     minted: list[int] = []
