@@ -131,10 +131,10 @@ class SnapshotNotes(NamedTuple):
     """The notes in the label of the snapshot's `Archive`, which say where to continue reading after loading it."""
 
     last_index: int  # the index of the last entry that the snapshot covers
-    # The term and the `Position` of the record after which reading continues.
+    # The term and the `Position` of the record after which reading continues. The defaults are those of `Position`.
     term: int
-    record_number: int
-    record_tag: bytes
+    record_number: int = 0
+    record_tag: bytes = bytes(TAG_SIZE)
 
 
 def record_key(number: int) -> bytes:

@@ -879,7 +879,7 @@ class EtcdLog:
         """The notes of the newest snapshot in etcd, or None if there is no snapshot."""
         if not self._snapshot_archive.notes:
             return None
-        # A newer version may add fields.
+        # Extra fields are ignored here. Loading a snapshot that has them fails.
         return SnapshotNotes(*self._snapshot_archive.notes[: len(SnapshotNotes._fields)])
 
     @property
