@@ -28,7 +28,7 @@ __all__ = [
     "ApparentTransaction",
     "Borrower",
     "DriverCommit",
-    "Freshness",
+    "ReadFreshness",
 ]
 
 UNFINISHED: Final = Impact.CHANGES | Impact.LOCKS | Impact.SETS | Impact.SAVEPOINT
@@ -149,7 +149,7 @@ class DriverCommit(Enum):
     RULED_OUT = auto()  # the driver has no such blocks, or the borrower wrote nothing before it used SQLAlchemy
 
 
-class Freshness(Enum):
+class ReadFreshness(Enum):
     """How the commits of other borrowers have affected a borrower's reads. It only ever moves down this list."""
 
     CURRENT = auto()  # no other borrower has committed changes
@@ -167,5 +167,5 @@ class ApparentTransaction:
     """
 
     driver_commit: DriverCommit
-    freshness: Freshness = Freshness.CURRENT
+    freshness: ReadFreshness = ReadFreshness.CURRENT
     implicit_locks: set[str] = field(default_factory=set)

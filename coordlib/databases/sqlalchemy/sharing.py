@@ -35,7 +35,7 @@ from coordlib.databases.sqlalchemy.borrowers import (
     ApparentTransaction,
     Borrower,
     DriverCommit,
-    Freshness,
+    ReadFreshness,
 )
 from coordlib.databases.sqlalchemy.earlier_use import EarlierUse, inspect_earlier_use
 from coordlib.databases.sqlalchemy.savepoints import Savepoint
@@ -465,11 +465,11 @@ class SharedConnection:
         commits changes, and must not continue if its isolation level or its locks would have protected those reads.
         """
         apparent = borrower.apparent
-        if apparent is None or apparent.freshness is Freshness.CURRENT:
+        if apparent is None or apparent.freshness is ReadFreshness.CURRENT:
             return
         # A query that applies an unknown function to a table could write, but rarely does, so it counts as a read.
         is_write = statement.impact & Impact.CHANGES and not statement.is_table_query
-        if is_write and apparent.freshness is Freshness.LOST_LOCK:
+        if is_write and apparent.freshness is ReadFreshness.LOST_LOCK:
             raise TransactionRefused(_OVERTAKEN.format("if both write after locking a row"), reason="connection-in-use")
         if self._savepoint.has_repeatable_reads():
             raise TransactionRefused(_OVERTAKEN.format("at REPEATABLE READ or SERIALIZABLE"), reason="isolation-level")
@@ -528,10 +528,10 @@ class SharedConnection:
             apparent = other.apparent
             if apparent is None:
                 continue
-            if apparent.freshness is Freshness.CURRENT:
-                apparent.freshness = Freshness.OVERTAKEN
+            if apparent.freshness is ReadFreshness.CURRENT:
+                apparent.freshness = ReadFreshness.OVERTAKEN
             if not locked_tables.isdisjoint(apparent.implicit_locks):
-                apparent.freshness = Freshness.LOST_LOCK
+                apparent.freshness = ReadFreshness.LOST_LOCK
 
     @contextmanager
     def keeping_settings(self) -> Iterator[None]:
