@@ -532,6 +532,7 @@ with coordlib.Cluster.from_env() as cluster, cluster.lock("a"):
 """
 
 
+@pytest.mark.slow
 def test_the_member_starts_and_stops_under_gevent(environment: dict[str, str], tmp_path: Path) -> None:
     """Reading the member's output could hang, because under gevent `read()` blocks even on a non-blocking pipe."""
     subprocess.run([sys.executable, "-c", GEVENT], env=os.environ | environment, check=True)
