@@ -62,7 +62,7 @@ IN_PARALLEL := --quiet --numprocesses $(WORKERS) --dist worksteal
 # By default, the contract suite runs on local() and on a sample of its other configurations, which are called cells.
 # CELLS=etcd, for example, runs only that suite, in the cells of one kind of cluster.
 CELLS ?= $(or $(LOG),$(if $(SHARDS),shards))
-test: $(VENV)/.group-test ## Test every feature, in about three minutes; ARGS is passed to pytest
+test: $(VENV)/.group-test ## Run the quick suite, in about three minutes; ARGS is passed to pytest
 	$(PY) $(IMITATION) -m pytest $(IN_PARALLEL) --suite quick $(if $(CELLS),--cells $(CELLS) tests/contract) $(ARGS)
 
 # The timeout is generous because it only has to catch a test that hangs, and the slow tests slow each other down.

@@ -8,7 +8,7 @@ from typing import Any
 
 __all__ = ["split_page"]
 
-_revision_of_row = itemgetter(1)  # the field `revision` of a `maps.ChangeRow`
+_revision_of_row = itemgetter(1)  # the field `revision` of a `map_replies.ChangeRow`
 
 
 def split_page(rows: list[Any], up_to: int) -> tuple[list[Any], list[Any]]:

@@ -13,7 +13,7 @@ import coordlib
 from coordlib.errors import DefiniteError, UsageError
 from coordlib.testing import Simulation
 from tests.simulation.etcd import SimulatedEtcd
-from tests.simulation.test_round_trips import DISK, NETWORK, ONE_WAY_MS
+from tests.simulation.fixed_latency import DISK, NETWORK, ONE_WAY_MS
 from tests.support.resources import Store
 
 

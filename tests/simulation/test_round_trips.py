@@ -18,14 +18,10 @@ import pytest
 
 import coordlib
 from coordlib.testing import Simulation
-from coordlib.testing.simulation.surroundings import DiskProfile, NetworkProfile
 from coordlib.txn.branches import Vote
+from tests.simulation.fixed_latency import DISK, NETWORK, ONE_WAY_MS
 from tests.support.programs import service_of
 from tests.support.resources import Store, StoreBranch
-
-ONE_WAY_MS = 10
-NETWORK = NetworkProfile(delay_ms_min=ONE_WAY_MS, delay_ms_mean=ONE_WAY_MS, delay_ms_max=ONE_WAY_MS, slow_chance=0)
-DISK = DiskProfile(write_ms_mean=0, write_ms_max=0, slow_chance=0)
 
 
 class Cost(NamedTuple):

@@ -1,9 +1,9 @@
 """
 The division of the tests into the quick suite, which `make test` runs, and the rest.
 
-The quick suite exercises every feature with one driver and one framework of each kind, so it needs few packages. It
-consists of the modules in `QUICK_MODULES`, without their slow tests and without the variants for other databases and
-drivers, plus the `QUICK_TESTS`. It imports no other test module.
+The quick suite exercises coordlib's own features with one driver and one framework of each kind, so it needs few
+packages. It consists of the modules in `QUICK_MODULES`, without their slow tests and without the variants for other
+databases and drivers, plus the `QUICK_TESTS`. It imports no other test module.
 """
 
 from __future__ import annotations
