@@ -93,10 +93,9 @@ class _Recorder:
         """
         Call `work` in a transaction, retrying on conflicts, and return its result.
 
-        `transactional` alone would make the first retry queue behind the other writers, and with many writers it could
-        time out there. That retry nearly always ends in IntegrityError anyway, because another writer has taken the
-        version. So the first attempt uses a plain transaction, and the first retry is the first attempt of
-        `transactional`, which starts at once.
+        A conflict nearly always means that another writer has taken the version, so the second attempt will only raise
+        IntegrityError. `transactional` makes its retries queue behind the other writers, where that attempt could time
+        out instead. We therefore try a plain transaction first, so that the second attempt starts without queueing.
         """
         try:
             with self.cluster.transaction():

@@ -11,6 +11,9 @@ compared as bytes. A map exists only while it has a key. Three things are kept b
   (`map_changes`), reads at past revisions, and the check that a range that a transaction has read is unchanged.
 * A key may have an *expiry*: a deadline, or a session whose end deletes the key (`expiry`).
 * A *cursor* keeps a map as it was at one revision while a client reads it page by page (`cursor`).
+
+`RESERVED_MAPS` are the maps behind coordlib's own primitives, such as elections. Each is guaranteed some space, its
+*reserve*, so that those primitives keep working when the application has filled the state.
 """
 
 import struct
@@ -197,7 +200,7 @@ class Maps(Kind):
         """
         Set a key that expires after `ttl_ms` or when the sending session ends, and reply with the revision.
 
-        Setting the key again without a ttl makes it permanent, except in the case of `add`.
+        A later write without a ttl makes the key permanent, but `add` keeps the expiry.
 
         Args:
             is_new: If true, require the key to be absent, as `insert` does.
@@ -350,7 +353,8 @@ class Maps(Kind):
         """
         history = self.histories.by_name.get(name)
         if history is None:
-            # The map may have had a history that was discarded, but no such history has a change after `forgotten`.
+            # Either the map has never changed, or its history was discarded. `forgotten` is the newest revision in any
+            # discarded history, so the map has not changed since then.
             return self.histories.forgotten <= revision
         # The history is complete only after the revision `compacted`.
         if history.compacted > revision or history.count_after(revision) > _LOOKBACK_MAX:
@@ -431,15 +435,15 @@ class Maps(Kind):
                     records_bytes += ENTRY_OVERHEAD_BYTES + len(key) + VALUE_AT + len(value)
 
             if name in RESERVED_MAPS:
-                # These maps do not count towards `maps_max`, and may grow within their reserve even in a full state.
+                # These maps do not count towards `maps_max`, and growth within their reserve is free of charge.
                 current_bytes = 0 if table is None else table.size_bytes
                 if current_bytes + records_bytes <= limits.reserve_size_bytes:
-                    records_bytes = min(records_bytes, 0)  # growth is not counted, but space that is freed is
+                    records_bytes = min(records_bytes, 0)  # space that is freed still counts
                     expiries_bytes = 0
             elif table is None:
-                if added_keys > 0:
+                if added_keys > 0:  # the map gets its first key
                     added_maps += 1
-            elif added_keys < 0 and len(table) + added_keys == 0:
+            elif added_keys < 0 and len(table) + added_keys == 0:  # the map loses its last key
                 added_maps -= 1
 
             added_bytes = records_bytes + expiries_bytes
@@ -709,7 +713,7 @@ class Maps(Kind):
         follow.
 
         Args:
-            limit: The maximum number of items. Once it is reached, the reply reports that no more pages follow.
+            limit: The number of items that the caller still wants. A page with this many is reported as the last one.
             limit_bytes: The maximum size of the page. The first item is returned even if it is larger.
             has_revisions: If true, return whole records instead of values.
 
@@ -801,7 +805,7 @@ class Maps(Kind):
 
     @changes.waits_while
     def _must_wait_for_changes(
-        self, names: bytes, since: int, start: bytes, stop: bytes | None, skip: int, until: int | None, _: int
+        self, names: bytes, since: int, start: bytes, stop: bytes | None, skip: int, until: int | None, _limit: int
     ) -> bool:
         """Return True if a `changes` query has nothing to report yet."""
         if until is not None:
@@ -813,6 +817,7 @@ class Maps(Kind):
 
     @changes.waits_for
     def _changes_topics(self, names: bytes, since: int, start: bytes, stop: bytes | None, *_: object) -> Topics:
+        """Return the topics whose announcement wakes a waiting `changes` query."""
         return self._watches.topics(names, start, stop)
 
     def _was_unchanged_before_history(self, name: bytes, key: bytes, since: int) -> bool:
@@ -872,10 +877,12 @@ class Maps(Kind):
     @forgotten.setter
     def forgotten(self, revision: int) -> None:
         self.histories.forgotten = revision
-        self.histories.unreadable = revision  # after loading a snapshot, queries can read no more than commands can
+        # While a member runs, its queries may still read some discarded histories. A snapshot does not contain them.
+        self.histories.unreadable = revision
 
     @property
     def gaps(self) -> Gaps:
+        """The ranges of revisions that were lost by restoring a backup."""
         return self.histories.gaps
 
     @gaps.setter

@@ -18,8 +18,8 @@ proxy may deliver a request twice, late, or without its response, so each *execu
 which is part of its bquals. Such a branch commits only if DECIDE lists it, which means that the caller has received the
 vote of that very execution.
 
-`exports` and `joining` in `api.transactions` use `seal` and `unseal` for the messages, `Callee` to stand for the call
-in the caller's transaction, and `Listener` to let a callee learn the outcome.
+`seal` and `unseal` sign and verify the two messages. A `Callee` stands for the call in the caller's transaction, and a
+`Listener` lets a callee learn the outcome. The package `api.transactions` puts these parts together.
 
 On the wire, a header or a vote is ``base64url(CBOR array) "." base64url(MACs)``. It is signed, but not encrypted. There
 is one MAC for each secret of the sender, so the secret can be rotated without downtime. A header's MAC also covers the
@@ -49,10 +49,12 @@ from coordlib.wire.messages import RequestKind
 
 __all__ = ["LISTENERS", "Callee", "CalleeVote", "Header", "Listener", "seal", "unseal"]
 
-FORMAT: Final = 1
+FORMAT: Final = 1  # a version number that every MAC covers
 MAC_SIZE: Final = 16  # in bytes
 
-_NAME_PREFIX: Final = "2\0"  # the version of the header, which its MAC covers
+# A further version number, for headers only. It is put before the name of the call when the MAC is computed, so a
+# header of another version fails authentication.
+_NAME_PREFIX: Final = "2\0"
 
 # A call's *rank* is its priority when the callee queues for a database connection (see `api.context.ranks`). A header
 # carries the rank in the lowest 16 bits of its nonce, and sets the flag `_HAS_RANK` there.
@@ -185,9 +187,10 @@ class Callee(RemoteParticipant):
 
     def take(self, vote: CalleeVote) -> PrepareResult:
         """Record the vote that arrived with the callee's response, and return it as a `PrepareResult`."""
-        call = self._shared_fields._replace(branch_number=vote.execution)
+        # Address the later COMMIT or ABORT to the process that has voted, and to its execution of the request.
+        message_fields = self._shared_fields._replace(branch_number=vote.execution)
         self.target = vote.session
-        self._shared_fields = call
+        self._shared_fields = message_fields
         self._was_asked_to_prepare = True
         # Interpret the vote as if it were a service's reply to PREPARE.
         reply = ServiceReply(vote.status, vote.payload, vote.databases_read)
@@ -203,13 +206,13 @@ class Callee(RemoteParticipant):
         return self.vote
 
     def finish(self, commit: bool, deadline_ms: int) -> Request | Do:
+        """Return the step that tells the callee the outcome. `read_finish` receives the result of that step."""
         if self.vote is None:
             # Without a vote, the transaction has aborted. The callee may have prepared, but we have no address for it.
-            # RESOLVE records the abort in the log, where the callee will find it, instead of waiting until the
-            # deadline.
+            # So record the abort in the log, where the callee will find it. Otherwise it would wait until the deadline.
             body = Transactions.resolve.encode(self._shared_fields.gtid)
             return Request(RequestKind.COMMAND, body, deadline_ms, to=ALL_OUTCOMES)
-        self._awaits_reply = bool(self.prepared)
+        self._awaits_reply = bool(self.prepared)  # the branches that the vote has listed
         if not self._awaits_reply:
             return _NOTHING
         return super().finish(commit, deadline_ms)
@@ -251,6 +254,7 @@ class Listener(Branch[None]):
 
     def __init__(self, bqual: bytes, session: int, *, has_locks: bool = True) -> None:
         size = _SESSION_SIZE if has_locks else _SESSION_SIZE_WITHOUT_LOCKS
+        # The *evidence* is an optional field at the end of a bqual. A listener stores the session there.
         super().__init__(LISTENERS, with_evidence(bqual, session.to_bytes(size)), connection=None)
 
     @staticmethod
@@ -261,7 +265,7 @@ class Listener(Branch[None]):
 
     @staticmethod
     def session_of(bqual: bytes) -> int:
-        return int.from_bytes(bqual[-_SESSION_SIZE:])
+        return int.from_bytes(bqual[-_SESSION_SIZE:])  # the longer form only adds a leading zero
 
     def prepare(self) -> Vote:
         return Vote.YES

@@ -1,11 +1,15 @@
 """
-The *view* of a projection, which is the data that its handlers maintain. There are three kinds:
+The places where a projection keeps its data.
+
+A *projection* passes each event to the application's handlers (see `Cluster.projection`). The data that they maintain
+is its *view*. There are three kinds:
 
 * `MapView` is a replicated map.
 * `tables.DatabaseView` is a set of SQL tables.
 * `NoView` is for a projection whose handlers only have side effects.
 
-Each kind also stores the projection's checkpoint. `ProjectionSpec.open_view` chooses among them.
+Each kind also stores the projection's `Checkpoint`: the position of the last event applied, and whether the view is
+*live*, which means that it has caught up once. `ProjectionSpec.open_view` chooses among the kinds.
 """
 
 from __future__ import annotations
@@ -52,7 +56,8 @@ class View(Protocol):
             grant: The worker's hold on the projection's lock.
 
         Raises:
-            ConditionFailed: The stored checkpoint was not `before`. Nothing was changed.
+            ConditionFailed: The stored checkpoint was not `before`. Nothing was changed. `NoView` does not check this,
+                and relies on `grant` alone.
         """
 
     def around_handlers(self) -> AbstractContextManager[None]:
@@ -79,7 +84,7 @@ class MapView:
 
     def read(self) -> Checkpoint:
         position, is_live = self._checkpoints.get(self._key, Checkpoint())
-        return Checkpoint(int(position), bool(is_live))
+        return Checkpoint(int(position), bool(is_live))  # `storable` makes a str of a position beyond 64 bits
 
     def prepare(self) -> None:
         """Do nothing, because a map needs no preparation."""
@@ -117,8 +122,8 @@ class ProjectionSpec(NamedTuple):
     name: str
     handlers: Handlers
     into: Map | Callable[[], Any] | None  # a map, a function that connects to a database, or None for no view
-    on_live: Handler | None
-    accept_dropped: bool
+    on_live: Handler | None  # called once, when the view has caught up
+    accept_dropped: bool  # whether the view may go live although the first events were dropped before it read them
     options: Options  # for the transactions that change the view
 
     @property

@@ -39,18 +39,20 @@ def open_branch(scope: Scope, resource: Resource[Any], using: object) -> Branch[
     """
     Begin a branch in `resource` and add it to the transaction. Return it, or the one that another thread added.
 
-    `using` is the application's own connection, or `...` if the resource should provide one.
+    `using` is the application's own connection, or `...` to take one from the resource's pool. In that case, this may
+    first wait for *admission*, which limits the number of transactions to what the pool can serve (see `admission`).
     """
+    uses_pool = using is ...
     coordinator = scope.node.component(Coordinator)
-    if not scope.work.gtid:
+    if not scope.work.gtid:  # the transaction has no id yet
         scope.node.run(coordinator.ensure_gtid_gen(scope))
     arguments = _begin_arguments(coordinator, scope, resource)
     if running_loop() is not None:
         scope.has_blocked_loop = True  # this function blocks, and it was called on an event loop's thread
-    if using is ... and coordinator.admission.applies_to(scope):
-        # The connection will come from the resource's pool, so wait until the pool can serve another transaction.
+    # `admit_late_gen` checks `applies_to` itself. Checking it here only saves running the generator.
+    if uses_pool and coordinator.admission.applies_to(scope):
         scope.node.run(coordinator.admission.admit_late_gen(scope, resource))
-    branch = resource.begin(*arguments) if using is ... else resource.enlist(using, *arguments)
+    branch = resource.begin(*arguments) if uses_pool else resource.enlist(using, *arguments)
     _check_is_branch(resource, branch)
     added = None
     try:
@@ -63,19 +65,20 @@ def open_branch(scope: Scope, resource: Resource[Any], using: object) -> Branch[
 
 async def aopen_branch(scope: Scope, resource: Resource[Any], using: object) -> Branch[Any]:
     """Do what `open_branch` does, but without blocking the event loop."""
+    uses_pool = using is ...
     coordinator = scope.node.component(Coordinator)
     if not scope.work.gtid:
         await scope.node.arun(coordinator.ensure_gtid_gen(scope))
     arguments = _begin_arguments(coordinator, scope, resource)
-    if using is ...:
+    if uses_pool:
         await scope.node.arun(coordinator.admission.admit_late_gen(scope, resource))
     branch: Branch[Any]
     if isinstance(resource, AsyncResource):
-        if using is ...:
+        if uses_pool:
             branch = await resource.abegin(*arguments)
         else:
             branch = await resource.aenlist(using, *arguments)
-    elif using is ...:
+    elif uses_pool:
         branch = await _open_in_thread(scope, partial(resource.begin, *arguments))
     else:
         branch = await scope.node.arun(_open_on_own_connection_gen(partial(resource.enlist, using, *arguments)))
@@ -129,8 +132,8 @@ def _add_unless_enlisted(scope: Scope, branch: Branch[Any]) -> Branch[Any]:
         scope.check_active()  # the transaction may have ended while the branch was being opened
         if (earlier := branch_of(scope, branch.resource)) is not None:
             return earlier
-        # Using both a database and maps, counters or streams takes a two-phase commit, which a resource such as SQLite
-        # cannot prepare for. Raise now if they have been used, and through `refuse_use` below if they are used later.
+        # `scope.buffer` has the transaction's use of maps, counters and streams. Combining those with a database takes
+        # a two-phase commit, which a resource such as SQLite does not support. Raise now if they have been used.
         if not branch.resource.can_prepare and scope.buffer.is_used:
             check_can_prepare(branch.resource)
         scope.work.enlist(branch)
@@ -140,6 +143,7 @@ def _add_unless_enlisted(scope: Scope, branch: Branch[Any]) -> Branch[Any]:
             scope.work.has_orm = True
             scope.buffer.forbid_restart()
         if not branch.resource.can_prepare:
+            # Raise the same error if a map, counter or stream is used later.
             scope.buffer.refuse_use = partial(check_can_prepare, branch.resource)
         return branch
 
@@ -170,7 +174,8 @@ async def _open_in_thread(scope: Scope, begin_branch: Callable[[], Branch[Any]])
             agent.call_later(opened.result().rollback)
 
     # Opening may wait for a connection, whose current user may need the loop's thread pool in order to return it. So
-    # start a new thread instead of occupying one of that pool.
+    # start a new thread instead of occupying one of that pool. The empty `Context` keeps the thread from inheriting
+    # this task's context variables, such as its current transaction.
     future = asyncio.wrap_future(Context().run(start_thread, begin_branch, "coordlib-io"))
     try:
         return await asyncio.shield(future)

@@ -6,6 +6,11 @@ The *caller* is the service that sends a request inside its transaction. Its HTT
 handler, prepares the handler's work for the commit, and adds the header `Coordlib-Vote` to the response. That *vote*
 tells the caller whether the callee can commit. A request without the transaction header does not join anything.
 
+The handler's work in one database is its *branch*, and its *hooks* are its `on_commit` and `on_abort` functions.
+
+The middlewares also run every request in a `LockingBlock`. If the request may write, the rows that it reads by key are
+then locked first, in the tables that the application has listed for this (see docs/reference/row-locks.md).
+
 The modules of this package are private. `caller` and `callee` have what the adapters of each side share, `headers` has
 the headers' names, `paths` decides which requests may join, and `responses` adds the vote. See docs/guide/callee.md.
 """
@@ -67,12 +72,13 @@ def _may_be_in_lifespan(app: object) -> bool:
     The *lifespan* is the ASGI call in which a server starts and stops an application. It is normally the first call,
     and Starlette creates its middlewares on the first call.
 
-    A running event loop is not enough to tell, because uvicorn also imports applications in one. But Starlette passes
-    the next middleware as `app`, and never a whole application or a router, which would have `routes`.
+    A running event loop is not enough to tell, because uvicorn also imports applications in one. So we look at `app`
+    too. Starlette passes one of its inner middlewares, whereas a user passes an application or a router.
     """
     if running_loop() is None or "starlette" not in sys.modules:
         return False
-    return not hasattr(app, "routes") and not _wraps_starlette_application(app)
+    is_wrapped_by_user = hasattr(app, "routes") or _wraps_starlette_application(app)
+    return not is_wrapped_by_user
 
 
 def _wraps_starlette_application(app: object) -> bool:
@@ -166,7 +172,8 @@ class ASGIMiddleware:
         self._node = cluster._node
         is_async = isinstance(cluster, AsyncCluster)
         self._transaction_class: Any = AsyncCalleeTransaction if is_async else CalleeTransaction
-        with suppress(ConfigError):  # `_run_lifespan` tries again, and reports the error
+        # Install the patches of other libraries. If one does not fit, `_run_lifespan` tries again and reports it.
+        with suppress(ConfigError):
             prepare_callee()
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
@@ -176,7 +183,6 @@ class ASGIMiddleware:
         leave_finished_transactions()  # in case this context still refers to the transaction of an earlier request
         if scope["type"] != "http":
             return await self.app(scope, receive, send)
-        # In this block, a request that may write locks the rows that it reads by key from the locked tables.
         with LockingBlock.for_request(scope.get("method", ""), scope.get("path", "")) as locking_block:
             return await self._serve(scope, receive, partial(_send_and_stop_locking, locking_block, send))
 
@@ -215,15 +221,17 @@ class ASGIMiddleware:
         if not values:
             return await self.app(scope, receive, send)
         try:
-            header = original_header(",".join(values))
+            header = original_header(",".join(values))  # raises if it was copied from another request
+            # This is "" if the endpoint may join. Otherwise, joining raises `TransactionAborted` with a vote of no.
             refusal = self._paths.explain_refusal(scope["method"], _route_path(scope))
             joining = join_gen(self._transaction_class, self._node, header, scope["method"], refusal, scope["path"])
             transaction = await self._node.arun(joining)
         except (AuthenticationError, TransactionAborted) as error:
             return await MiddlewareResponse.refusal(error).send(send)
         abort_on_server_error(transaction, scope["method"])
-        used_header = (JOINED_PREFIX + header).encode()
-        scope["headers"] = [(name, used_header if name == _ASGI_HEADER else value) for name, value in headers]
+        # Mark the header, so that another service refuses it if the handler copies it into a request of its own.
+        marked_header = (JOINED_PREFIX + header).encode()
+        scope["headers"] = [(name, marked_header if name == _ASGI_HEADER else value) for name, value in headers]
         return await self._serve_joined(transaction, scope, receive, send)
 
     async def _serve_joined(
@@ -272,7 +280,7 @@ def _route_path(scope: Message) -> str:
 
 async def _send_and_stop_locking(block: LockingBlock, send: Send, message: Message) -> None:
     """
-    Send `message`, and stop locking the rows of locked tables once the response starts.
+    Send `message`, and stop locking the rows that the request reads once the response starts.
 
     The code that streams a body runs after the vote, outside the joined transaction. If it locked a row, it could wait
     for the lock that the same request's prepared transaction still has on that row.
@@ -333,7 +341,6 @@ class WSGIMiddleware:
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         leave_finished_transactions()  # in case this context still refers to the transaction of an earlier request
-        # In this block, a request that may write locks the rows that it reads by key from the locked tables.
         with LockingBlock.for_request(environ.get("REQUEST_METHOD", ""), environ.get("PATH_INFO", "")):
             return self._serve(environ, start_response)
 

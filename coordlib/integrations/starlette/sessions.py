@@ -1,9 +1,9 @@
 """
 Reopening the SQLAlchemy sessions of a request for the background tasks that run after it.
 
-In a *plain* request, which has no coordlib transaction, the tasks run before a FastAPI dependency commits and closes
-its session. A task that has to wait for a commit may be *detached* by the module `background`, which means that it runs
-after the request, and would find the session closed.
+A FastAPI dependency with `yield` typically commits and closes its session at the end of the request. In a *plain*
+request, which has no coordlib transaction, the background tasks have run by then. In a transaction they must wait for
+its commit, so the module `background` may run them after the request, where they would find the session closed.
 
 Unlike a closed file, a closed session raises no error. It would ignore changes to its former objects, and would write
 without the request's *tenant*. By that we mean the schema map and the database settings with which the request has
@@ -150,18 +150,19 @@ def _tenant_of(connection: Connection) -> _Tenant:
     checkout = checkout_of(connection)  # coordlib's wrapper of a pooled connection, which notes changes to settings
     if checkout is None:
         return _Tenant(schemas, {})
-    # Read the settings only from PostgreSQL, only while the session has unfinished work on this connection, and only if
-    # we know the name of every setting that the request has changed. `UNKNOWN_SETTING` stands for one that we do not.
     is_postgresql = connection.dialect.name == "postgresql"
-    if is_postgresql and checkout.has_unfinished_work and UNKNOWN_SETTING not in checkout.setting_names:
+    # A statement such as `SELECT f()` may change a setting without naming it.
+    knows_all_names = UNKNOWN_SETTING not in checkout.setting_names
+    if is_postgresql and checkout.has_unfinished_work and knows_all_names:
         names = sorted({"search_path", "role", *checkout.setting_names})
         with suppress(SQLAlchemyError, UsageError):
             missing_ok = True
             query = select(*(func.current_setting(name, missing_ok) for name in names))
             values = connection.execute(query).one()
             return _Tenant(schemas, dict(zip(names, values, strict=True)))
+    # The settings were not read, or the query failed. That only matters if the request has changed any.
     if checkout.setting_names:
-        return _Tenant(schemas, settings=None)  # the request has changed settings that we cannot read
+        return _Tenant(schemas, settings=None)
     return _Tenant(schemas, settings={})
 
 
