@@ -15,9 +15,9 @@ Closing refuses new activities, because a thread that works in a loop would othe
 activity encloses may still begin others, since it may need them in order to finish. Closing then waits for the running
 activities, except for those that are overdue and those that cannot finish while the closing thread is blocked.
 
-Invariant: an activity is either refused or seen by `close()`. `Activities.try_add` records the activity and then checks
-again that closing has not begun, while `close()` marks that it has begun and then reads the record. Neither takes a
-lock, because a signal handler may close the cluster object at any moment.
+Invariant: an activity is either refused or seen by `close()`. `Activities.try_add` adds the activity to the record and
+then checks again that closing has not begun, while `close()` marks that it has begun and then reads the record. Neither
+takes a lock, because a signal handler may close the cluster object at any moment.
 """
 
 from __future__ import annotations
@@ -120,13 +120,13 @@ class Activity:
         self._gtid = gtid
 
     def begin(self) -> None:
-        """Record and enter this activity. Raise `ClusterClosed` if `Activities.accepts` refuses it."""
+        """Add this activity to the record and enter it. Raise `ClusterClosed` if `Activities.accepts` refuses it."""
         if not self._record.try_add(self):
             raise closing_error(self.name)
         self.enter()
 
     def begin_accepted(self) -> None:
-        """Record and enter this activity even during closing, because it continues work that was already accepted."""
+        """Do the same as `begin`, but even during closing. This is for continuing work that was already accepted."""
         self._record.add(self)
         self.enter()
 
@@ -234,7 +234,7 @@ class Activities:
         self._clock = clock
         self._phase = _Phase.OPEN
         self._all: dict[Activity, None] = {}  # an ordered set, which is copied before iteration
-        self._closers: set[Activity] = set()  # the activities that have called `close()`, and are waiting in it
+        self._waiting_in_close: set[Activity] = set()  # the activities from which `close()` was called
 
     def __contains__(self, activity: Activity) -> bool:
         return activity in self._all
@@ -243,13 +243,13 @@ class Activities:
         return iter(self._all.copy())
 
     def add(self, activity: Activity) -> None:
-        """Record `activity`, even if new work is being refused."""
+        """Add `activity`, even if new work is being refused."""
         self._all[activity] = None
 
     def try_add(self, activity: Activity) -> bool:
-        """Record `activity` and return True, unless it is new work and that is being refused."""
+        """Add `activity` and return True, unless it is new work and that is being refused."""
         if not self.accepts(activity.kind):
-            # Refuse without recording the activity even briefly, or a caller that retries could keep `close()` waiting.
+            # Refuse without adding the activity even briefly, or a caller that retries could keep `close()` waiting.
             return False
         self.add(activity)
         if self.accepts(activity.kind):  # `close()` may have begun in the meantime: see the module's invariant
@@ -286,7 +286,7 @@ class Activities:
         """
         if self._phase is _Phase.DRAINED:
             return []
-        candidates = self._all.copy().keys() - self._closers.copy()
+        candidates = self._all.copy().keys() - self._waiting_in_close.copy()
         return [activity for activity in candidates if activity.is_running and activity.encloses_caller]
 
     # -- stopping
@@ -308,7 +308,7 @@ class Activities:
         """
         try:
             self.begin_closing()
-            self._closers.update(self.enclosing())
+            self._waiting_in_close.update(self.enclosing())
             self._wait(lambda activity: activity.is_awaited_at_exit or not is_exiting, timeout_seconds)
             self._warn_of_lost_hooks()
         finally:
@@ -363,16 +363,21 @@ class Activities:
         return [activity for activity in running if activity not in stuck and not activity.is_overdue(now_ms)]
 
     def _held_up_by_caller(self, activities: Set[Activity], running: list[Activity]) -> set[Activity]:
-        """Return the activities that cannot finish while the caller is blocked, directly or because of one another."""
+        """
+        Return the *stuck* activities, which cannot finish while the caller is blocked. Waiting for them would deadlock.
+
+        `activities` is the whole record, including the idle activities that `running` leaves out.
+        """
         stuck = set()
         for activity in running:
-            is_blocked = activity in self._closers or not activity.runs_in_parallel
-            # An activity may have ended since `running` was listed, and then looks blocked if its owner has finished.
-            # It must not count as stuck, or the rest of its transaction would not be waited for.
-            if is_blocked and activity in self:
+            is_blocked = activity in self._waiting_in_close or not activity.runs_in_parallel
+            # `runs_in_parallel` is also False if the activity has just ended and its thread has exited. If that counted
+            # as stuck, the caller would not wait for the other activities of the same transaction.
+            has_ended = activity not in self
+            if is_blocked and not has_ended:
                 stuck.add(activity)
-        # An activity that depends on a stuck one is stuck too, and blocks all the other work of its owner. Repeat this
-        # until no more are found.
+        # An activity that needs a stuck one is stuck too. Its owner then never gets to its other activities, so those
+        # are stuck as well. Repeat this until no more are found.
         while True:
             dependents = {activity for activity in activities - stuck if activity.depends_on(stuck)}
             if not dependents:
@@ -383,7 +388,7 @@ class Activities:
 
     def _warn_of_lost_hooks(self) -> None:
         for activity in self._all.copy():
-            if activity not in self._closers:
+            if activity not in self._waiting_in_close:
                 activity.warn_of_lost_hooks()
 
 

@@ -10,7 +10,9 @@ Every event is also in the Raft log until a snapshot covers it. Events are there
 is called before a snapshot is installed. After a crash, replaying the log produces the events that follow the snapshot
 again, at the same positions, and they overwrite whatever the crash left of them.
 
-`event_format` describes the layout of a file.
+A file has a header, an index with one *slot* for the offset of each event, and then the events. Each event follows its
+CRC-32, whose *seed* (initial value) is the file's seed plus the event's position. An empty *marker* file records that
+the events before some position were deleted on purpose. `event_format` has the exact layout.
 """
 
 from __future__ import annotations
@@ -124,18 +126,19 @@ class EventFiles:
     # -- life cycle --------------------------------------------------------------------------------
 
     def resume(self, first: int, next: int) -> None:
+        """Keep only the events that the snapshot expects, from `first` up to `next`, and prepare to append."""
         self._check()
         try:
             self._sync_active()
             self.cancel_repair()
             file_starts, markers = self._list_directory()
-            for dropped in markers:
-                if dropped > first:
+            for dropped_before in markers:
+                if dropped_before > first:
                     # The snapshot expects events that `_discard_all_and_skip_to` has since deleted on purpose.
-                    first = dropped
-                    next = max(dropped, next)
+                    first = dropped_before
+                    next = max(dropped_before, next)
                 else:
-                    self._fs.unlink(self._path(dropped, DROPPED))  # `first` now says as much as the marker
+                    self._fs.unlink(self._path(dropped_before, DROPPED))  # the snapshot expects none of those events
             self._adopt_files(file_starts, first, next)
             self._active = None
             self.next = next
@@ -159,10 +162,12 @@ class EventFiles:
 
     def _adopt_files(self, file_starts: list[int], first: int, next: int) -> None:
         """Keep the files that hold the events from `first` up to `next`, and delete the others."""
-        # If `first == next`, no events are wanted, and both lists are empty.
-        earlier = [start for start in file_starts if start <= first < next]
-        later = [start for start in file_starts if first < start < next]
-        self._file_starts = earlier[-1:] + later  # of the earlier files, only the last can hold the event at `first`
+        if first < next:
+            earlier = [start for start in file_starts if start <= first]
+            later = [start for start in file_starts if first < start < next]
+            self._file_starts = earlier[-1:] + later  # only the last earlier file can hold the event at `first`
+        else:
+            self._file_starts = []  # no events are wanted
         for start in file_starts:
             if start not in self._file_starts:
                 self._delete_file(start)
@@ -178,8 +183,9 @@ class EventFiles:
         Raises:
             StorageCorrupt: An event is missing. This is raised last, so that the storage is usable afterwards.
         """
-        if self.first > first:
-            # The oldest file is lost. List it anyway, so that the read below records it as damaged, for a repair.
+        is_oldest_file_lost = self.first > first
+        if is_oldest_file_lost:
+            # List it anyway, so that the read below records it as damaged, for a repair.
             self._file_starts.insert(0, first)
         # Each file must reach up to the start of the next. If a file was truncated, or the one after it is lost, then
         # reading the event just before that start fails. The other events are checked whenever they are read.
@@ -202,9 +208,8 @@ class EventFiles:
 
         This happens when a member that has fallen far behind receives a snapshot whose events begin after its own end.
 
-        An empty *marker* file is written first, to record that the events before `position` are gone on purpose. If the
-        member crashes before its next snapshot is durable, it restarts from an older one, and without the marker
-        `resume` would report the discarded events as lost.
+        A marker is written first. If the member crashes before its next snapshot is durable, it restarts from an older
+        snapshot, and without the marker `resume` would report the discarded events as lost.
         """
         self._sync_active()
         self._fs.open(self._path(position, DROPPED), create=True).close()
@@ -269,11 +274,11 @@ class EventFiles:
         offsets = self._buffered_end_offsets
         pack = CHECKSUM.pack
         end = self._end_offset
-        seed = active.seed + self.next
+        seed = active.seed + self.next  # the seed for the next event's checksum
         size_max = self._active_size_max
         free_slots = active.first + active.slots - self.next
         for event in events[:free_slots]:
-            buffer += (pack(crc32(event, seed)), event)  # crc32 takes its start mod 2^32
+            buffer += (pack(crc32(event, seed)), event)  # crc32 reduces the seed mod 2^32
             seed += 1
             end += 4 + len(event)  # the checksum takes 4 bytes
             offsets.append(end)
@@ -367,23 +372,22 @@ class EventFiles:
     # a crash during a repair leaves the original file unchanged. An argument called `file` is the start of a file.
 
     def repair(self, file: int, position: int = 0, events: Sequence[bytes] = ()) -> int:
+        """Copy one batch of events. Return the position to fetch from another member, or `_NOTHING_TO_FETCH`."""
         self._check()
-        # The repair copies the events from `first` up to `end`.
-        first = max(file, self._first_needed)
+        # The whole repair copies the events from `first_needed` up to `end`.
+        first_needed = max(file, self._first_needed)
         end = self.end_of(file)
         try:
             if file == self._file_starts[-1]:
                 # New events go to a new file, so that `end` stays fixed during the repair.
                 self._sync_and_retire_active()
-            if first >= end:  # none of the file's events is needed any more
-                self.drop(first)
+            if first_needed >= end:  # none of the file's events is needed any more
+                self.drop(first_needed)
                 return _NOTHING_TO_FETCH
             copy = self._repair_copy
-            # Continue an earlier step's copy only if it is of this file, is unfinished, and either contains `first` or
-            # would get it next. The copy may be of another file, or `drop` may have moved `first` beyond its end.
-            if copy is None or not file <= copy.first <= first <= copy.next < end:
+            if copy is None or not copy._can_continue_copying(file, first_needed, end):
                 self.cancel_repair()
-                copy = self._begin_copy(first)
+                copy = self._begin_copy(first_needed)
                 self._repair_copy = copy
             if position != copy.next or not events:
                 # The caller has not supplied the next events, so read them from the damaged file, if they are intact.
@@ -397,6 +401,13 @@ class EventFiles:
         except OSError as exc:
             self._on_error(exc)
         return _NOTHING_TO_FETCH
+
+    def _can_continue_copying(self, file: int, first_needed: int, end: int) -> bool:
+        """Return True if this copy, which an earlier step has begun, is of use for the repair of `file`."""
+        is_of_this_file = file <= self.first <= first_needed
+        is_obsolete = self.next < first_needed  # the events that it would copy next have since been dropped
+        is_finished = self.next >= end
+        return is_of_this_file and not is_obsolete and not is_finished
 
     def _begin_copy(self, first: int) -> EventFiles:
         """Return an empty copy for a repair, whose first event will have the position `first`."""

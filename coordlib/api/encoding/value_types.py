@@ -59,7 +59,7 @@ class TypedCodec:
     def __init__(self, value_type: Any, root: str = "value") -> None:
         self.has_classes = has_classes(value_type)
         self.restore = converter_for(value_type, is_restoring=True)
-        self._store = converter_for(value_type, is_restoring=False)
+        self._store = converter_for(value_type, is_restoring=False)  # the inverse: typed value -> built-in types
         self.root = root
 
     def encode(self, value: Any, *, source: bytes | None = None) -> bytes:
@@ -103,9 +103,10 @@ def _check_equal(value: Any, decoded: Any) -> None:
     if names is not None:
         _check_attributes(value, decoded, names)
     elif isinstance(decoded, dict) and isinstance(value, abc.Mapping) and value.keys() == decoded.keys():
-        _check_items(value, decoded, value)
+        _check_items(value, decoded, keys=value)  # iterating over a mapping gives its keys
     elif isinstance(value, (list, tuple)) and isinstance(value, type(decoded)) and len(value) == len(decoded):
-        _check_items(value, decoded, range(len(value)))
+        # `value` may be of a subclass of the decoded type, but a list must not come back as a tuple, or the reverse.
+        _check_items(value, decoded, keys=range(len(value)))
     else:
         try:
             is_equal = bool(value == decoded)
@@ -208,12 +209,15 @@ def _describe_default(field: _Field) -> str:
     # Without a default, `field.default` is a library's marker, which normally fails to encode. The application's
     # factory may raise too.
     with suppress(Exception):
-        first = second = field.default
         if callable(field.default_factory):  # call it twice to find out whether its result is constant
-            first = field.default_factory()
-            second = field.default_factory()
-        store = converter_for(field.hint, is_restoring=False)
-        encoded = encode_value(store(first))
-        if encoded == encode_value(store(second)):
+            default = field.default_factory()
+            default_again = field.default_factory()
+        else:
+            default = field.default
+            default_again = field.default
+        to_builtin_types = converter_for(field.hint, is_restoring=False)
+        encoded = encode_value(to_builtin_types(default))
+        is_constant = encoded == encode_value(to_builtin_types(default_again))
+        if is_constant:
             return encoded.hex()
     return ""

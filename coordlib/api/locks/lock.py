@@ -6,7 +6,9 @@ Three kinds of objects take part. The last two are defined in `coordlib.api.lock
 * A `Lock` is what the application creates and may share between threads. It can be acquired any number of times.
 * An `Acquisition` is one attempt to get the lock from the cluster. If it succeeds, the application gets its `Grant`.
 * A `Hold` is one use of an acquisition by its *owner*, a thread or task: a `with` block or a successful `acquire()`. An
-  acquisition usually has exactly one. It is released when its last hold has ended and no transaction retains it.
+  acquisition usually has exactly one. It is released when its last hold has ended.
+
+Inside a transaction, the release is put off until the transaction has finished. The transaction is the lock's *keeper*.
 
 Entering a block runs `Lock.__enter__`, `LockBase._acquire_gen` and `Acquisition.acquire_gen`. Leaving it runs
 `Lock.__exit__`, `Hold.release_gen` and `Acquisition.release_gen`. The methods named `..._gen` are generators that yield
@@ -125,47 +127,54 @@ class LockBase:
         if frameworks and is_block:
             self._warn_of_early_release()  # a block that begins inside Django's `atomic()` also ends inside it
         owner = current_owner()
-        new = self._new_acquisition(self._spec, timeout, owner)
-        new.blocks_thread = not is_awaited
-        new.is_reentrant = self._is_reentrant
-        restored = None if is_block else self._block_to_restore(owner)
-        hold = restored or Hold(self, owner, new, is_block=is_block, is_transferable=not self._is_reentrant)
+        attempt = self._new_acquisition(self._spec, timeout, owner)  # this sends nothing yet
+        attempt.blocks_thread = not is_awaited
+        attempt.is_reentrant = self._is_reentrant
+
+        # Inside a `with` block that has released or lost the lock, `acquire()` reuses the hold of that block.
+        hold = None if is_block else self._block_to_restore(owner)
+        is_new_hold = hold is None
+        if hold is None:
+            hold = Hold(self, owner, attempt, is_block=is_block, is_transferable=not self._is_reentrant)
         self._callers.add(owner)
         if self._holds:
             self._forget_old_holds()
         try:
-            self._acquiring[new] = None
-            # The lock comes from the caller's outer hold of an rlock, from its transaction, or from the cluster.
-            outer = self._reenter(owner, is_block=is_block) if self._allows_nesting else None
-            if outer is not None:
-                hold.begin(outer)
-            elif (keeper := current_keeper(self._node)) is not None:
-                yield from keeper.acquire_gen(new, hold)  # the transaction may already have the lock
+            self._acquiring[attempt] = None
+            # Get the lock in one of three ways. Each sets `hold.acquisition` to the acquisition that has the lock.
+            already_held = self._reenter(owner, is_block=is_block) if self._allows_nesting else None
+            if already_held is not None:  # the caller is re-entering an rlock
+                hold.begin(already_held)
+            elif (transaction := current_keeper(self._node)) is not None:
+                yield from transaction.acquire_gen(attempt, hold)  # runs `attempt`, unless it already keeps the lock
             else:
-                yield from new.acquire_gen()
-                hold.begin(new)
-            # A closing cluster object refuses new work. Reusing a grant or restoring a block continues earlier work.
-            is_new_work = hold.acquisition is new and hold is not restored
-            if is_new_work:
-                new.refuse_if_closing()
-            # Get the grant before recording the hold, because an interrupt here must not leave the block registered.
+                yield from attempt.acquire_gen()  # asks the cluster, and waits in the lock's queue
+                hold.begin(attempt)
+
+            # A closing cluster object lets earlier work continue, so only a new hold of a new grant can be refused.
+            is_new_grant = hold.acquisition is attempt
+            if is_new_hold and is_new_grant:
+                attempt.refuse_if_closing()
+
             is_blocking_acquire = not is_block and not is_awaited
             if is_blocking_acquire and running_loop() is not None:
                 grant = hold.acquisition.grant_in_event_loop()  # in case the caller awaits it by mistake
             else:
                 grant = hold.acquisition.grant
+
+            # Do this last, so that Ctrl-C above cannot leave `_running_blocks` with a block that was never entered.
             self._holds[hold] = None
             if is_block:
                 self._running_blocks[hold] = True
             return grant
         except BaseException:
-            if hold is not restored:  # a block to restore is still running, and ends its own hold when it exits
+            if is_new_hold:  # a reused hold belongs to a running block, which ends it on exit
                 hold.is_block = False
                 hold.acquisition.drop(hold)
-            new.abandon()
+            attempt.abandon()
             raise
         finally:
-            self._acquiring.pop(new, None)
+            self._acquiring.pop(attempt, None)
 
     def _reenter(self, owner: Owner, *, is_block: bool) -> Acquisition | None:
         """Return the acquisition of `owner` to re-enter, or None to make a new one. Reentrant locks override this."""
@@ -202,12 +211,13 @@ class LockBase:
     def _releasable_holds(self, caller: Owner) -> list[Hold]:
         """Return the holds that `release()` may end for this caller, in order of preference."""
         own = [hold for hold in self._own_holds(caller) if hold.is_open]
+        if own and not self._allows_nesting:
+            return own
         if self._allows_nesting:
             own.sort(key=lambda hold: hold.is_block)  # blocks come last, because they end their own holds
-        elif own:
-            return own
         # The caller may also release for another thread or task, and the oldest such hold comes first. Suppose that one
         # worker lost the lock and a second then acquired it: a late release for the first must not end the second hold.
+        # `needs_owner` rules out the holds of `with` blocks and of reentrant locks, which only their owner may end.
         others = [hold for hold in self._holds.copy() if hold.owner is not caller and not hold.needs_owner]
         return own + [hold for hold in others if hold.is_open and self._may_release_for(caller, hold.owner)]
 
@@ -246,7 +256,7 @@ class LockBase:
         """Warn if the lock is about to be released before a framework such as Django has committed its pending work."""
         for framework in frameworks:
             why = framework.explain_early_release()
-            if why and current_keeper(self._node) is None:
+            if why and current_keeper(self._node) is None:  # a transaction would keep the lock until it has finished
                 # Point at the application: skip this method, the generator, two `run` calls and the public method.
                 warnings.warn(why, RuntimeWarning, stacklevel=6)
 
@@ -266,12 +276,12 @@ class LockBase:
         task = current_owner()
         wait = True
         if task in hold.acquisition.cancelled_tasks and isinstance(task, asyncio.Task):
-            # `cancel_task` has cancelled this task. Like asyncio.timeout, take that cancellation back. If no other one
-            # is pending, forget the CancelledError, so that the release's LockLost is raised in its place.
+            # `cancel_task` has cancelled this task to stop the block. Take the cancellation back, like asyncio.timeout.
             hold.acquisition.cancelled_tasks.remove(task)
             wait = False  # the lock has been lost, and the cluster may well be unreachable
-            if not task.uncancel() and isinstance(error, asyncio.CancelledError):
-                error = None
+            other_cancellations = task.uncancel()
+            if other_cancellations == 0 and isinstance(error, asyncio.CancelledError):
+                error = None  # so that the release's LockLost is raised in place of the CancelledError
         try:
             await self._node.arun(hold.release_gen(wait=wait), "locks.release", self.name)
         except BaseException as release_error:
@@ -288,15 +298,16 @@ class LockBase:
         own blocks or, if it has none, all of them. Among these, a block that has lost the lock comes first, because
         guessing wrongly and releasing a grant that another block still uses would admit a second holder.
         """
-        blocks = list(self._running_blocks)
+        blocks = list(self._running_blocks)  # in the order in which to try them
         if len(blocks) > 1:
             caller = current_owner()
+            # `hold_references` has weak references to the holds that have begun in this context, outermost first.
             innermost_first = [reference() for reference in reversed(hold_references.get())]
             own = [hold for hold in innermost_first if hold and hold in self._running_blocks and hold.owner is caller]
             candidates = own or blocks
             # Ctrl-C in this method would leave the lock held, so keep it short: sort only if the order can change.
             if len({hold.acquisition for hold in candidates}) > 1:
-                candidates.sort(key=lambda hold: not hold.acquisition.lost)
+                candidates.sort(key=lambda hold: not hold.acquisition.lost)  # lost ones first
             blocks = candidates + blocks  # the others are a fallback, in case another thread claims the candidates
         for hold in blocks:
             if self._running_blocks.pop(hold, False):

@@ -9,6 +9,8 @@ connection. Without this module, such a hook could work on the wrong tenant's da
 The tenant may be an attribute of Django's connection, as in django-tenants. It may also be one of PostgreSQL's
 *settings*: the search path, the role, or a variable for row-level security. `SettingsRecorder` reads those settings
 during the transaction, and `capture_tenant` applies both kinds to the hook. The `Django` resource calls both.
+
+Three objects stand for one connection: coordlib's `Connection`, Django's *wrapper*, and the *driver*'s own connection.
 """
 
 from __future__ import annotations
@@ -52,28 +54,28 @@ class SettingsRecorder:
 
     def __init__(self, connection: Connection, *, is_callee: bool) -> None:
         self._connection = connection
-        # An initiator's hooks run on this same connection, so their snapshots can stay empty unless a statement changes
-        # a setting for the rest of the session.
-        self._is_needed = is_callee
+        # A callee's hooks run on another connection, so they always need the settings. An initiator's hooks run on this
+        # connection, so they only need them once a statement has changed a setting for the rest of the session.
+        self._hooks_need_settings = is_callee
         # The settings to read. The server cannot list custom variables, so `before` adds them as they are set.
         self._names = {"search_path", "role", "timezone"}
-        self._unfilled: Settings | None = None  # the result of `snapshot`, until it has been filled in
+        self._empty_snapshot: Settings | None = None  # the result of `snapshot`, until it has been filled in
 
     @property
     def is_pending(self) -> bool:
         """Whether a snapshot still has to be filled in."""
-        return self._unfilled is not None and self._is_needed
+        return self._empty_snapshot is not None and self._hooks_need_settings
 
     def snapshot(self) -> Settings:
         """Return a dictionary that will contain the present settings, if they are needed, once `finish` has run."""
-        if self._unfilled is None:
-            self._unfilled = {}
-        return self._unfilled
+        if self._empty_snapshot is None:
+            self._empty_snapshot = {}
+        return self._empty_snapshot
 
     def before(self, statement: Statement) -> None:
         """Fill in the snapshot if `statement` may change a setting, and note the custom variables that it sets."""
         if statement.impact & Impact.SETS_SESSION:
-            self._is_needed = True
+            self._hooks_need_settings = True
         if statement.impact & _MAY_SET:
             self._fill_snapshot()
         for setting in statement.settings:
@@ -90,20 +92,21 @@ class SettingsRecorder:
         return parameters if isinstance(parameters, list | tuple) else ()
 
     def finish(self) -> None:
+        """Fill in the snapshot if the hooks need it, and stop sharing it with later hooks. This may run a query."""
         self._fill_snapshot()
-        self._unfilled = None
+        self._empty_snapshot = None
 
     def _fill_snapshot(self) -> None:
         connection = self._connection
         driver = connection.driver_connection
-        snapshot = self._unfilled
-        if snapshot is None or not self._is_needed:
+        snapshot = self._empty_snapshot
+        if snapshot is None or not self._hooks_need_settings:
             return
         if connection.wrapper.vendor != "postgresql" or driver is None:
             return
         if driver.info.transaction_status != TransactionStatus.INTRANS:
             return  # the query needs a transaction that is open and has not failed
-        self._unfilled = None
+        self._empty_snapshot = None
         with connection.internal_use():
             for name, value in _read_settings(driver, self._names).items():
                 if value is not None:
@@ -125,31 +128,31 @@ def _tenant_of(wrapper: Any) -> tuple[object, bool] | None:
 
 
 @contextmanager
-def _selecting_tenant(original: Any, tenant: tuple[object, bool] | None, settings: Settings) -> Iterator[None]:
-    """Select `tenant` and `settings` on the current thread's counterpart of the connection `original`, for a block."""
+def _selecting_tenant(original_wrapper: Any, tenant: tuple[object, bool] | None, settings: Settings) -> Iterator[None]:
+    """Select `tenant` and `settings` for a block, on this thread's connection to the database of `original_wrapper`."""
     if asyncio._get_running_loop() is not None:  # a coroutine has no connection of its own
         yield
         return
-    wrapper = Connection.peek(original.alias).wrapper
-    previous: Settings = {}  # the earlier values of the settings that `apply` has changed
+    wrapper = Connection.peek(original_wrapper.alias).wrapper
+    to_restore: Settings = {}  # `apply` adds the earlier value of each setting that it changes
 
     def apply(connection: Any, **_: object) -> None:
         """Apply `settings` once `wrapper` is open. As a signal handler, this is also called for other connections."""
         if connection is wrapper:
             current = _read_settings(wrapper.connection, settings)
-            previous.update({name: value for name, value in current.items() if value != settings[name]})
-            _write_settings(wrapper, {name: settings[name] for name in previous})
+            to_restore.update({name: value for name, value in current.items() if value != settings[name]})
+            _write_settings(wrapper, {name: settings[name] for name in to_restore})
 
     with ExitStack() as stack:
-        if wrapper is not original:  # this is another thread
+        if wrapper is not original_wrapper:  # this is another thread
             _drop_inherited_caches()
         if tenant is not None:
-            previous_tenant = _tenant_of(wrapper) or ()
+            previous_tenant = _tenant_of(wrapper) or ()  # never None here, which the type checker cannot tell
             stack.callback(wrapper.set_tenant, *previous_tenant)
             wrapper.set_tenant(*tenant)
         if settings:
             # Restore the previous settings afterwards, because a request may get the connection next.
-            stack.callback(_write_settings, wrapper, previous)
+            stack.callback(_write_settings, wrapper, to_restore)
             stack.callback(connection_created.disconnect, apply)
             # Most hooks never use the database, so do not connect just to apply the settings. Wait until the hook does.
             connection_created.connect(apply)

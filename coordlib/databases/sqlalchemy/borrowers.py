@@ -1,9 +1,13 @@
 """
 The record of what each SQLAlchemy session or connection has done, from which `sharing` decides what it may do next.
 
-Each session or connection is a *borrower*, because inside a transaction it borrows that transaction's connection. The
-*impact* of its statements is a set of flags for what they do or may do, such as `WRITES`. `UNOBSERVED` means that the
-application has obtained the driver's own connection, on which it can run statements that coordlib does not see.
+Each session or connection is a *borrower*. Outside a coordlib transaction, it has a pooled connection of its *own*.
+Inside one, it takes turns with the other borrowers on the transaction's single *shared* connection.
+
+The *impact* of its statements is a set of flags for what they do or may do, such as `WRITES`. `UNOBSERVED` means that
+the application has obtained the driver's connection, on which it can run statements that coordlib does not see.
+
+An *implicit lock* is a row lock that coordlib takes before a borrower reads a table from the option `locked_tables`.
 """
 
 from __future__ import annotations
@@ -61,13 +65,12 @@ class Borrower:
         impact: The impact of its statements since its last commit or rollback.
         history: The impact of all its statements, including those that it has committed or rolled back.
         options: The execution options that configure its database transactions, such as the isolation level.
-        connection: A pooled connection that it does not share, if it has one.
+        connection: Its own connection, if it has one.
         apparent: The unfinished database transaction that it believes it has on the shared connection, if any.
         lock_count: The number of session-level advisory locks that it has requested and not released.
-        locked_table: A table whose rows coordlib has locked on its own connection, until that commits or rolls back.
-            It is "" if there is none, and is only used in error messages.
-        streams: SQLAlchemy's execution contexts for the results that it has streamed on its own connection, until that
-            commits or rolls back.
+        locked_table: A table in which `connection` holds implicit locks, or "". It is only used in error messages.
+        streams: SQLAlchemy's execution contexts for the results that `connection` has streamed since its last commit or
+            rollback.
         has_left: Whether it has stopped using the shared connection.
         is_enlisted: Whether it is the session from `Transaction.enlist`. The application never commits that session,
             so it would not notice if its work were lost. Any rollback of it therefore fails the branch.
@@ -99,8 +102,11 @@ class Borrower:
     @property
     def is_busy(self) -> bool:
         """Whether it has unfinished work other than plain reads, which keeps the other borrowers out."""
-        is_unfinished = self.impact & (UNFINISHED | Impact.SETS_TRANSACTION)
-        return bool(is_unfinished or self.history & _EXCLUSIVE_UNTIL_CLOSED or self.lock_count)
+        if self.impact & (UNFINISHED | Impact.SETS_TRANSACTION):
+            return True  # until it commits or rolls back
+        if self.history & _EXCLUSIVE_UNTIL_CLOSED:
+            return True
+        return self.lock_count != 0  # until it releases its advisory locks
 
     def note_stream(self, context: object) -> None:
         """Record the execution context of a streamed result, and forget those that have been garbage collected."""
@@ -141,11 +147,12 @@ class DriverCommit(Enum):
     On an idle connection, psycopg and asyncpg commit at the end of a `transaction()` block. The shared connection is
     never idle, so there such a block is only a savepoint, and a later rollback would silently undo it.
 
-    POSSIBLE lasts until the first statement through SQLAlchemy outside such a block. The other two states are final.
+    With these drivers, a borrower that begins by using the driver's connection starts as POSSIBLE. Its first statement
+    through SQLAlchemy outside such a block would open a transaction, and so decides between the other two states.
     """
 
-    POSSIBLE = auto()  # the borrower has used only the driver's connection, so an unshared one could still be idle
-    ASSUMED = auto()  # the borrower may have written in the state POSSIBLE, and so may take those writes as committed
+    POSSIBLE = auto()  # a connection of its own could still be idle, so its next block could commit
+    ASSUMED = auto()  # it may have written while the state was POSSIBLE, and may regard those writes as committed
     RULED_OUT = auto()  # the driver has no such blocks, or the borrower wrote nothing before it used SQLAlchemy
 
 
@@ -154,7 +161,7 @@ class ReadFreshness(Enum):
 
     CURRENT = auto()  # no other borrower has committed changes
     OVERTAKEN = auto()  # another borrower has committed changes
-    LOST_LOCK = auto()  # that other borrower and this one both had implicit locks in the same table
+    LOST_LOCK = auto()  # another borrower has committed changes, and both had implicit locks in the same table
 
 
 @dataclass
@@ -163,7 +170,7 @@ class ApparentTransaction:
     The database transaction that a borrower believes it has, from its first statement to its commit or rollback.
 
     Attributes:
-        implicit_locks: The tables in which coordlib has locked rows for it. See `SharedConnection.note_implicit_lock`.
+        implicit_locks: The tables in which the borrower has implicit locks.
     """
 
     driver_commit: DriverCommit

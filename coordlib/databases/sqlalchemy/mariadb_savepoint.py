@@ -1,4 +1,10 @@
-"""Provisional commits on MariaDB and MySQL. See `savepoints` for the idea and the interface."""
+"""
+Provisional commits on MariaDB and MySQL.
+
+A *branch*, which is one database's part of a distributed transaction, cannot really commit when the application's
+session does. So a commit only moves a savepoint forward, and a rollback returns to it. `savepoints.Savepoint` documents
+the methods. An *impact* is a set of flags for what statements do or may do.
+"""
 
 from __future__ import annotations
 
@@ -19,16 +25,16 @@ class MariaDBSavepoint:
     """
     The `Savepoint` of a MariaDB or MySQL connection.
 
-    MariaDB has neither deferred constraints nor local settings. It cannot tell cheaply what has been written since a
-    savepoint, so every statement that may have written counts as a write.
-
-    There is no snapshot that a commit would have to end, because the adapter refuses REPEATABLE READ.
+    It has little to imitate. MariaDB has no deferred constraints to check at a commit, and no settings that end with a
+    transaction. There is no snapshot to end either, because the adapter refuses REPEATABLE READ.
     """
 
-    EXCLUSIVE: ClassVar[Impact] = Impact.STREAMS  # the next statement would discard the rest of the rows
-    # This is always reported as False, because an open transaction holds no settings here, and `adopt` ends it.
+    # While one session streams a result, a statement of another session would discard the rest of its rows.
+    EXCLUSIVE: ClassVar[Impact] = Impact.STREAMS
+    # True would make the caller roll back the SQL of the pool's checkout listeners, and run it again in the branch.
+    # That is not needed here, because MariaDB's settings do not belong to a transaction.
     is_in_transaction = False
-    is_in_driver_block = False
+    is_in_driver_block = False  # only PostgreSQL's drivers have `transaction()` blocks
 
     def __init__(self, adapter: MariaDB, connection: Any) -> None:
         self._adapter = adapter
@@ -45,17 +51,21 @@ class MariaDBSavepoint:
         return self._run("SELECT DATABASE(), CURRENT_USER(), CURRENT_ROLE()")
 
     def inspect(self, impact: Impact) -> Impact:
-        # A branch cannot continue an ordinary transaction, so `adopt` rolls that back. Any locks, cursors or isolation
-        # level would be lost with it. They are reported as writes, for which the caller refuses the connection.
-        is_lost = bool(impact & (Impact.WRITES | Impact.LOCKS | Impact.STREAMS | Impact.SETS_TRANSACTION))
-        if impact & Impact.MAY_WRITE and not is_lost:
-            is_lost = self._adapter.is_in_transaction(self._connection)
-        is_lost = is_lost or self._adapter.has_read_locks(self._connection)
-        if is_lost:
-            return impact | Impact.WRITES
+        """Return the impact of the connection's earlier use, with `WRITES` if `adopt` would destroy any of its work."""
+        if self._would_rollback_lose_work(impact):
+            return impact | Impact.WRITES  # this makes the caller refuse the connection
         return impact & ~Impact.MAY_WRITE
 
+    def _would_rollback_lose_work(self, impact: Impact) -> bool:
+        """Return True if a rollback could lose writes, locks, cursors or an isolation level. May query the server."""
+        if impact & (Impact.WRITES | Impact.LOCKS | Impact.STREAMS | Impact.SETS_TRANSACTION):
+            return True
+        if impact & Impact.MAY_WRITE and self._adapter.is_in_transaction(self._connection):
+            return True
+        return self._adapter.has_read_locks(self._connection)
+
     def adopt(self, impact: Impact) -> None:
+        """End the connection's ordinary transaction, which a branch cannot continue."""
         self._connection.rollback()
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> MariaDBBranch:
@@ -68,7 +78,7 @@ class MariaDBSavepoint:
             self._is_set = True
 
     def has_new_writes(self) -> bool:
-        return True
+        return True  # MariaDB cannot tell cheaply what has been written since a savepoint
 
     def has_repeatable_reads(self) -> bool:
         return self._branch.is_serializable
@@ -84,7 +94,7 @@ class MariaDBSavepoint:
         pass
 
     def is_reusable(self, *, is_rolled_back: bool) -> bool:
-        return True
+        return True  # the end of a branch does not change MariaDB's settings
 
     def _run(self, sql: str) -> object:
         with self._connection.cursor() as cursor:

@@ -4,6 +4,9 @@ The requests that wait on the leader for a lock to be granted. This module perfo
 A client acquires a lock with a command. If the lock is taken, the client then sends a *wait*, which is a request that
 the leader holds until that attempt has an outcome. An attempt is identified by the session and the sequence number of
 its command.
+
+A *route* identifies a client's connection to a member. An `Asker` says where to send a reply. It is the route itself if
+the client is connected to this member, and a tuple (member name, route) if another member has forwarded the request.
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ class LockWaits:
         """Discard all waits without answering them."""
         self.by_session: dict[int, dict[int, dict[int, WaitingRequest]]] = {}
         self.count = 0
-        self._sessions_by_route: dict[Asker, set[int]] = {}  # the sessions that have waited through each route
+        self._sessions_by_route: dict[Asker, set[int]] = {}  # so that `client_gone` can find a client's waits
 
     def all_waiting(self) -> list[WaitingRequest]:
         waiting: list[WaitingRequest] = []
@@ -74,7 +77,8 @@ class LockWaits:
             return
         by_sequence = self.by_session.setdefault(request.session, {})
         by_id = by_sequence.setdefault(request.sequence, {})
-        if not isinstance(asker, tuple):  # the client is connected to this member; see `client_gone`
+        is_forwarded = isinstance(asker, tuple)
+        if not is_forwarded:
             self._sessions_by_route.setdefault(asker, set()).add(request.session)
         if request.request_id not in by_id:
             self._counters["waits"] += 1
@@ -82,7 +86,7 @@ class LockWaits:
         by_id[request.request_id] = WaitingRequest(asker, request)
 
     def wake(self, session: int, sequence: int) -> None:
-        """Re-evaluate the waits for one attempt."""
+        """Answer the waits for an attempt that has been granted or withdrawn. If it is still pending, keep them."""
         for asker, request in self._take(session, sequence):
             self.answer_or_hold(asker, request)
 
@@ -96,7 +100,7 @@ class LockWaits:
         return list(by_id.values())
 
     def session_ended(self, session: int, latest_asker: Asker | None) -> None:
-        """Answer the waits of a session that has ended. `latest_asker` is where its last request came from."""
+        """Answer the waits of a session that has ended, and forget that it used its last route, `latest_asker`."""
         for sequence in list(self.by_session.get(session, ())):
             self.wake(session, sequence)
         if latest_asker is not None and latest_asker in self._sessions_by_route:

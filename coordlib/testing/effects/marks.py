@@ -5,11 +5,11 @@ A *checked request* is an HTTP request that runs in its caller's transaction whi
 `sources` notices a side effect, it asks `marked_request` which request, if any, is responsible. There are two ways to
 set the mark:
 
-* `mark_context` marks the request's own context. That mark is not removed when the request ends. It stops counting
-  when the context leaves the transaction, so it does not apply to the hooks that run after the commit or abort, or to a
-  later request that inherits the context.
+* `mark_context` marks the request's own context. That mark is never removed, so `marked_request` ignores it once the
+  context has left the transaction. Otherwise, the request would be blamed for the hooks that run after the commit or
+  abort, and for a later request that inherits the context.
 * `marked` marks work that the request has handed over to another thread. That thread may not be in the transaction
-  at all, so its mark counts until the work is done.
+  at all, so its mark applies until the work is done.
 """
 
 from __future__ import annotations
@@ -41,12 +41,13 @@ def marked_request() -> CheckedRequest | None:
     request, is_handed_over = _mark.get()
     if request is None or request.scope.is_inherited:  # a forked child is not part of its parent's request
         return None
-    scope = request.scope
+    scope = request.scope  # the state of the request's transaction in this process
     if is_handed_over or scope.is_open:
         return request
-    # The scope, which is the transaction's state in this process, has closed. Two kinds of code are still inside the
-    # transaction: a response body that is being streamed, and a task that has outlived the request's handler.
-    if scope.is_current_request or live_scope(scope.node) is scope:
+    # The transaction accepts no more work, but two kinds of code are still inside it.
+    if scope.is_current_request:  # a response body that is being streamed
+        return request
+    if live_scope(scope.node) is scope:  # a task that has outlived the request's handler
         return request
     return None
 
