@@ -24,8 +24,7 @@ __all__ = ["NodeThread", "log"]
 
 log = logging.getLogger("coordlib")
 
-# How long the node thread waits for the log handlers to take a record, unless they are still busy with earlier ones.
-LOG_WAIT_SECONDS: Final = 0.1
+LOG_WAIT_SECONDS: Final = 0.1  # the longest that a node thread waits for the logging thread
 LOG_IDLE_SECONDS: Final = 1.0  # the logging thread exits after being idle for this long
 LOG_BACKLOG_MAX: Final = 1000  # records waiting for slow handlers; older ones are dropped
 
@@ -60,7 +59,7 @@ class NodeThread(CriticalThread):
         super().__init__(target, name=name)
         self._records: deque[logging.LogRecord] = deque(maxlen=LOG_BACKLOG_MAX)
         self._writer = WorkerPool("coordlib-log", 1, idle_seconds=LOG_IDLE_SECONDS)
-        self._written = Flag()  # set when the latest call of `_write_records` finishes
+        self._written = Flag()  # set when the latest *job*, a call of `_write_records`, has finished
         self._written.set()
 
     def close_log(self) -> None:
@@ -68,22 +67,28 @@ class NodeThread(CriticalThread):
         self._writer.close(LOG_WAIT_SECONDS, drain=True)
 
     def log(self, record: logging.LogRecord) -> None:
-        """Queue a record for the logging thread. If that thread was idle, wait briefly for the record to be written."""
+        """
+        Queue a record for the logging thread.
+
+        If that thread was idle, wait briefly, so that the record is normally written before the node's next action. If
+        it is still busy with earlier records, a handler may be hanging, so do not wait.
+        """
         self._records.append(record)
-        if self._writer.backlog > 1:
-            return  # besides the running call of `_write_records`, another is queued, and will find this record
+        has_queued_job = self._writer.backlog > 1  # the backlog includes the job that is running
+        if has_queued_job:
+            return  # that job will write this record too
         was_idle = self._written.is_set()
-        written = Flag()
+        job_done = Flag()
         try:
-            self._writer.submit(partial(self._write_records, written))
+            self._writer.submit(partial(self._write_records, job_done))
         except RuntimeError:  # no thread is available, or the interpreter is shutting down
             logging.Logger.handle(log, self._records.pop())
             return
-        self._written = written
+        self._written = job_done
         if was_idle:
-            written.wait(LOG_WAIT_SECONDS)  # Normally, the record is written before the node's next action.
+            job_done.wait(LOG_WAIT_SECONDS)
 
-    def _write_records(self, written: Flag) -> None:
+    def _write_records(self, job_done: Flag) -> None:
         while self._records:
             _handle(self._records.popleft())
-        written.set()
+        job_done.set()

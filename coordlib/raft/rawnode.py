@@ -16,6 +16,10 @@ That docstring also shows the loop in which a caller drives a `RawNode`.
 
 Time is measured in *ticks*, and the node only learns it when the caller passes it to `tick`. A *pre-vote* is a trial
 election that changes no term or vote, and a node normally has to win one before it campaigns.
+
+A node is *silent* for `election_ticks_min` after it starts or receives a message from a leader, which means that it
+refuses to vote for other candidates. This gives the leader a *lease*, during which it can confirm reads on its own.
+Without a lease, it confirms them with a numbered *round* of heartbeats that a quorum must answer.
 """
 
 from __future__ import annotations
@@ -152,8 +156,8 @@ class RawNode:
         self._election = ElectionState(config, random_ticks, now, is_alone(log.configuration, self.node_id))
         self._patience = Patience(config)
         self._reads = ReadQueue()
-        # A member that replaces another one takes over its name. The caller sets this while the name in the
-        # configuration may still refer to the earlier member, and this node then does not campaign.
+        # True while this node's name in the configuration may still mean an earlier member, which this node replaces.
+        # The caller sets it, to keep this node from campaigning.
         self.is_namesake = False
 
         self._durable_state = hard_state  # the term and vote that are on disk
@@ -193,6 +197,7 @@ class RawNode:
         if now < self.now:
             now = self.now
         self.now = now
+        # First do what `step` had to leave undone, because it does not know the time.
         election = self._election
         if election.is_leader_heard:
             election.begin_silence(now)
@@ -264,8 +269,7 @@ class RawNode:
         """
         Start an election without waiting for the election timeout.
 
-        This does nothing if the node is already the leader, is not eligible to lead, or still refuses to vote
-        for others after a restart or a message from a leader (see `election`).
+        This does nothing if the node is already the leader, is not eligible to lead, or is still silent.
         """
         election = self._election
         if self.is_leader or not self._can_campaign() or election.is_leader_heard:
@@ -295,8 +299,9 @@ class RawNode:
         followers = self._as_leader.tracker.peers if self._as_leader is not None else ()
         for progress in followers:
             if progress.state is ProgressState.SNAPSHOT:
-                held = log.count_before(index, index - progress.pending_snapshot, hold_bytes_max)
-                start_index = min(start_index, index - held)
+                needed_count = index - progress.pending_snapshot  # the entries after the snapshot that is being sent
+                kept_count = log.count_before(index, needed_count, hold_bytes_max)
+                start_index = min(start_index, index - kept_count)
         log.compact(meta, start_index)
 
     @property
@@ -408,6 +413,7 @@ class RawNode:
             or reads.confirmed
             or reads.failed
             or log.restored is not None  # a snapshot to install
+            # messages that a leader has to send, or a round of heartbeats that it has to begin for waiting reads
             or (leader is not None and (leader.is_send_due or (leader.has_committed_in_term and reads.is_round_due)))
             or (self.term, self.vote) != self._writing_state  # a term or vote to write
             or (self.term, self.leader, self.role) != self._reported_leadership  # a change of leadership to report
@@ -531,7 +537,7 @@ class RawNode:
         self.counters["pre_campaigns"] += 1
         self.role = Role.PRE_CANDIDATE
         self.leader = _NO_LEADER
-        self._election.restart(self.node_id)
+        self._election.restart(self.node_id)  # our own pre-vote counts at once, since it needs no write
         # Only the message carries the next term. Our own term changes once a quorum would vote for us.
         self._ask_for_votes(self.term + 1, is_pre_vote=True)
         self._tally_votes()
@@ -634,9 +640,6 @@ class RawNode:
 
     # -- votes for others
 
-    # A node is *silent* for `election_ticks_min` after it starts or receives a message from a leader, which means that
-    # it refuses to vote for other candidates. This lets the leader confirm reads on its own for a while.
-
     def _is_silent_towards(self, candidate: str) -> bool:
         """
         Return True if this node must not vote for `candidate` because a leader may still be active.
@@ -660,7 +663,7 @@ class RawNode:
         elif self.is_leader or len(self._election.deferred) >= DEFERRED_MAX:
             self._refuse_vote(sender, message)
         else:
-            # The period of refusing votes may have ended by now, but that is only known at the next tick.
+            # The silence may have ended by now, but that is only known at the next tick.
             self._election.deferred[sender] = message
 
     def _answer_deferred_votes(self) -> None:
@@ -686,7 +689,7 @@ class RawNode:
         """
         Grant or refuse a vote based on the term, the log and any earlier vote.
 
-        The caller must already have checked that recent contact with a leader does not forbid voting.
+        The caller must already have checked that this node's silence does not forbid voting.
 
         The vote is included in the `hard_state` of the next Ready, and the reply is sent once that is durable (see
         `persisted`).
@@ -695,6 +698,7 @@ class RawNode:
         a newer configuration (etcd #10998). The candidate only counts the votes of its own voters.
         """
         log = self.log
+        # Do not help another node to depose our leader while that leader may only be waiting for its disk.
         if message.is_pre_vote and self.leader not in (_NO_LEADER, sender) and self._may_leader_be_writing():
             self._refuse_vote(sender, message)
             return
@@ -734,8 +738,10 @@ class RawNode:
         if term < 1 or not is_valid:
             self.counters["malformed"] += 1
             return False
-        if term > self.term or self.role is not Role.FOLLOWER or self.leader != sender:
-            if term == self.term and (self.is_leader or self.leader not in (_NO_LEADER, sender)):
+        is_following_sender = term == self.term and self.role is Role.FOLLOWER and self.leader == sender
+        if not is_following_sender:
+            has_other_leader = self.is_leader or self.leader not in (_NO_LEADER, sender)
+            if term == self.term and has_other_leader:
                 self.counters["two_leaders"] += 1  # some node voted twice; never follow both
                 return False
             self._become_follower(term, sender)

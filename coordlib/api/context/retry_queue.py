@@ -55,8 +55,8 @@ class RetryTicket:
 
     Args:
         timeout_ms: The time that the call has for all its attempts.
-        ignored: The subjects for which a read never joins the queue. Earlier calls of the function have queued for
-            them, and then not written them.
+        ignored: The subjects that earlier calls of the function only read. A read of these never joins the queue,
+            because readers do not conflict with each other.
 
     Attributes:
         subjects: The subjects that this call has queued for.
@@ -73,9 +73,10 @@ class RetryTicket:
         self._ignored = ignored
         # How long this call lets a holder keep a queue lock, so that a dead holder costs only a fraction of its time.
         self._hold_ms = min(timeout_ms // 4, HOLD_MS_MAX)
-        # The call stops queueing that long before its timeout, which leaves time for an attempt without the queue lock.
+        # Stop queueing `_hold_ms` before the timeout, to leave time for an attempt without the queue lock.
         self._deadline_ms = node.clock() + timeout_ms - self._hold_ms
-        self._withdrawal: Withdrawal | None = None  # undoes the request for the queue locks, while there is one
+        # While this call holds or waits for the queue locks, this describes how to release them. Otherwise it is None.
+        self._withdrawal: Withdrawal | None = None
 
     def checks_for(self, subjects: Iterable[Part]) -> dict[Part, Part]:
         """
@@ -92,8 +93,8 @@ class RetryTicket:
         """
         Queue behind other transactions that conflict over `subject`, or over any earlier subject of this call.
 
-        Return False without waiting if this call has already queued for these subjects, or has run out of time.
-        Otherwise return True when the wait is over, even if it has failed to get the queue locks.
+        Return True if the call has queued, whether or not it got the queue locks. Return False without waiting if it
+        had already queued for these subjects, or has run out of time. The caller should then back off before a retry.
 
         Args:
             shard: The node of the shard that holds the subject, where the queue locks are requested too.
@@ -101,13 +102,14 @@ class RetryTicket:
         if subject not in self.subjects and len(self.subjects) < SUBJECTS_MAX:
             self.subjects.append(subject)
             self.end()  # the locks are requested again, together with the new one
-        if self._withdrawal is not None or self._node.clock() >= self._deadline_ms:
+        has_queued_already = self._withdrawal is not None
+        if has_queued_already or self._node.clock() >= self._deadline_ms:
             return False
         locks = sorted(set(map(_lock_of, self.subjects)))
         claim = Request(RequestKind.COMMAND, Locks.claim.encode(locks), self._deadline_ms)
-        # The locks form one acquisition, which the name of any of them identifies. So this releases them all.
+        # Locks that are claimed together are released together, so naming the first one is enough.
         withdrawal = Withdrawal(claim, partial(Locks.release.encode, locks[0]))
-        self._node = shard
+        self._node = shard  # `end` must release the locks in the same shard
         self._withdrawal = withdrawal
         with suppress(CoordError):
             reply = yield claim

@@ -48,12 +48,14 @@ class _LatchBase:
 
     def _wait_gen(self, timeout: float | None) -> OpGen[bool]:
         until_ms = deadline_of(self._node, timeout)
-        cache = WatchCache(self._prefix)
+        cache = WatchCache(self._prefix)  # a local copy of the finished parts
         yield from retry_in_outage_gen(self._node, until_ms, cache.load_gen)
         while len(cache.items) < self.count:
-            if self._node.clock() >= until_ms and not cache.feed.found:
+            # Changes that have already arrived may open the latch, so apply them even after the timeout.
+            has_unapplied_changes = bool(cache.feed.found)
+            if self._node.clock() >= until_ms and not has_unapplied_changes:
                 return False
-            yield from cache.follow_gen(until_ms)
+            yield from cache.follow_gen(until_ms)  # waits for the next change, and applies it to the cache
         return True
 
     def _reset_gen(self) -> OpGen[None]:

@@ -2,7 +2,11 @@
 The objects through which an ORM finds the caller's transaction, and adds its database to that transaction.
 
 The application does not call `Transaction.enlist` for an ORM. Instead, the ORM's adapter in `coordlib.databases` asks
-an `AutoEnlisterFinder` for the current transaction, and gets the database's branch from the resulting `AutoEnlister`.
+an `AutoEnlisterFinder` for the current transaction. The resulting `AutoEnlister` gives it a *branch*, which is the
+transaction's part in that database.
+
+A `Scope` is the state that all the code in one transaction shares in this process. Its `work` lists the transaction's
+participants and records the outcome.
 """
 
 from __future__ import annotations
@@ -31,22 +35,23 @@ S = TypeVar("S", bound=OrmSessions)
 @dataclass(frozen=True)
 class AutoEnlisterFinder:
     """
-    The object through which an ORM's adapter finds the caller's transaction on the cluster object of `node`.
-
-    It implements `txn.frameworks.TransactionFinder`, which documents the methods.
+    The `txn.frameworks.TransactionFinder` of the cluster object that `node` belongs to.
     """
 
     node: Node
 
     @staticmethod
     def peek() -> object:
+        """Check cheaply for a transaction. None means that the caller is in none, and anything else that it may be."""
         return current_context.get().block
 
     def __call__(self) -> AutoEnlister | None:
+        """Return the caller's innermost transaction on this cluster object."""
         return AutoEnlister.of(current_scope(self.node))
 
     @staticmethod
     def innermost() -> AutoEnlister | None:
+        """Return the caller's innermost transaction on any cluster object."""
         return None if current_context.get().block is None else AutoEnlister.of(innermost_scope())
 
     def owns(self, transaction: object) -> bool:
@@ -120,13 +125,14 @@ class AutoEnlister:
         return branch_of(self.scope, resource)
 
     def branch_in(self, resource: Resource[Any]) -> Branch[Any]:
-        if running_loop() is not None:
+        """Return the transaction's branch in `resource`, and begin one if there is none. This may block."""
+        if running_loop() is not None:  # a blocking ORM is being used on the thread of an event loop
             self.scope.has_blocked_loop = True
         self.check_open()
         if (branch := branch_of(self.scope, resource)) is not None:
             return branch
         with self.scope.refusing_if_callee():
-            return open_branch(self.scope, resource, using=...)
+            return open_branch(self.scope, resource, using=...)  # `...` lets the resource provide the connection
 
     async def abranch_in(self, resource: Resource[Any]) -> Branch[Any]:
         self.check_open()
@@ -136,7 +142,8 @@ class AutoEnlister:
             return await aopen_branch(self.scope, resource, using=...)
 
     def sessions(self, create: Callable[[], S]) -> S:
-        with self.scope.enlisting:
+        """Return the transaction's record of ORM sessions, which `create` makes on first use."""
+        with self.scope.enlisting:  # a lock
             if self.scope.sessions is None:
                 sessions = create()
                 self.scope.sessions = sessions
@@ -144,7 +151,12 @@ class AutoEnlister:
             return cast(S, self.scope.sessions)
 
     def before_lock_statement(self, statement: Statement, connection: object) -> None:
-        """Keep the database's advisory locks that `statement` is about to release, or else prevent the commit."""
+        """
+        Prepare for a `statement` that takes or releases an advisory lock, such as `pg_advisory_lock`.
+
+        If the lock were released before the real commit, its next holder would not see the rows written under it. So
+        either the branch holds on to the lock until it has finished, or the transaction is made to abort.
+        """
         work = self.scope.work
         if not self.is_open:
             return

@@ -1,9 +1,12 @@
 """
 A transaction's *branch* in a SQLAlchemy engine, which is its part in that engine's database.
 
-The branch owns the connection that the transaction's sessions share. At the end of the transaction, it keeps what those
-sessions have committed provisionally, and *votes* on the commit by preparing. It also commits the *enlisted* session,
-which `Transaction.enlist` returns, on the application's behalf.
+The branch owns the connection that the transaction's sessions share. A session's commit is only *provisional*: it moves
+a savepoint forward. At the end of the transaction, the branch keeps the work up to that savepoint, and *votes* on the
+real commit by preparing.
+
+The application does not commit the *enlisted* session, which `Transaction.enlist` returns. Instead, the branch commits
+it provisionally before the vote, which is called *flushing* the branch.
 """
 
 from __future__ import annotations
@@ -44,11 +47,13 @@ class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
     """
     A transaction branch on a connection from an engine's pool.
 
-    The base class forwards the commit protocol to a branch of the resource's PostgreSQL or MariaDB adapter, which
-    begins with the first statement.
+    The SQL for two-phase commit comes from an *adapter*, the PostgreSQL or MariaDB resource for the engine's driver.
+    `OrmBranch` forwards to a branch of that adapter, which begins with the application's first statement.
 
     Args:
         lock: Returns a context manager that gives one thread or task exclusive use of the connection.
+        gtid, bqual: The ids of the transaction, and of this branch within it.
+        remaining_s: Returns the number of seconds until the transaction times out.
 
     Attributes:
         connection: The connection, which the sessions of the transaction share.
@@ -98,20 +103,23 @@ class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
         return self._enlisted is not None and self._sync_session.in_transaction() and self.connection.failure is None
 
     def flush_step(self) -> Do | None:
+        """Return a step that calls `flush`, or None if there is nothing to flush."""
         return Do(self.flush) if self.needs_flush else None
 
     def flush(self) -> None:
         """Commit the enlisted session provisionally, or fail the branch if an error has rolled that session back."""
         if self._sync_session.is_active:
-            # A commit would end the session's local settings, but the service's next call still expects them.
+            # A hosted service is flushed after each call. The application has not asked for this commit, so what it has
+            # set with SET LOCAL must still apply in the next call.
             with self.connection.keeping_settings():
                 self._sync_session.commit()
         else:
-            self.connection.refuse("discarded-work", DISCARDED)
+            self.connection.refuse("discarded-work", DISCARDED)  # does not raise, but makes the vote fail
 
     # -- advisory locks, which must not pass to their next holder while the branch has uncommitted writes
 
     def has_written(self) -> bool:
+        """Return True if the branch may have writes, including any that the enlisted session has yet to send."""
         if self.needs_flush:
             session = self._sync_session
             if session.new or session.dirty or session.deleted:
@@ -121,6 +129,7 @@ class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
         return super().has_written()
 
     def keep_advisory_locks(self) -> bool:
+        """Hold the connection's advisory locks until the branch has finished. Return False if that is impossible."""
         self.connection.note_kept_lock()
         return super().keep_advisory_locks()
 
@@ -132,8 +141,8 @@ class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
         return self.connection.has_unfinished_work and not self.needs_flush
 
     def prepare_stages(self) -> Stages | None:
-        # Stages let one thread prepare several databases at once, but each stage may wait for only one reply. Rolling
-        # back what an open session has left behind takes further round trips, so None asks for a plain `prepare`.
+        """Return `prepare` in stages that can overlap with other branches, or None if it must be called directly."""
+        # Each stage may wait for only one reply, but rolling back an open session's work takes further round trips.
         return super().prepare_stages() if self.connection.is_idle else None
 
     def rollback(self) -> None:
@@ -168,6 +177,7 @@ class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
         return IntegrityError(None, None, cause)
 
     def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
+        """Close the enlisted session, and return the connection to the pool, which discards it unless `is_usable`."""
         try:
             if self._enlisted is not None:
                 Session.close(self._sync_session)  # `EnlistedSession.close` would leave it open

@@ -1,8 +1,12 @@
 """
 Tracks which changes to eventual maps a member has saved, and prepares batches for the driver to write to disk.
 
-`MemberGossip` owns the `SaveProgress`. When `deadline` arrives, it calls `begin` for a batch, and it calls `finish`
-once the driver has written that batch.
+The member's *replica*, its copy of those maps, numbers its changes in order, and keeps only the latest change of each
+key. `MemberGossip` owns the `SaveProgress`. When `deadline` arrives, it calls `begin` for a batch, and it calls
+`finish` once that batch has been written. A large backlog takes several batches, all but the last of them *partial*.
+
+A replica remembers a deleted key for a few days, and then *forgets* the deletion (see `horizon`). The next batch then
+removes that key from the disk too.
 
 Each batch is saved together with *notes*, from which the member resumes its exchange with its peers after a restart.
 They are encoded as ``[runs, peer notes]``:
@@ -28,7 +32,7 @@ from coordlib.node.timers import NEVER
 __all__ = ["SAVE_MS", "SaveProgress", "SavedMaps"]
 
 SAVE_MS: Final = 200
-"""The interval between two saves, unless a client is waiting for its writes to be saved."""
+"""The interval between two saves, unless a peer is waiting for its changes to be saved."""
 
 SAVE_AGAIN_MS: Final = 5000
 """The delay after a failed save."""
@@ -76,10 +80,10 @@ class SaveProgress:
         self._replica = replica
         self._horizon = horizon
         self._has_disk = has_disk
-        self._partial_up_to = 0  # the last change in the latest batch that was too small for all unsaved changes
-        self._peer_notes = b""  # the encoded `_PeerNotes`, as of the last batch that held all unsaved changes
+        self._partial_up_to = 0  # the last change in the latest partial batch
+        self._peer_notes = b""  # the encoded `_PeerNotes`, as of the last batch that was not partial
         self._are_notes_stale = False
-        self._forgotten: list[tuple[bytes, bytes]] = []  # forgotten deletions that are still on the disk
+        self._forgotten: list[tuple[bytes, bytes]] = []  # the (map, key) of forgotten deletions still on disk
         self._is_saving = False
         self._next_save_ms = 0
         self._retry_ms = 0  # after a failed save, even an urgent one waits until this time
@@ -99,19 +103,22 @@ class SaveProgress:
         notes = _PeerNotes(*cbor.decode(self._peer_notes))
         self._replica.horizon_ms = notes.horizon_ms
         self._horizon.note_synced(notes.synced_ms)
-        # The numbers after `up_to` will be given to new changes, which an old checkpoint must not cover.
+        # Unsaved changes were lost in the restart, and new changes will reuse their numbers. Cap each checkpoint, or it
+        # would claim that a majority already has those new changes.
         self._horizon.checkpoints = tuple((time, min(number, self.up_to)) for time, number in notes.checkpoints)
         return {name: Place(run, number) for name, run, number in notes.cursors}
 
     @property
     def safe(self) -> int:
         """
-        The change number up to which all changes have been saved, or 0 while a save of several batches is incomplete.
+        The change number up to which the member may tell its peers that every write is on its disk, or 0 for none.
 
-        Until the last batch, even an early write may be missing from the disk, because overwriting a key moves that key
-        to the end of the unsaved changes.
+        After a partial batch, `up_to` would promise too much. If change 1 writes a key and change 90 overwrites it, the
+        replica keeps only change 90. A batch that ends at change 50 then saves neither value.
         """
-        return self.up_to if self.up_to > self._partial_up_to else 0
+        if self.up_to <= self._partial_up_to:
+            return 0
+        return self.up_to
 
     def mark_notes_stale(self) -> None:
         """Record that the notes have changed, so that they are saved even if no key has changed."""
@@ -146,7 +153,7 @@ class SaveProgress:
         if is_durable:
             self.up_to = batch.up_to
         else:
-            self._forgotten += batch.gone  # these deletions are still on the disk
+            self._forgotten += batch.gone  # `gone` has the forgotten keys, which the next batch must now remove
             self._retry_ms = now + SAVE_AGAIN_MS
             self._next_save_ms = self._retry_ms
 
@@ -156,7 +163,8 @@ class SaveProgress:
         horizon = self._horizon
         states, up_to, is_complete = replica.unsaved(self.up_to, size_bytes_max)
         if is_complete:
-            # Cursors must not be saved ahead of the states, or a query after a restart would skip the unsaved changes.
+            # A partial batch keeps the old cursors. The current ones also cover received changes that are not saved
+            # yet, so after a crash this member would never ask its peers for those changes again.
             places = [(name, place.run, place.number) for name, place in cursors.items()]
             self._peer_notes = cbor.encode(
                 _PeerNotes(replica.horizon_ms, horizon.synced_ms(), places, horizon.checkpoints)

@@ -1,4 +1,9 @@
-"""The client's side of calls between applications. See `calls` for the protocol. This module performs no I/O."""
+"""
+The client's side of calls between applications. See `calls` for the protocol. This module performs no I/O.
+
+An application is addressed by the id of its session. Clients never connect to each other, so a call takes a *route*,
+which is the member that relays it. If that member cannot reach the target, the client tries the next one.
+"""
 
 from __future__ import annotations
 
@@ -69,15 +74,17 @@ class Calls:
     An outgoing call is a `Request`. Besides the plain kind, which is sent at once, there are these:
 
     * A `QueuedCall` first waits for room in its window (see `WINDOW_CALLS`).
-    * An `EarlyCall` goes to `send_early`, and is held by the leader until its transaction is decided.
-    * A `ResumedCall` follows an early call. It takes over that call's answer, and is sent only if none can be expected.
+    * An `EarlyCall` tells another application to commit its part of a transaction. It is sent before the transaction is
+      decided, and the leader holds it until then (see `send_early`).
+    * A `ResumedCall` is the same call, submitted again after the decision. It normally just receives the early call's
+      answer, and is only sent if the early call has failed or may never be answered.
     * An `Interruption` is not a call. It cancels the call in its `query`, if that is still waiting for its window.
     """
 
     def __init__(self, node: CallNode, out: Actions, random_bytes: Callable[[int], bytes], pending_max: int) -> None:
         self._node = node
         self._out = out
-        self._pending_max = pending_max  # the maximum number of calls in each table
+        self._pending_max = pending_max  # the limit on each of `_sent`, `_inbound` and `_queued`
         self._tracker = CallTracker(node, random_bytes)
         self.timer = self._tracker.timer  # for `tick`
         self.counters = self._tracker.counters
@@ -117,7 +124,8 @@ class Calls:
             self._fail_as_unreachable(call, "its deadline passed before it could be sent")
         else:
             outgoing = _Outgoing(call, min(call.deadline_ms, now + BUDGET_MS_MAX))
-            if isinstance(call, QueuedCall) and not self._window_of(call).enter(call):
+            must_wait_for_room = isinstance(call, QueuedCall) and not self._window_of(call).enter(call)
+            if must_wait_for_room:
                 wait_ms = (outgoing.deadline_ms - now) * WAIT_PERCENT // 100
                 call.request_id = self._tracker.new_id(now + wait_ms)
                 self._queued[call.request_id] = outgoing
@@ -140,6 +148,7 @@ class Calls:
         if members and call.target != self.session and len(self._sent) < self._pending_max:
             member = members[0]  # the leader, if it is usable
             id = self._record_attempt(_Outgoing(call, call.deadline_ms), member)
+            # The target NO_SESSION marks the message as an early call, whose real target is in the body.
             body = cbor.encode((call.gtid, call.bqual, call.target, call.body))
             budget_ms = max(1, call.deadline_ms - now)
             self._out.send(member, RoutedCall(id, NO_SESSION, self.session, budget_ms, body))
@@ -230,22 +239,24 @@ class Calls:
     # -- incoming calls ------------------------------------------------------------------------------------
 
     def receive(self, member: str, message: RoutedCall | RoutedReply, now: int) -> None:
-        """Handle an incoming call, a stop notice, or the answer to an outgoing call."""
+        """Handle an incoming call, the answer to an outgoing call, or a member's notice that it is about to stop."""
         if isinstance(message, RoutedReply):
             self._take_reply(member, message, now)
             return
         if not self._tracker.is_new(member, message.call_id):
-            return
+            return  # a duplicate
         is_stop_notice = message.target == NO_SESSION
         if is_stop_notice:
-            self._tracker.stopping.add(member)
-        if not is_stop_notice and message.target == self.session and self.is_serving:
+            self._tracker.stopping.add(member)  # send no more calls through this member
+            self._out.send(member, RoutedReply(message.call_id, CallStatus.UNREACHABLE, b""))
+        elif message.target == self.session and self.is_serving:
             budget_ms = min(message.budget_ms, BUDGET_MS_MAX)
             self._deliver(member, message.call_id, message.caller, budget_ms, message.body, now)
         else:
             self._out.send(member, RoutedReply(message.call_id, CallStatus.UNREACHABLE, b""))
 
     def _deliver(self, source: Source, call_id: int, caller: int, budget_ms: int, body: bytes, now: int) -> None:
+        """Pass a call to the application, under a new number for `answer`, or refuse it if too many are unanswered."""
         if len(self._inbound) >= self._pending_max:
             why = f"{self._pending_max} calls are already waiting for the called application"
             self._reply(source, self._tracker.overloaded_reply(call_id, why), now)

@@ -57,8 +57,8 @@ ATTACHMENTS_LOCK_NAME: Final = "turns"  # processes of all versions must agree o
 ATTACHED_PREFIX: Final = "attached-"
 LOCK_WAIT_SECONDS_MAX: Final = 1.0  # see `MemberDirectory._locking_attachments`
 
-# The values of `MemberVersion.claim`, depending on whether a container owns the member's address. A container that
-# arrives after one with at least the same claim gets one less, so the full ranking is 3, 2, 1, 0.
+# If containers with separate networks share the directory, the one with the highest *claim* runs the member. These are
+# two apart, because `MemberDirectory.version_for` subtracts 1 from the claim of a container that arrives later.
 _CLAIM_WITH_ADDRESS: Final = 3
 _CLAIM_WITHOUT_ADDRESS: Final = 1
 
@@ -220,10 +220,13 @@ class MemberDirectory:
         """
         Return the `MemberVersion` that describes this process's code and settings. This may block on a DNS lookup.
 
-        The version's `claim` determines which container runs the member when several containers share the directory but
-        not a network, since the other members can reach only one of them. A container that owns the member's address
-        ranks higher than one that does not. In a tie, as happens behind NAT, the container that arrived first ranks
-        higher.
+        If several containers share the directory but not a network, the other members can reach only one of them. A
+        container that owns the member's address therefore gets a higher `claim` than one that does not. In a tie, as
+        happens behind NAT, the container that arrived first gets the higher claim.
+
+        Args:
+            made_ms: When the cluster object was created, on the host's monotonic clock.
+            is_pinned: True for `coordlib serve`, whose member is never replaced by that of a cluster object.
         """
         version = MemberVersion.of(self._settings, made_ms, is_pinned=is_pinned)
         attached = self.attached()
@@ -330,8 +333,8 @@ class MemberDirectory:
         cluster object using the member. If the inter-process lock is not free within `LOCK_WAIT_SECONDS_MAX`, the block
         runs without it, so that a suspended process cannot stall the others.
         """
-        # A `data_dir` has a file for this lock, because any user who can read a directory could lock the directory
-        # itself. A runtime directory is locked directly, because it is private, and is removed under this lock.
+        # Any user who can read a `data_dir` could lock the directory itself and stall us, so we lock a private file in
+        # it. A runtime directory is private already, and `remove_if_unused` deletes all its files under this lock.
         lock = self._open_directory() if self._is_temporary else self._open(ATTACHMENTS_LOCK_NAME)
         try:
             deadline = time.monotonic() + LOCK_WAIT_SECONDS_MAX
@@ -342,6 +345,9 @@ class MemberDirectory:
             lock.release()
 
     # -- the standby mark of `coordlib locks run` ----------------------------------------------------------
+
+    # That command starts the member itself if no application keeps it running. It attaches just as an application does,
+    # so it leaves a mark by which a second such command can tell the two apart.
 
     def mark_standby(self) -> PosixLock:
         """
@@ -364,9 +370,11 @@ class MemberDirectory:
         """
         with self._locking_attachments():
             attached = self._read_attached()
-            if self._is_temporary or attached != [MemberVersion.of(self._settings, made_ms=0)]:
+            if self._is_temporary:  # only a `data_dir` can have a standby mark
                 return not attached
-            # Only our own version is attached, so the answer depends on whether there is a standby mark.
+            own_version = MemberVersion.of(self._settings, made_ms=0)  # `made_ms` does not count for equality
+            if attached != [own_version]:
+                return not attached
             mark = self._open_directory()
             try:
                 return not system.try_lock(mark.fileno())  # locking fails if `mark_standby` holds its shared lock
@@ -382,7 +390,7 @@ def _write_record(descriptor: int, values: dict[str, Any]) -> None:
     """
     Replace the file's content with `values`, as checksummed JSON.
 
-    The file is written in place so that this works on a full disk.
+    The file is overwritten in place, because a full disk would have no room for a temporary copy.
     """
     data = json.dumps({**values, "checksum": crc32(json.dumps(values).encode())}).encode()
     if os.pwrite(descriptor, data, 0) < len(data):

@@ -49,7 +49,8 @@ class ClientProcess(SimulatedProcess, ClientDriver, PartialNode):
     """
     A simulated client process that connects to the given member endpoints.
 
-    It implements `coordlib.api.base.Node`, so operations on locks, maps, ids and so on can run on it.
+    `ClientDriver` is the production code of a client, and `SimulatedProcess` gives it a simulated clock, network and
+    source of randomness. The class implements enough of `coordlib.api.base.Node` for API operations to run on it.
 
     Args:
         host: The member whose host the client shares, or "" to give it a host of its own. The cluster identifies the
@@ -72,7 +73,7 @@ class ClientProcess(SimulatedProcess, ClientDriver, PartialNode):
             group=group,
             process=self.identity,
         )
-        self.kernel: ClientKernel = self._kernel
+        self.kernel: ClientKernel = self._kernel  # for tests; the driver's `_kernel` is private, and may be None
         if self.observer is None:
             self._links = self._make_links(self.kernel, CLUSTER)
         else:
@@ -87,6 +88,7 @@ class ClientProcess(SimulatedProcess, ClientDriver, PartialNode):
         self.wake()
 
     def _init_process(self, world: Network, name: str) -> None:
+        """Set up the state that a real client gets from its constructors, which a simulation does not call."""
         super()._init_process(world, name)
         self.stored_names = StoredNames()
         self.instruments = Instruments()
@@ -102,12 +104,14 @@ class ClientProcess(SimulatedProcess, ClientDriver, PartialNode):
         self.guest: Guest | None = None  # the application's code, if there is any
 
     def submit(self, request: Request) -> None:
+        """Queue `request` for the process's next turn, without waiting for its reply."""
         self._submitted.append(request)
         self.wake()
 
     def start_operation(
         self, generator: Generator[Any, Any, Any], done: Callable[[], None] | None = None
     ) -> RunningOperation:
+        """Run an API operation until it first has to wait. It continues as simulated time passes."""
         return RunningOperation(self, generator, done)
 
     def _deliver(self, out: Actions) -> None:
@@ -180,7 +184,8 @@ class RunningOperation:
     An API operation that is running in a simulated process. Either `result` or `error` is set when it finishes.
 
     An operation is a generator that yields *steps* and receives their results. A step is a `Request` to the cluster, a
-    `Pause`, a `Do` that calls the application's own I/O, or a `Together` with several steps that run in parallel.
+    `Pause`, a `Do` that calls the application's own I/O, a `Together` with several steps that run in parallel, or a
+    `Join`, which sends nothing and waits for another operation's request.
 
     This class replaces `coordlib.operations.request.run`. Instead of blocking a thread, it resumes the generator
     whenever a step completes. The constructor starts the operation, and `done` is called when it finishes.
@@ -241,11 +246,11 @@ class RunningOperation:
             else:
                 self._advance(lambda: self._generator.throw(error))
 
-    def _advance(self, advance: Callable[[], Any]) -> None:
-        """Resume the generator by calling `advance`, and run its steps until it has to wait or finishes."""
+    def _advance(self, resume: Callable[[], Any]) -> None:
+        """Call `resume` to get the generator's next step, and run steps until the operation has to wait or finishes."""
         process = self.process
         try:
-            step = advance()
+            step = resume()
             while True:
                 if isinstance(step, Together):
                     self._start_together(step)
@@ -276,9 +281,9 @@ class RunningOperation:
         self.request = step
         step.wake = partial(self._on_request_done, step)
         if isinstance(step, Join):
-            # A `Join` is never sent. It waits for another operation's request, for which `add` registers it. The kernel
-            # does not know of it, so its deadline needs a timer here.
+            # `add` is a callback that registers its argument as a waiter for the other operation's request.
             step.add(step)
+            # The kernel only times out the requests that are submitted to it, so a `Join` needs its own timer.
             self._resume_at(step, step.deadline_ms)
         else:
             self.process.submit(step)
@@ -310,7 +315,7 @@ class RunningOperation:
             self.process.submit(request)
 
     def _resume_at(self, request: Request, at_ms: int) -> None:
-        """Resume the operation when the process's clock reaches `at_ms`, unless `request` completes first."""
+        """End a pause, or time out a `Join`, when the process's clock reaches `at_ms`, unless it has ended by then."""
         process = self.process
         world = process.world
 
@@ -320,7 +325,8 @@ class RunningOperation:
             if process.is_paused or process.clock() < at_ms:
                 self._resume_at(request, at_ms)
                 return
-            if request.deadline_ms <= at_ms:  # a `Join` has timed out, whereas a pause has no deadline
+            has_timed_out = request.deadline_ms <= at_ms  # never true of a pause, which has no deadline
+            if has_timed_out:
                 request.error = NoQuorum("no answer in time; nothing was changed")
             self._on_request_done(request)
 
