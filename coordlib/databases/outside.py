@@ -8,8 +8,9 @@ To *refuse* a statement is to raise `UsageError` instead of running it, and to p
 Invariant: such a statement neither writes nor takes a lock that would end before the real commit. It may read, unless
 it would miss what the transaction has written through the same engine or alias.
 
-The Django and SQLAlchemy adapters describe each statement by its `Impact`, which is what its text shows that it does,
-and then call one of these:
+The Django and SQLAlchemy adapters describe each statement by its `Impact`, a set of flags for what its text shows.
+`WRITES` is a certain write, `MAY_WRITE` is for example a call of a stored function, and `UNOBSERVED` is direct use of
+the driver's connection. `CHANGES` stands for all three. The adapters then call one of these:
 
 * `OutsideConnection.running` applies the rule above.
 * `note_statement` is for a statement inside the transaction, which could miss the writes of a second engine.
@@ -28,7 +29,7 @@ from typing import Any, Final, NamedTuple
 from coordlib.databases.base import sqlstate_of
 from coordlib.errors import RefusalReason, UsageError
 from coordlib.patches.thread_pools import PoolJob, running_job
-from coordlib.sql.statements import DRIVER_ACCESS, Dialect, Impact, Statement
+from coordlib.sql.statements import Dialect, Impact, Statement
 from coordlib.txn.frameworks import CurrentTransaction
 from coordlib.txn.view_batches import running_batch
 
@@ -49,6 +50,7 @@ def refusal(transaction: CurrentTransaction | None, why: str, reason: RefusalRea
     if transaction is not None:
         return transaction.refuse(reason, why)
     if (job := running_job()) is not None:
+        # The real mistake is that the job runs outside its transaction, so the error explains that instead of `why`.
         return job.refuse("a session or connection")
     log.warning("refused because of another transaction: %s", why, extra={"event": "transaction.refused"})
     return UsageError(why)
@@ -60,7 +62,7 @@ def note_statement(transaction: CurrentTransaction, engine: object, address: obj
 
     Refuse it if another engine has written to that database, because it would not see those uncommitted writes.
     """
-    written = transaction.written_databases
+    written = transaction.written_databases  # each engine that may have written -> the address of its database
     others = [other_address for writer, other_address in written.copy().items() if writer is not engine]
     misses_writes = address and address in others  # an unknown address is empty, and matches nothing
     if misses_writes and not transaction.has_independent_calls:
@@ -104,7 +106,7 @@ class OutsideConnection(NamedTuple):
         # Releasing an advisory lock (one of the database's named locks) reads no rows, so it cannot miss a write.
         if misses_writes and Impact.RELEASES_ADVISORY not in impact:
             raise refuse()
-        if impact & Impact.ADVISORY_LOCK:
+        if impact & Impact.ADVISORY_LOCK:  # it acquires or releases one
             # The transaction tracks these locks, because releasing one before the commit may be unsafe.
             transaction.before_lock_statement(statement, self.dbapi_connection)
         if Impact.MAY_WRITE not in impact:
@@ -123,8 +125,10 @@ class OutsideConnection(NamedTuple):
         """
         try:
             if self.dialect is Dialect.POSTGRESQL and self._has_written():
-                # Judge the writes like any unchecked use of the driver. This raises if they are not allowed.
-                self.running(DRIVER_ACCESS, transaction)
+                if transaction is not None:
+                    raise self._refuse(transaction)
+                if (job := running_job()) is not None:
+                    job.check("a statement")  # see `_check_job`
         except UsageError:
             self.dbapi_connection.rollback()
             raise
@@ -145,11 +149,13 @@ class OutsideConnection(NamedTuple):
         Check a statement of a thread pool's job, which has no transaction of its own but was submitted by one.
 
         A statement that writes, locks, or would miss that transaction's writes is allowed only after it has committed.
+        `job.check` waits for the outcome if the commit has begun, and raises unless the transaction has committed.
         """
         misses_writes = self.database in job.submitter.written_databases and Impact.RELEASES_ADVISORY not in impact
         # MAY_WRITE counts as a write here. If we asked the server, as `running` does, the transaction could commit on
         # its own thread before the answer arrived.
-        if misses_writes or impact & (_FORBIDDEN | Impact.MAY_WRITE | Impact.ACQUIRES_ADVISORY):
+        writes_or_locks = impact & (_FORBIDDEN | Impact.MAY_WRITE | Impact.ACQUIRES_ADVISORY)
+        if misses_writes or writes_or_locks:
             job.check("a statement")
 
     def _refuse(self, transaction: CurrentTransaction) -> Exception:

@@ -47,7 +47,7 @@ _NEWEST_OF_EACH: Final = AllShards(lambda spans: [EventSpan.from_fields(span).ne
 
 
 @lru_cache(maxsize=4)
-def _question(category: bytes | None, types: tuple[str, ...], is_whole: bool, after: int) -> bytes:
+def _encode_query(category: bytes | None, types: tuple[str, ...], is_whole: bool, after: int) -> bytes:
     """Encode the query for the events after `after`. It is cached, because a feed builds the same query repeatedly."""
     return Streams.feed.encode(after, category, types, FETCH_BYTES, is_whole)
 
@@ -71,16 +71,17 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
         self._filter = event_filter
         encoded_category = encode_category(category)
         node = root_of(node)
-        question = partial(_question, encoded_category, tuple(event_filter.names), is_whole)
+        query_after = partial(_encode_query, encoded_category, tuple(event_filter.names), is_whole)
 
         def is_wanted(stored: bytes) -> bool:
             return event_filter.is_wanted(unpack(stored))
 
-        # Members filter by the name of the type. Aggregates that inherit an event method store it under the same name,
-        # so selecting it for only one of them takes a second filter here (see `selection`).
-        keep = is_wanted if event_filter.depends_on_stream else None
+        # Members filter only by the stored name of an event's type, which may be ambiguous. If the classes `Order` and
+        # `Invoice` both inherit the event `cancelled`, a subscription to `Order.cancelled` receives the events of both,
+        # and has to drop those of invoices itself (see `selection`).
+        local_filter = is_wanted if event_filter.depends_on_stream else None
         feed_class = Feed if node.shard_count == 1 else ShardsFeed
-        feed = feed_class(node, question, after or 0, keep)
+        feed = feed_class(node, query_after, after or 0, local_filter)
         super().__init__(node, feed, has_start=after is not None)
         self._gate = Gate(node, self._feed)
 
@@ -115,26 +116,29 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
     def _current_cursor_gen(self, deadline_ms: int) -> OpGen[int]:
         """Return the position of the newest event, which is where a subscription without `after` starts."""
         query = OrderedQuery(RequestKind.QUERY, Streams.span.encode(), deadline_ms, to=_NEWEST_OF_EACH)
-        shard_count = yield from count_gen(self._node, query)
+        shard_count = yield from count_gen(self._node, waiting=query)  # may ask a member, by the query's deadline
         reply = yield query
         if shard_count == 1:  # `_NEWEST_OF_EACH` only applies if there are several replies to merge
             return int(EventSpan.from_fields(decode_reply(reply)).newest)
-        return join(decode_reply(reply))
+        newest_of_each_shard = decode_reply(reply)
+        return join(newest_of_each_shard)
 
     @property
     def _found(self) -> deque[Any]:
-        """The fetched events, or an empty queue while the gate holds back the first of them."""
+        """The queue from which iteration takes events: the feed's, or an empty one while the gate is closed."""
         return deque() if self._gate.is_closed else self._feed.found
 
     def _advance_gen(self) -> OpGen[None]:
-        """Try once to make an event available. If the feed has any, they are being held back, so check the gate."""
-        return self._check_gen() if self._feed.found else self._feed.fill_gen()
+        """Try once to make an event available. Iteration calls this while `_found` is empty."""
+        if self._feed.found:  # there are events, but the gate is holding them back
+            return self._check_gate_gen()
+        return self._feed.fill_gen()
 
-    def _check_gen(self) -> OpGen[None]:
-        """Check the gate once. Closing the subscription interrupts the check with NoQuorum, which is not an error."""
+    def _check_gate_gen(self) -> OpGen[None]:
+        """Check once whether the transaction for which the gate is waiting has committed in all its databases."""
         try:
             yield from self._gate.check_gen()
-        except NoQuorum:
+        except NoQuorum:  # closing the subscription also interrupts the check with this error
             if not self._is_closed:
                 raise
 
@@ -170,7 +174,7 @@ class BatchSubscription(_SubscriptionBase):
         # Wait at the gate for no longer than a poll would take, so that the caller regains control regularly.
         until_ms = min(until_ms, self._node.clock() + LONG_POLL_MS)
         while self._gate.is_closed and not self._is_closed:
-            yield from self._check_gen()
+            yield from self._check_gate_gen()
             if self._node.clock() >= until_ms:
                 break
         events = []

@@ -121,11 +121,12 @@ class TransactionLocks:
         self._reserved_keys: dict[bytes, Acquisition] = {}
         # The locks that were taken in advance, and that the function has not asked for yet.
         self._taken_in_advance: set[Acquisition] = set()
-        # The keys and the timeout of each lock that could not be taken in advance. When the function makes the same
-        # request, it does not wait a second time.
+        # The keys and the timeout of each request that timed out in advance. When the function itself makes the same
+        # request, the entry is removed, and that request does not wait, because its timeout is already used up.
         self._timed_out_requests: set[tuple[tuple[bytes, ...], float | None]] = set()
-        # The keys of those locks. Another run would not get them either, so further waits for them are not cut short.
-        self._timed_out_keys: set[tuple[bytes, ...]] = set()
+        # The keys of every lock that timed out in advance. They are never removed. A later wait for such a lock is not
+        # cut short to force another run, because that run would probably time out in advance again.
+        self._unavailable_keys: set[tuple[bytes, ...]] = set()
 
     @property
     def is_empty(self) -> bool:
@@ -143,7 +144,8 @@ class TransactionLocks:
     def keep(self, acquisition: Acquisition) -> None:
         """Retain a granted lock until the transaction finishes."""
         self._retained[acquisition] = None
-        if not acquisition.retain(self):
+        is_still_held = acquisition.retain(self)  # from now on, it stays held until `acquisition.drop(self)`
+        if not is_still_held:
             self._retained.pop(acquisition, None)  # another thread has just released it
         if not self.is_open:
             self.abandon()  # another thread has just ended the transaction
@@ -201,7 +203,7 @@ class TransactionLocks:
             # The function may handle `LockTimeout` around its own request, so the error is not raised here. That
             # request fails without waiting if the lock is still busy.
             self._timed_out_requests.add((acquisition.spec.keys, acquisition.timeout))
-            self._timed_out_keys.add(acquisition.spec.keys)
+            self._unavailable_keys.add(acquisition.spec.keys)
         else:
             self._taken_in_advance.add(acquisition)
             scope.buffer.note_lock_acquired()
@@ -250,7 +252,7 @@ class TransactionLocks:
                 grants = [
                     other
                     for other in self._retained.copy()
-                    if other.spec.keys == spec.keys and _share_a_name(other.spec, spec)
+                    if other.spec.keys == spec.keys and _is_same_cluster(other.spec.node, spec.node)
                 ]
                 for grant in grants:
                     if _may_reuse(grant, acquisition):
@@ -310,7 +312,7 @@ class TransactionLocks:
         """
         left_ms = self._work.expires_ms - self._node.clock()
         is_out_of_order = any(other.spec.keys[-1] >= spec.keys[0] for other in self._retained.copy())
-        if spec.keys in self._timed_out_keys or not self._history.may_run_again(self._work):
+        if spec.keys in self._unavailable_keys or not self._history.may_run_again(self._work):
             # A retry is either pointless or not allowed, so wait for as long as possible. If the request is out of
             # order, give up halfway, so that the other transaction in a deadlock still has time to commit.
             limit_ms = left_ms // 2 if is_out_of_order else left_ms
@@ -337,7 +339,7 @@ class TransactionLocks:
                     f"lock {spec.name!r} was acquired after {participant.branch.resource.name!r} had taken its "
                     "snapshot, so reads under the lock could be stale. Take the lock first"
                 )
-                self._work.doom(why)
+                self._work.doom(why)  # it cannot commit, even if the application catches the error
                 raise self._note_conflict(why)
 
     def _error_at_wait_limit(self, timeout: LockTimeout) -> TransactionAborted:
@@ -345,7 +347,7 @@ class TransactionLocks:
         Return the error for a wait that has reached its `_deadlock_limit_ms`.
 
         If the transaction held nothing, it cannot have been in a deadlock, and has simply timed out. Otherwise, the
-        error is a `TransactionConflict`.
+        error is a `TransactionConflict`. After a timeout, `abort_later` also prevents the transaction from committing.
         """
         now_ms = self._node.clock()
         if not (self._retained or self._work.participants):
@@ -380,6 +382,7 @@ class TransactionLocks:
             acquisition = hold.acquisition
             if not hold.is_open or acquisition.session.state is SessionState.INHERITED:
                 continue  # it has been released, or belongs to the parent process
+            # `is_block` is True for an enclosing `with` block, and False for a lock from `acquire()`.
             if hold.is_block or (self._work.participants and not acquisition.lost):
                 self.keep(acquisition)
         return self.held(deciding_shard) if self._retained else []
@@ -388,8 +391,9 @@ class TransactionLocks:
         """
         Return the transaction's locks for the commit to check.
 
-        `deciding_shard` is None in a process that has joined another application's transaction, because that process
-        does not record the decision to commit.
+        A cluster can be split into *shards*, each with a log of its own. `deciding_shard` is the one whose log records
+        the decision to commit. It is None in a process that has joined another application's transaction, because that
+        application records the decision.
         """
         return [self._describe_for_commit(acquisition, deciding_shard) for acquisition in self._retained.copy()]
 
@@ -412,8 +416,7 @@ class TransactionLocks:
         else:
             # `shard_count` is 0 until the cluster object has learnt it.
             is_on_deciding_shard = deciding_shard.shard_count > 0 and index_of(deciding_shard) == index_of(node)
-        other_shard = None if is_on_deciding_shard else index_of(node)
-        return HeldLock(acquisition.ensure_held, guard, other_shard)
+        return HeldLock(acquisition.ensure_held, guard, shard=None if is_on_deciding_shard else index_of(node))
 
     def release_gen(self) -> OpGen[None]:
         """Release the locks that the application no longer holds, and wait briefly for the cluster to confirm that."""
@@ -423,7 +426,8 @@ class TransactionLocks:
         unused = []
         for acquisition in self._retained.copy():
             remaining_users = acquisition.drop(self)
-            # Requests from here go through our own cluster object, so `abandon` releases the locks of other ones.
+            # This generator can send requests only through the transaction's own cluster object. A lock that was taken
+            # through another cluster object is released in the background instead, by `abandon` below.
             if remaining_users == 0 and root_of(acquisition.spec.node) is self._node:
                 unused.append(acquisition)
         if unused:

@@ -43,10 +43,11 @@ class PyMySQLSession(ServerSession):
         from pymysql.cursors import Cursor  # the application may have only mysqlclient
 
         super().__init__(connection)
-        # `take_socket` relies on these private attributes. The other private names are checked at start-up, but
-        # PyMySQL 1.1 only sets `_rfile` when it connects.
-        if not catalogue.PYMYSQL_QUERY.require(self.connection, "_sock", "_rfile"):
-            patches.check()  # this raises `ConfigError`, and names the missing attribute
+        # `take_socket` relies on these private attributes. They cannot be checked at start-up, because PyMySQL 1.1 only
+        # sets `_rfile` when it connects. `require` records a missing one, for which `check` then raises `ConfigError`.
+        has_attributes = catalogue.PYMYSQL_QUERY.require(self.connection, "_sock", "_rfile")
+        if not has_attributes:
+            patches.check()
         self.descriptor = self.connection._sock.fileno()
         self._cursor_class = Cursor
 
@@ -63,16 +64,17 @@ class PyMySQLSession(ServerSession):
         self.connection._force_close()
 
     def intercept(self, query: Interceptor, read: Interceptor) -> None:
+        """Pass the application's statements through `query`, and its other reads from the server through `read`."""
         self._intercept_method(catalogue.PYMYSQL_QUERY, query)
         catalogue.PYMYSQL_CONNECT.apply(self.connection, self._refuse_to_reconnect)
         for patch in _READ_PATCHES:
             self._intercept_method(patch, read)
 
     def take_socket(self) -> None:
-        # The session continues with a copy of the connection. Without its socket, the original appears closed.
-        shared = self.connection
-        self.connection = copy.copy(shared)
-        vars(shared).update(_sock=None, _rfile=None)
+        """Move the socket to a private copy of the connection, so that an ORM can close the original harmlessly."""
+        original = self.connection
+        self.connection = copy.copy(original)
+        vars(original).update(_sock=None, _rfile=None)  # it now appears closed
 
     def close(self) -> None:
         self.connection.close()

@@ -3,6 +3,9 @@ What the blocking and the asynchronous resource for SQLAlchemy have in common.
 
 Both leave two-phase commit to an *adapter*, which is coordlib's PostgreSQL or MariaDB resource. They add the hooks
 through which the engine's sessions join transactions, and a time limit for opening the engine's connections.
+
+A *branch* is the part of a transaction that runs in this database. After a crash, *recovery* lists the branches that
+were left prepared with `prepared`, and commits or rolls back each one with `finish`.
 """
 
 from __future__ import annotations
@@ -44,7 +47,7 @@ class EngineResource(OrmResource[C]):
 
     Attributes:
         sync_engine: The engine, or the blocking `Engine` inside an `AsyncEngine`.
-        early_listeners: Whether `after_commit` listeners may run at the provisional commit.
+        early_listeners: Whether `after_commit` listeners may run at a session's `commit()`, ahead of the real commit.
     """
 
     _DRIVERS: ClassVar[tuple[str, ...]]  # the supported engines, as "dialect+driver"; "mysql" includes MariaDB
@@ -92,7 +95,7 @@ class EngineResource(OrmResource[C]):
         """Make the engine join a cluster object's transactions automatically. `Cluster.resource` calls this."""
         check_driver(self.sync_engine.dialect.driver)
         guard_engines(finder.innermost)  # refuse a transaction's writes through engines that are not registered
-        watch_sessions(finder.innermost, finder.peek)
+        watch_sessions(finder.innermost, finder.peek)  # track which transaction each session belongs to
         self._registered = RegisteredEngine.of(self.sync_engine) or RegisteredEngine(self.sync_engine, finder)
         self._registered.add(finder, self)
 
@@ -105,7 +108,8 @@ class EngineResource(OrmResource[C]):
         """
         Return True if this resource can still be used, now that `successor` has been registered under its name.
 
-        Recovery will look for its prepared branches through `successor`, so both must certainly reach one database.
+        From now on, recovery asks only `successor` for prepared branches. If that reached a different database, the
+        branches of this resource would never be finished. So both must have the same URL, and it must name a database.
         """
         url = self.sync_engine.url
         if not isinstance(successor, EngineResource):
@@ -143,7 +147,8 @@ class EngineResource(OrmResource[C]):
         """
         Return the limit of the engine's pool, or None if it has none or the engine is not supported.
 
-        This and `extend_pool` also enable *extras*: connections beyond that limit, for checkouts that must not wait.
+        As a side effect, this sets up the engine's `ExtraConnections`, which knows the limit and can open connections
+        beyond it, for checkouts that must not wait.
         """
         if not self._adapter:
             return None
@@ -151,6 +156,7 @@ class EngineResource(OrmResource[C]):
         return extras.capacity if extras else None
 
     def extend_pool(self) -> Callable[[], None]:
+        """Let the pool open one connection beyond its limit, and return a function that withdraws the permission."""
         extras = self._registered.allow_extras()
         return extras.extend() if extras else super().extend_pool()
 
@@ -167,9 +173,11 @@ class EngineResource(OrmResource[C]):
     # -- the implementation of `internals.Connector`, which applies `connect_timeout`
 
     def dial(self, connect: Callable[..., Any], /, **parameters: Any) -> Any:
+        """Call the driver's `connect` function, adding the timeout unless the application has set its own."""
         return connect_within(self._connect_timeout, self.sync_engine.dialect.driver, connect, **parameters)
 
     def create(self, creator: Callable[[], Any]) -> Any:
+        """Call the application's own `creator`, and report a timeout as the driver's `OperationalError`."""
         try:
             return self._call_creator(creator)
         except TimeoutError as error:
@@ -177,4 +185,5 @@ class EngineResource(OrmResource[C]):
             raise self.sync_engine.dialect.loaded_dbapi.OperationalError(message) from error
 
     def watching(self, connection: object) -> AbstractContextManager[None]:
+        """Return a context manager that shuts down the socket of `connection` if the block exceeds the timeout."""
         return watching_if_open(partial(self.require_adapter().fileno, connection), self._connect_timeout)

@@ -9,6 +9,9 @@ because a session often outlives a transaction.
 Here, a *transaction* is one of coordlib's, and its *branch* is its part in this database. A *database transaction* is
 what a session believes it has, from its first statement to its commit or rollback. The *caller* is the current
 transaction of the running code, or None.
+
+The sessions of a transaction take *turns* on the shared connection. A turn lasts from a session's first statement to
+its commit or rollback. Both are *provisional*: a commit only moves a savepoint forward, and a rollback returns to it.
 """
 
 from __future__ import annotations
@@ -115,8 +118,10 @@ class _State(Enum):
         """Return the state of a checkout that leaves its transaction, given what it has done there."""
         if borrower.impact & Impact.CHANGES:
             return _State.LOST_WRITES
-        # Session-level settings survive only if the branch has handed its connection on to this borrower.
-        has_lost_settings = borrower.connection is None and borrower.history & Impact.SETS_SESSION
+        # A setting made by a plain `SET` outlasts commits, but belongs to the connection. It is lost unless the branch,
+        # when it finished, gave its connection to this borrower instead of returning it to the pool.
+        has_inherited_connection = borrower.connection is not None
+        has_lost_settings = not has_inherited_connection and borrower.history & Impact.SETS_SESSION
         if borrower.impact & UNFINISHED or has_lost_settings:
             return _State.LOST_CONTEXT
         return _State.PLAIN
@@ -129,9 +134,12 @@ class Checkout:
     SQLAlchemy calls the methods of a pooled connection: `cursor`, `commit`, `rollback`, `close` and so on. The modules
     `enlisted` and `ownership` call `enlist` and `hand_to`, and ask about unfinished work.
 
-    Before each statement, a checkout *follows the caller*: it leaves any other transaction, and joins the caller's. Its
-    `Borrower` records what it has done, as `Impact` flags such as writes, locks and settings. If following would be
-    unsafe, it raises a *refusal*: a `UsageError` that prevents the transaction from committing even if it is caught.
+    Before each statement, a checkout *follows the caller*: it leaves any other transaction, and joins the caller's. If
+    that would be unsafe, it raises a *refusal*: a `UsageError` that prevents the transaction from committing even if it
+    is caught.
+
+    Its `Borrower` records what it has done, as `Impact` flags such as writes, locks and settings. `borrower.impact`
+    covers the statements since the last commit or rollback, and `borrower.history` covers all of them.
 
     Invariants:
 
@@ -140,8 +148,9 @@ class Checkout:
       So once the commit protocol has acquired that lock, it has the connection to itself.
 
     Attributes:
-        has_raw_cursor: Whether its latest cursor is the driver's own, and SQLAlchemy has run nothing on it. The
-            application may then have opened that cursor itself, and run statements that coordlib has not seen.
+        has_raw_cursor: Whether the application may have run statements that coordlib has not seen. `cursor` sets this
+            when it returns the driver's own cursor, because it cannot tell who is asking. If SQLAlchemy then runs a
+            statement, the cursor was SQLAlchemy's, and `RegisteredEngine` clears the flag.
         setting_names: The names of the database settings that it has changed in a transaction, such as `search_path`.
             It includes `UNKNOWN_SETTING` if a statement may have changed a setting without naming it.
     """
@@ -158,8 +167,9 @@ class Checkout:
         # `check_out` is the pool's original `connect`. `extras` can open another connection if the pool is exhausted.
         self._check_out = check_out if registered.extras is None else partial(registered.extras.check_out, check_out)
         self._borrower = Borrower()
-        has_joined = registered.peek() is not None and self._follow_caller() is not None
-        if not has_joined:
+        if registered.peek() is not None:  # the running code may be in a transaction
+            self._follow_caller()
+        if self._membership is None:
             self._borrower.connection = self._check_out()
 
     # -- the state
@@ -198,7 +208,11 @@ class Checkout:
             self._join(transaction)
 
     def hand_to(self, caller: CurrentTransaction | None) -> None:
-        """Pass any unfinished work to `caller`, which is taking over the session, or else raise `UsageError`."""
+        """
+        Prepare for the session to pass to `caller`. Raise `UsageError` if its unfinished work cannot pass with it.
+
+        A checkout without unfinished work does nothing yet, and follows the caller at its next statement.
+        """
         self._note_raw_cursor()
         # Joining may run SQL to inspect that work, which an asynchronous engine cannot do outside `greenlet_spawn`.
         if self.has_unfinished_work and not self.is_shared and not internals.can_block(self._registered.engine):
@@ -265,7 +279,9 @@ class Checkout:
             membership = _Membership(transaction, shared)
             self._state = _State.SHARED
             self._membership = membership
-        if needs_listeners:  # the pool's listeners have not set the shared connection up for this checkout
+        # The application may set up each connection in a listener for the pool's `checkout` event, for example to
+        # select a tenant. Borrowing bypasses the pool, so run those listeners on the shared connection.
+        if needs_listeners:
             try:
                 internals.replay_checkout(self._registered.engine.pool, self)
             except BaseException:
@@ -398,8 +414,7 @@ class Checkout:
             transaction.check_open()
             # This refuses the statement if the transaction has written to the same database through another engine.
             note_statement(transaction, self._registered.engine.dialect, self._registered.address, statement)
-            # Borrowers take turns, each from a statement to its commit or rollback. This begins our turn, or refuses
-            # the statement if another borrower has unfinished work.
+            # This begins our turn, or refuses the statement if another borrower has unfinished work.
             if self._implicitly_locked_table is None:
                 shared.before_statement(self._borrower, statement)
             else:
@@ -485,10 +500,12 @@ class Checkout:
         """Forward to the pooled connection, without letting any of its methods run a statement unnoticed."""
         attribute = getattr(self._pooled_or_check_out(), name)
         is_statement_method = name in STATEMENT_METHODS  # a shortcut such as psycopg's `Connection.execute`
-        if is_statement_method and running_batch() is not None:  # in a batch, `cursor` checks even without transactions
+        # While a projection applies a batch of events, statements are checked even outside transactions.
+        if is_statement_method and running_batch() is not None:
             return getattr(self.cursor(), name)
         if not callable(attribute) or self._can_pass_through():
             return attribute
+        # A transaction is involved. A cursor can check a statement, but any other method may run SQL unobserved.
         if is_statement_method:
             return getattr(self.cursor(), name)
         return getattr(self._expose_pooled(), name)
@@ -497,7 +514,7 @@ class Checkout:
 
     def commit(self) -> None:
         """
-        Commit for real outside a transaction. Inside one, commit *provisionally*, which only moves a savepoint.
+        Commit for real outside a transaction, and provisionally inside one.
 
         The code that commits need not be the code that ran the statements. So a commit follows the caller, just as a
         statement does. That refuses a commit of another transaction's work, and of writes that were made before the
@@ -510,6 +527,7 @@ class Checkout:
                 case _State.SHARED:
                     self._follow_caller()
                 case _State.PLAIN if self._borrower.connection is not None and not self._can_pass_through():
+                    # Its own connection may have writes from before the caller's transaction began.
                     self._follow_caller()
         except Exception:
             self.rollback()  # SQLAlchemy assumes that a failed commit has ended the database transaction
@@ -521,7 +539,8 @@ class Checkout:
         membership = self._membership
         if membership and self._belongs_to_another(self._registered.find_transaction()):
             if self._borrower.is_busy:
-                # Fail the branch whose work is being discarded. The error is not raised, so the rollback succeeds.
+                # The other transaction is losing work, so it must not commit. `refuse` sees to that, and returns an
+                # error. We do not raise it, so that the rollback succeeds.
                 membership.shared.refuse(
                     "discarded-work", "code outside the transaction has rolled back one of its connections"
                 )
@@ -543,7 +562,12 @@ class Checkout:
                     driver.commit()
                 else:
                     driver.rollback()
-            return
+        else:
+            self._end_turn(membership, borrower, is_commit=is_commit)
+
+    @staticmethod
+    def _end_turn(membership: _Membership, borrower: Borrower, *, is_commit: bool) -> None:
+        """Commit or roll back provisionally on the shared connection."""
         transaction, shared = membership
         with shared.lock():
             transaction.check_open()
@@ -595,7 +619,7 @@ class Checkout:
             return
         self._is_closed = True
         if self._refresh_state() is _State.SHARED:
-            # With this flag, `_commit_or_roll_back` would begin another turn, which a closed checkout does not need.
+            # With this flag, `_end_turn` would begin another turn, which a closed checkout does not need.
             self._borrower.history &= ~Impact.UNOBSERVED
             self.rollback()
             self._borrower.has_left = True

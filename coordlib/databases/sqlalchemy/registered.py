@@ -3,6 +3,9 @@ The hooks on a registered engine, which is one whose resource has been passed to
 
 They make the engine's pool hand out `Checkout` objects (see `pool`), and report to each checkout what SQLAlchemy does
 with it.
+
+Some hooks are SQLAlchemy's events. The others replace a method of one object, and are declared in `catalogue`:
+`PATCH.wrap(target, make)` replaces the declared method of `target` with `make(original_method)`.
 """
 
 from __future__ import annotations
@@ -34,9 +37,9 @@ class RegisteredEngine:
 
     Attributes:
         address: The host, port and name of the database, by which two engines for one database are recognised. It is
-            None or "" if the engine's URL names no database.
+            None if the engine's URL names no database.
         find_transaction: Returns the caller's transaction on any cluster object, or None.
-        peek: A much faster test, which returns None only if `find_transaction` would too.
+        peek: A fast first check. It returns None if the caller is certainly in no transaction.
         extras: The source of connections beyond the pool's limit, once `allow_extras` has been called.
     """
 
@@ -47,7 +50,7 @@ class RegisteredEngine:
         self.engine = engine
         url = engine.url
         host = url.host or url.query.get("host")
-        self.address: object = (host, url.port, url.database) if url.database else url.database
+        self.address: object = (host, url.port, url.database) if url.database else None
         self.sql_dialect = Dialect.named(engine.dialect.name)
         self.find_transaction: Callable[[], CurrentTransaction | None] = finder.innermost
         self.peek: Callable[[], object] = finder.peek
@@ -108,7 +111,12 @@ class RegisteredEngine:
         begin(*arguments)
 
     def _note_statement(self, cursor: object, sql: str, parameters: object, context: Any) -> None:
-        """Record a statement run outside a transaction, because it decides whether its checkout can join one later."""
+        """
+        Report to the checkout a statement that SQLAlchemy is about to run on the driver's own cursor.
+
+        Such cursors are only used outside transactions. The checkout still needs to know, because it may not join a
+        transaction later if it has uncommitted writes or locks.
+        """
         checkout = context.root_connection.connection
         if not isinstance(checkout, Checkout):
             return

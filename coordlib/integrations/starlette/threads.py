@@ -1,9 +1,10 @@
 """
 Giving a request that holds database rows its own worker threads in Starlette and FastAPI.
 
-These frameworks run blocking code through AnyIO, where all requests share one limit on the number of threads. If all
-of those threads were waiting for rows that one request holds, that request could never get a thread to finish its work.
-So it gets a `CapacityLimiter` of its own, which allows as many threads as the shared one. This applies in two cases:
+These frameworks run blocking code through AnyIO, where all requests share one limit on the number of threads. That can
+deadlock: request A has locked a row, other requests fill all threads while they wait for the row, and A cannot get a
+thread to finish its work. So a patch of AnyIO's `run_sync` gives A a `CapacityLimiter` of its own, which allows as many
+threads as the shared one. This applies in two cases:
 
 * The request has *joined* a transaction, which means that it runs in the transaction of the process that sent it.
 * The request holds rows of a *locked table*, which is one whose rows coordlib locks before they are read. A
@@ -28,6 +29,7 @@ from coordlib.patches import Function, Library, PatchSet, When
 
 __all__ = ["THREADS", "serving"]
 
+# Applied when the process prepares to take part in the transactions of its callers.
 THREADS: Final = PatchSet(Library("AnyIO", "4.16"), When.CALLEE)
 
 
@@ -51,15 +53,19 @@ def serving(asgi_scope: Mapping[str, Any], has_responded: Callable[[], bool]) ->
     Serve a request that has joined a transaction. `ASGIMiddleware` calls the application in this block.
 
     The request has its own worker threads until it has responded, because FastAPI needs a thread even to validate the
-    response. Its background tasks wait for the commit.
+    response. The block also makes the request's background tasks wait for the commit (see `background`).
     """
     limiter = CapacityLimiter(current_default_thread_limiter().total_tokens)
     token = _threads.set(_OwnThreads(limiter, running_loop(), has_responded))
-    # Background tasks may only wait for the commit inside the request if the caller already has the response. A test
-    # client delivers the response only after the application has returned. Unlike a server, it sets no `spec_version`.
-    is_server = "spec_version" in asgi_scope.get("asgi", ())
+    is_test_client = "spec_version" not in asgi_scope.get("asgi", ())  # real servers set this key
+
+    def caller_has_response() -> bool:
+        # A test client delivers the response only after the application has returned. If a background task waited for
+        # the commit before that, it would deadlock with the caller, which needs the response in order to commit.
+        return not is_test_client and has_responded()
+
     try:
-        with joined_request(asgi_scope, lambda: is_server and has_responded()):
+        with joined_request(asgi_scope, caller_has_response):
             yield
     finally:
         _threads.reset(token)

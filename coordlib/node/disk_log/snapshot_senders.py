@@ -8,6 +8,8 @@ A follower needs a snapshot when the leader has discarded the entries that it la
 2. A snapshot refers to the events of streams, but does not contain them. The follower asks for those that it lacks, by
    their *position*, which is an event's sequence number.
 3. The follower makes the file durable, passes the snapshot to its Raft core, and sends the final acknowledgement.
+
+Chunks and events have to be read from disk before they are sent, so the actions for them are queued in `Actions.disk`.
 """
 
 from __future__ import annotations
@@ -150,7 +152,7 @@ class SnapshotSenders:
         transfer.last_heard_ms = now
         if ack.is_refused:
             self.stop(follower)
-        elif ack.lacks:  # it has the whole snapshot, but needs events
+        elif ack.lacks:  # it has all chunks, and `lacks` is the position of the first event that it still needs
             if ack.lacks > transfer.wanted_event_position:
                 transfer.wanted_event_position = ack.lacks
                 transfer.note_progress(now)
@@ -160,14 +162,13 @@ class SnapshotSenders:
         elif ack.offset > transfer.acked_offset:
             transfer.acked_offset = ack.offset
             transfer.note_progress(now)
-        elif ack.offset == transfer.acked_offset and ack.offset != 0:
-            # The chunk at this offset was lost, and a later one arrived.
-            if now - transfer.last_progress_ms >= LOST_CHUNK_MS:
-                transfer.rewind(now)
-        elif ack.offset < transfer.acked_offset or ack.offset == 0:
-            # The receiver has started over.
+        elif ack.offset == 0 or ack.offset < transfer.acked_offset:
+            # The follower has started over, or has missed the first chunk.
             transfer.acked_offset = ack.offset
             transfer.wanted_event_position = _NO_EVENT
+            transfer.rewind(now)
+        elif now - transfer.last_progress_ms >= LOST_CHUNK_MS:
+            # The follower asks for the same offset again, because that chunk was lost and a later one has arrived.
             transfer.rewind(now)
 
     def step(self, now: int) -> None:

@@ -56,9 +56,8 @@ def next_configuration(
     if present.outgoing:
         return present._replace(outgoing=())  # leave the joint configuration
     # Members that were added together get their votes together, because two voters cannot survive any failure.
-    # A record's `since` is the index of the log entry that added it, so such members share that value. `awaited` holds
-    # the `since` of every future voter that has not caught up, and no new member with one of those values votes yet.
-    awaited = {
+    # Such a batch of members is identified by `since`, the index of the log entry that added their records.
+    lagging_batches = {
         record.since
         for record in records
         if record.will_vote and record.name not in present.voters and record.name not in caught_up
@@ -66,12 +65,12 @@ def next_configuration(
 
     def should_vote(record: MemberRecord) -> bool:
         if record.name not in present.voters:
-            return record.will_vote and record.since not in awaited
+            return record.will_vote and record.since not in lagging_batches
         if not record.removal:
-            return True
-        # A voter that is being removed keeps its vote until the new members are ready. One whose disk is being replaced
-        # cannot wait, because its successor has the same name, and can only join once that name is free.
-        return record.removal != REPLACED and bool(awaited)
+            return True  # a voter that is staying
+        if record.removal == REPLACED:
+            return False  # its new disk will join under the same name, which has to be free first
+        return bool(lagging_batches)  # a voter that is leaving keeps its vote until all new voters have caught up
 
     voters = tuple(record.name for record in records if should_vote(record))
     caught_up_voters = [name for name in voters if name in caught_up]
@@ -89,8 +88,8 @@ class Reconfiguration:
     Carries out membership changes step by step while this member is the leader.
 
     Args:
-        is_ready: Returns True if another member is responding and has all the data that is not replicated through the
-            log.
+        is_ready: Returns True if another member is responding and has received the eventually consistent maps, which
+            are replicated by gossip and not through the log.
         hand_over: Starts transferring the leadership to a remaining voter, if there is one.
     """
 
@@ -114,7 +113,7 @@ class Reconfiguration:
         """Initialize the state that is valid for one term as leader."""
         self._term = self._raft.term
         self._step_index = 0  # the log index of the last step
-        self._has_offered = False  # whether this leader has already tried to hand over before losing its vote
+        self._has_tried_handover = False  # a leader that is about to lose its vote tries only once
         # Under load, a follower is always slightly behind, so it counts as caught up if it has the entries that were
         # committed one or two election timeouts ago. Once per timeout, `tick` copies `_noted_index` to
         # `_required_index`, and then notes the current commit index.
@@ -133,6 +132,7 @@ class Reconfiguration:
         machine = self._group.machine
         if now < self._next_ms:
             return
+        # A new leader serves requests only once it has applied the entries of earlier terms.
         is_serving = raft.is_leader and service.is_ready and service.term == raft.term
         if not is_serving:
             return
@@ -147,8 +147,10 @@ class Reconfiguration:
             return  # wait for the previous step, or for the transfer of the leadership
         members = machine.kind(MemberRegistry)
         voters, learners, outgoing = raft.configuration
-        if not outgoing and members.settled(voters, learners) != members.records():
-            # The member list does not reflect the last change of the configuration yet, so update it first.
+        # After each completed change, the command `settle` writes the members' new roles into the member list, and
+        # drops the members that have left. `settled` returns what the list would then be.
+        is_list_outdated = not outgoing and members.settled(voters, learners) != members.records()
+        if is_list_outdated:
             entry = service.propose_internal(MemberRegistry.settle.encode(voters, learners), now)
             self._step_index = entry.index if entry is not None else 0
         else:
@@ -168,10 +170,10 @@ class Reconfiguration:
         if wanted == raft.configuration:
             return
         is_losing_vote = raft.node_id not in (*wanted.voters, *wanted.outgoing)
-        if is_losing_vote and not self._has_offered:
+        if is_losing_vote and not self._has_tried_handover:
             # Handing over first saves an election timeout. If it fails, this leader commits its own removal and then
             # steps down.
-            self._has_offered = True
+            self._has_tried_handover = True
             self._hand_over(raft)
             if raft.is_transferring:
                 return

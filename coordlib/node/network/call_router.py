@@ -1,9 +1,15 @@
 """
 The member's side of calls between applications. See `calls` for the protocol. This module performs no I/O.
 
-A member forwards each call to the next hop, and relays the answer to the previous hop, which is called the *asker*. Two
-special cases have sections of their own: a member *holds* an early call until its transaction has committed, and it
-*drains* its calls before it stops.
+A member forwards each call to the next hop, its *route*, and relays the answer to the previous hop, its *asker*. Each
+hop is a `Source`: a str names another member, and bytes identify the connection of an application's client. The
+`target` of a call is the id of the called application's session with the cluster.
+
+A `RoutedCall` whose target is `NO_SESSION` is one of two special messages, each of which has a section below:
+
+* From a client, it wraps an *early call*, which asks another application to commit its part of a transaction. To save a
+  round trip, it is sent before the decision to commit is in the log, so the member *holds* it until then.
+* From a member, it is a *stop notice*: that member is *draining*, or finishing its calls before it stops.
 """
 
 from __future__ import annotations
@@ -93,6 +99,7 @@ class CallRouter:
         self._held: dict[int, _HeldCall] = {}  # early calls that wait for their decisions
         self._forwards: dict[int, _Forward] = {}  # forwarded calls that wait for their answers
         self._stop_notices: dict[int, Source] = {}  # the receiver of each unanswered stop notice
+        # The tracker keeps the deadlines of the ids in these tables, and reports the tables' sizes.
         self._tracker.tables.update(forwards=self._forwards, held=self._held)
         # Draining. The two dicts serve as ordered sets.
         self._callers: dict[Source, None] = {}  # the clients that may send calls
@@ -106,6 +113,7 @@ class CallRouter:
 
     @property
     def sizes(self) -> dict[str, int]:
+        """The number of entries in each table. "ways" counts the routes to clients."""
         return {**self._tracker.sizes, "ways": len(self._route_to)}
 
     def receive(self, source: Source, message: Serving | RoutedCall | RoutedReply, now: int) -> None:
@@ -120,14 +128,14 @@ class CallRouter:
 
     def _receive_call(self, source: Source, call: RoutedCall, now: int) -> None:
         if not self._tracker.is_new(source, call.call_id):
-            return
+            return  # a duplicate
         if call.target != NO_SESSION:
             self._start_forwarding(source, call, now)
         elif isinstance(source, bytes):  # an early call from a client
             self._hold(source, call, now)
         else:  # a stop notice from another member
             self._tracker.stopping.add(source)
-            # Bypass `_reply`, or two draining members would exchange notices endlessly.
+            # If this member is draining too, `_reply` would add a notice, and the two would exchange notices endlessly.
             self._out.send_to(source, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
 
     # -- forwarding calls and relaying their answers -------------------------------------------------------
@@ -136,9 +144,10 @@ class CallRouter:
         """Forward a new call to the client of its target if this member has a route, or else to another member."""
         direct_route = self._route_to.get(call.target)
         routes: list[Source] = [] if direct_route is None else [direct_route]
-        # Only a client's call may go on to other members, so that a call cannot loop. They are not tried either if the
-        # caller is itself the target.
-        if isinstance(source, bytes) and source != direct_route:
+        is_from_client = isinstance(source, bytes)
+        is_calling_itself = source == direct_route
+        # A call from a member is never passed on to a third member, so that it cannot loop.
+        if is_from_client and not is_calling_itself:
             routes += self._tracker.usable_members()
         routes = [route for route in routes if route != source and self._node.can_reach(route)]
         if routes and len(self._forwards) >= self._pending_max:
@@ -183,7 +192,9 @@ class CallRouter:
 
     def _reply(self, asker: Source, reply: RoutedReply) -> None:
         self._out.send_to(asker, reply)
-        self._notify_if_draining(asker)  # only the answer to a new stop notice proves that this reply has arrived
+        # If a draining member stopped now, the reply could be lost in transit. So it sends another stop notice behind
+        # the reply, and waits until the asker has answered the notice.
+        self._notify_if_draining(asker)
 
     def _take_reply(self, source: Source, reply: RoutedReply, now: int) -> None:
         """Handle the answer to a stop notice or a forwarded call. An undelivered call tries its next route."""

@@ -35,7 +35,8 @@ class SpawnedMember:
 
     Attributes:
         error: The reason why the process failed, set once it has exited.
-        is_recorded: True if the failure is recorded in the member's directory.
+        is_recorded: False if the process has said that it could not record `error` in the member's directory. The
+            supervisor then reports the error itself.
     """
 
     def __init__(self, settings: MemberSettings, version: MemberVersion, lock: PosixLock) -> None:
@@ -47,8 +48,8 @@ class SpawnedMember:
         arguments = {"settings": asdict(settings), "version": asdict(version), "lock": lock.fileno()}
         # The title only labels the process in the output of `ps`.
         title = f"member {settings.node or '(log in etcd)'} of cluster {settings.cluster} in {settings.directory}"
-        paths = [_PATHS_AT_IMPORT.get(path, resolved) for path, resolved in _resolved_paths().items()]
-        with fork.starting:
+        paths = _module_search_path()
+        with fork.starting:  # makes forks wait, so that no unrelated child inherits the pipes
             # -P and PYTHONPATH make it import exactly the same modules as the application.
             process = subprocess.Popen(
                 [_interpreter(), "-P", "-m", "coordlib.node", title],
@@ -70,15 +71,12 @@ class SpawnedMember:
 
     def has_ended(self) -> bool:
         """Log any new output from the member process, and return True if the process has exited. Does not block."""
-        data = None
-        with contextlib.suppress(BlockingIOError):
-            while data := os.read(self._pipe.fileno(), 1 << 16):  # under gevent, the pipe's own `read` blocks
-                self._unread += data
+        has_exited = self._read_output()
         *lines, self._unread = self._unread.split(b"\n")
         for line in lines:
             text = line.decode(errors="replace")
             log.warning("%s: the member's process wrote: %s", self._name, text, extra={"event": "member.output"})
-        if data != b"":  # only the end of the pipe reads as b"", so the process is still running
+        if not has_exited:
             return False
         self.close()
         # The last output of `server.main` is its outcome, as JSON without a newline. A killed process writes none.
@@ -87,8 +85,18 @@ class SpawnedMember:
         except ValueError:
             code = StartError.code
             message = KILLED
-        if code:  # rebuild the exception of the class that has this code
+        if code:
+            # Encoding the error as a reply and decoding it again yields an exception of the class that has this code.
             self.error = commands.error_reply(commands.encode_coded_error(code, message))
+        return True
+
+    def _read_output(self) -> bool:
+        """Append the available output to `_unread`. Return True if the pipe has ended, as it does at the exit."""
+        try:
+            while data := os.read(self._pipe.fileno(), 1 << 16):  # under gevent, the pipe's own `read` blocks
+                self._unread += data
+        except BlockingIOError:
+            return False
         return True
 
     def close(self) -> None:
@@ -105,12 +113,16 @@ def _resolved_paths() -> dict[str, str]:
 
 
 _PATHS_AT_IMPORT: Final = _resolved_paths()
-"""
-`sys.path` as resolved at import time.
 
-By the time a member starts, a deployment may have pointed a symbolic link at a different release. The member must still
-import the code that this process runs.
-"""
+
+def _module_search_path() -> list[str]:
+    """
+    Return `sys.path` for the member. Each entry is resolved as it was at import time, unless it was added later.
+
+    By the time a member starts, a deployment may have pointed a symbolic link at a different release. The member must
+    still import the code that this process runs.
+    """
+    return [_PATHS_AT_IMPORT.get(entry, resolved_now) for entry, resolved_now in _resolved_paths().items()]
 
 
 def _interpreter() -> str:
