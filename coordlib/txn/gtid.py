@@ -6,9 +6,8 @@ transaction id, and a *bqual* is a branch qualifier. After a crash, recovery has
 go on, so the names say which cluster, transaction and resource the branch belongs to. A *tag* is a short hash that
 stands for a cluster, a resource or a node in such a name.
 
-A gtid is *minted*, or created, by the *initiator*, the process that began the transaction. It has 16 bytes, big-endian,
-so gtids sort by age. *Transaction time* is the clock of the replicated log, and a *session* is the cluster's record
-that a process is alive:
+The *initiator*, which is the process that began the transaction, creates (*mints*) the gtid. It has 16 bytes,
+big-endian, so gtids sort by age:
 
 ======  ====  ==========================================================
 offset  size  field
@@ -17,6 +16,8 @@ offset  size  field
 6       8     session of the initiator
 14      2     counter
 ======  ====  ==========================================================
+
+*Transaction time* is the clock of the replicated log. A *session* is the cluster's record that a process is alive.
 
 A transaction gets a gtid only when a database or a service takes part. If it fails without one, it gets a *local id*,
 which connects its error with the log and the trace of its process. That is the byte 255 followed by 15 random bytes.
@@ -100,7 +101,12 @@ EVIDENCE: Final = 1
 EVIDENCE_SIZE_MAX: Final = 16
 
 EXECUTION: Final = 2
-"""The bqual flag for a branch that the initiator may be unaware of. It commits only if the decision lists it."""
+"""
+The flag for a bqual that contains the random number of a callee's execution.
+
+If a request runs twice, the initiator receives the vote of only one execution. A branch with this flag therefore
+commits only if the transaction's commit record in the log names it.
+"""
 
 _COUNTER_MAX = 0xFFFF
 _MINT_MAX = (1 << 48) - 1
@@ -181,7 +187,7 @@ def cluster_tag(uuid: bytes) -> bytes:
     """
     Return the 5-byte tag that distinguishes this cluster's branches from those of other clusters in a shared database.
 
-    The tag stays the same when the cluster is restored from a backup.
+    Restoring a backup changes the cluster's `uuid` but not its tag, because `origin_of` returns the original id.
     """
     return hashlib.sha256(b"coordlib cluster\0" + origin_of(uuid)).digest()[:TAG_SIZE]
 
@@ -238,9 +244,10 @@ class BranchName(NamedTuple):
             execution=execution,
             deadline_ms=deadline_ms,
         )
-        # `name.flags` is derived from the fields, so it differs if a flag is unknown or does not match the contents.
-        if len(name.evidence) > EVIDENCE_SIZE_MAX or len(bqual) < evidence_at or name.flags != flags:
-            return None
+        if len(bqual) < evidence_at or len(name.evidence) > EVIDENCE_SIZE_MAX:
+            return None  # too short or too long
+        if name.flags != flags:
+            return None  # a flag is unknown, or does not match the fields that are present
         return name
 
 
@@ -312,10 +319,12 @@ def cluster_tag_in(name: str) -> bytes:
     """Return the cluster tag in a PostgreSQL gid or in the `data` of XA RECOVER, or b"" if there is none."""
     if name.startswith(f"{FORMAT_ID}_"):  # a gid, whose second part is the gtrid in base 64
         try:
-            name = base64.b64decode(name.split("_")[1]).decode("ascii")
+            text = base64.b64decode(name.split("_")[1]).decode("ascii")
         except ValueError:
             return b""
-    data = _from_base32(name[:GTRID_LENGTH])
+    else:  # XA RECOVER's gtrid, followed by the bqual
+        text = name
+    data = _from_base32(text[:GTRID_LENGTH])
     return b"" if data is None else data[:TAG_SIZE]
 
 

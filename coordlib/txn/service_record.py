@@ -1,9 +1,12 @@
 """
 The record of a service branch, which is the work that one transaction does in one service of this process.
 
-A service branch is not itself a branch in a database. It may have several *database branches*, each named by a *bqual*.
-These are its participants, together with the services and applications that it calls. `service_branches` runs the
-commit protocol on these records.
+The *initiator* is the process that began the transaction, and a *callee* is an application that has joined it, for
+example over HTTP. A callee gets a service branch for each request.
+
+A service branch has *participants* of its own: the services and applications that it calls, and its *database
+branches*. A database branch is its work in one database, and has a name called a *bqual* (see `gtid`). The module
+`service_branches` runs the commit protocol on these records.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ SERVICE_BRANCHES_MAX: Final = BRANCHES_MAX // 8
 """The maximum number of database branches that one service or callee has in a transaction."""
 
 _SERVICE_NUMBERS: Final = range(BRANCHES_MAX, 256)
-"""The numbers for those branches. A bqual has one byte for the number, and the initiator uses the lower ones."""
+"""The numbers for services' database branches. A bqual has one byte for the number, shared with the initiator's."""
 
 Key = tuple[bytes, int]
 """The (gtid, branch_number) that names a service branch."""
@@ -65,8 +68,9 @@ class ServiceBranch(Work):
         self.key: Key = (call.gtid, call.branch_number)
         self.service = call.service
         self.state = BranchState.ACTIVE
-        # The initiator numbers the services that it calls itself. Any other branch has a random number, which tells two
-        # executions of a repeated request apart. Only such a number goes into the bquals, as their `execution`.
+        # A service that the initiator calls directly gets a small branch number from it. Any other branch has a random
+        # number. `execution` puts the random number into the bquals, so that if a request is delivered twice, its two
+        # executions give their database branches different names.
         self.has_random_number = call.branch_number >= EXECUTION_MIN
         self.execution = call.branch_number if self.has_random_number else 0
 
@@ -84,13 +88,15 @@ class ServiceBranch(Work):
         # A session is the cluster's record that a process is alive. These are the sessions of the initiator, of the
         # process that called the service, and of this process. If one ends, the branch can no longer be asked to vote.
         self.sessions: set[int] = set()
-        self.check_sessions_from_ms = 0
+        self.check_sessions_from_ms = 0  # when to start checking whether `sessions` have ended
 
         # -- the outcome
         self.next_question_ms = 0  # when the prepared branch next asks the log for the outcome
         self._question_count = 0
         self.decision: bool | None = None  # True to commit, False to roll back; it never changes once it is set
-        self.is_left_to_recovery = False  # see `ServiceBranches._end_unlisted_gen`
+        # True if a database failover may have undone the commit of a database branch, so that recovery has to ask an
+        # operator (see `ServiceBranches._end_unlisted_gen`).
+        self.is_left_to_recovery = False
         # Runs the application's hooks once the branch has ended, if there are any. It receives True after a commit,
         # False after a rollback, or None if the outcome is unknown. It is not called if `ServiceBranches.vote_gen` ends
         # the branch, because that request is still running and calls its own hooks.
@@ -121,25 +127,28 @@ class ServiceBranch(Work):
         """Set the time at which this prepared branch next asks for its outcome, using exponential backoff."""
         self._question_count += 1
         pause_ms = backoff(self._question_count, ASK_AFTER_MS, ASK_EVERY_MS_MAX)
-        # After the deadline, a question can abort an undecided transaction, so the pause ends there at the latest.
-        # `expires_ms` only estimates the log's deadline, so there is no pause for a short time after it either.
-        if now < self.expires_ms + ASK_AFTER_MS:
-            pause_ms = min(pause_ms, max(0, self.expires_ms - now))
+        # Once the deadline has passed, asking the log can abort an undecided transaction, which frees this branch.
+        if now < self.expires_ms:
+            pause_ms = min(pause_ms, self.expires_ms - now)  # ask again at the deadline at the latest
+        elif now < self.expires_ms + ASK_AFTER_MS:
+            pause_ms = 0  # keep asking, because the log's clock may reach the deadline a little later than ours
         self.next_question_ms = now + pause_ms
 
     # -- adding database branches
 
     def check_can_enlist(self, resource: Recoverable) -> None:
+        """Raise `ResourceNotTwoPhase` unless `resource` supports two-phase commit."""
         check_can_prepare(resource)
 
     def name_branch(self, resource_tag: bytes) -> bytes:
+        """Return a bqual for a new database branch. Raise `UsageError` if this service already has too many."""
         if self._branch_count >= SERVICE_BRANCHES_MAX:
             raise UsageError(f"a service has at most {SERVICE_BRANCHES_MAX} branches in one transaction")
         # Each service has its own block of numbers, so that two services of one process can use the same database. A
         # random branch number wraps around and may share a block, but then `execution` makes the bqual unique.
         _, branch_number = self.key
-        position = branch_number * SERVICE_BRANCHES_MAX + self._branch_count
-        number = _SERVICE_NUMBERS[position % len(_SERVICE_NUMBERS)]
+        block_start = branch_number * SERVICE_BRANCHES_MAX
+        number = _SERVICE_NUMBERS[(block_start + self._branch_count) % len(_SERVICE_NUMBERS)]
         self._branch_count += 1
         name = BranchName(resource_tag, self.node_tag, number, execution=self.execution, deadline_ms=self.deadline_ms)
         return name.pack()

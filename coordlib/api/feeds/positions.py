@@ -62,8 +62,8 @@ def parts_of(position: int) -> list[int]:
     """
     Split `position` into its per-shard parts, up to the last non-zero one.
 
-    A projection negates its stored position to record that its view has the events of another cluster. Such a position
-    gives negated parts.
+    The parts of a negative position are negative. A projection negates its stored position to mark it as invalid (see
+    `consumers.tables`).
     """
     if position < 0:
         return [-part for part in parts_of(-position)]
@@ -92,8 +92,12 @@ def earliest(positions: Iterable[int]) -> int:
 
 def reaches(one: int, other: int) -> bool:
     """Return True if the position `one` is at or beyond the position `other` on every shard."""
-    # Comparing the integers is enough if only shard 0 has events. Otherwise, a high part could hide a low one's lag.
-    return one >= other and (one <= _PART_MAX or latest(one, other) == one)
+    if one < other:
+        return False
+    if one <= _PART_MAX:  # only shard 0 has events
+        return True
+    # `one` is the larger integer if it is ahead on shard 1, even if it is behind on shard 0. So compare each part.
+    return latest(one, other) == one
 
 
 def distance(start: int, end: int) -> int:
@@ -111,11 +115,12 @@ def widen_error(error: RevisionCompacted, after: int, index: int) -> RevisionCom
     Convert a `RevisionCompacted` error from shard `index` so that its positions cover all shards.
 
     The shard has deleted events that the reader has not seen, and `error.oldest` is the number of its oldest remaining
-    event. `after` is the position that the reader had reached. In the new error, `oldest - 1` is the position after
-    which the reader can resume: it skips the deleted events of this shard, and equals `after` on all other shards.
+    event. `after` is the position that the reader had reached.
     """
-    oldest = with_part(after, index, error.oldest - 1) + 1
-    details = error.details | {"revision": after, "oldest": oldest}
+    last_deleted = error.oldest - 1
+    resume_after = with_part(after, index, last_deleted)  # the reader keeps its place on all other shards
+    # A reader resumes after `oldest - 1`, which it computes by ordinary subtraction.
+    details = error.details | {"revision": after, "oldest": resume_after + 1}
     return RevisionCompacted(error.message, **details)
 
 

@@ -14,9 +14,9 @@ __all__ = ["LockActivity"]
 
 
 class _AcquisitionView(LockClaim, Protocol):
-    """The part of an `Acquisition` that its activity uses. That class documents each member."""
+    """The part of an `Acquisition`, which is one request for a lock and the resulting grant, that is used here."""
 
-    stop_checker: Owner | None
+    stop_checker: Owner | None  # the last thread or task that checked `grant.should_stop`
 
     @property
     def session(self) -> SessionView: ...
@@ -37,10 +37,11 @@ class LockActivity(Activity):
     """
     The record of an acquisition that tells `Cluster.close` whether to wait for the release.
 
-    A `with` block releases its lock when its work is done, so `close()` waits for the block. A caller of `acquire()` or
-    `campaign()` may intend to keep the lock for the life of the process, so `close()` waits for that caller only if it
-    checks `should_stop`. When the process exits, only daemon threads are left, and their blocks too are waited for only
-    if they check `should_stop`. `Activity` documents what this class overrides.
+    * A `with` block releases its lock when its work is done, so `close()` waits for the block.
+    * A caller of `acquire()` or `campaign()` may intend to keep the lock for the life of the process. `close()` waits
+      only if the holder checks `grant.should_stop`, which becomes True when closing begins.
+    * When the process exits, only daemon threads are left, and they may never finish. `close()` then waits only for
+      holders that check `should_stop`, even if they use a `with` block.
     """
 
     def __init__(self, record: Activities, acquisition: _AcquisitionView) -> None:
@@ -48,41 +49,51 @@ class LockActivity(Activity):
         self._acquisition = acquisition
 
     @property
-    def _stop_checker(self) -> Owner | None:
+    def _live_stop_checker(self) -> Owner | None:
+        """The last thread or task that checked `should_stop`, or None if there is none or it has finished."""
         checker = self._acquisition.stop_checker
         return None if checker is None or has_finished(checker) else checker
 
     @property
     def owner(self) -> Owner | None:
-        """The thread or task that is expected to release the lock, which need not be the one that acquired it."""
+        """
+        The thread or task that is expected to release the lock, which need not be the one that acquired it.
+
+        This is the owner of the `with` block, if that can keep running while `close()` blocks the current thread.
+        Otherwise, a thread or task that checks `should_stop` is preferred.
+        """
         owner = self._acquisition.owner
         if owner is not None and self._acquisition.is_in_block and runs_in_parallel(owner):
             return owner
-        return self._stop_checker or owner
+        return self._live_stop_checker or owner
 
     @property
     def is_running(self) -> bool:
+        """True if the lock is held, and its holder can be expected to release it."""
         acquisition = self._acquisition
         if not acquisition.was_granted or acquisition.lost:
             return False
-        return acquisition.is_in_block or self._stop_checker is not None
+        return acquisition.is_in_block or self._live_stop_checker is not None
 
     @property
     def is_awaited_at_exit(self) -> bool:
-        return self._stop_checker is not None
+        return self._live_stop_checker is not None
 
     @property
     def encloses_caller(self) -> bool:
+        """True if the caller of `close()` holds the lock itself, or has inherited the holder's context."""
         return self.owner is current_owner() or self._acquisition.is_held_in_context
 
     @property
     def runs_in_parallel(self) -> bool:
+        """True if the owner can continue while the current thread is blocked."""
         # Unlike the base class, ignore whether the owning task has finished. The block may be inside an async
         # generator, which another task can continue.
         owner = self.owner
         return owner is not None and runs_in_parallel(owner)
 
     def depends_on(self, others: Collection[Activity]) -> bool:
+        """Return True if this request for the lock cannot be granted until one of `others` releases a lock."""
         acquisitions = [other._acquisition for other in others if isinstance(other, LockActivity)]
         return self._acquisition.waits_for(acquisitions)
 
@@ -91,6 +102,6 @@ class LockActivity(Activity):
         details = [] if owner is None else [describe_owner(owner)]
         if self._acquisition.session.state is SessionState.SUSPENDED:
             details.append("while the cluster is not answering")
-        elif self._stop_checker is None:
+        elif self._live_stop_checker is None:
             details.append("which does not check grant.should_stop")
         return f"lock {self.name!r} ({', '.join(details)})"

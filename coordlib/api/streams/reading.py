@@ -35,6 +35,10 @@ class Reading:
 
     The unread events lie strictly between the bounds `_after` and `_before`. Each page raises `_after` when reading
     forwards, and lowers `_before` when reading backwards.
+
+    Args:
+        types: The event types to select. If it is empty, all events are selected.
+        is_confined: True if the events come from only one stream or category (see `EventFilter`).
     """
 
     def __init__(
@@ -117,7 +121,7 @@ class ReadingOne(Reading):
         return page.events
 
     def _check_not_restored_gen(self, last_version: int) -> OpGen[None]:
-        """Raise RevisionCompacted if restoring a backup may be the reason why the stream ends before `after`."""
+        """Raise RevisionCompacted if restoring a backup may be the reason why the stream ends before `_after`."""
         was_restored = yield from self._backend.was_restored_gen()
         if was_restored:
             raise RevisionCompacted(
@@ -130,10 +134,13 @@ class ReadingOne(Reading):
             )
 
     def _check_not_deleted(self, deleted_up_to: int) -> None:
-        """Raise RevisionCompacted if versions after `after` have been deleted since the first page."""
+        """Raise RevisionCompacted if unread events have been deleted since the first page."""
         if self._deleted_up_to_at_start is None:
             self._deleted_up_to_at_start = deleted_up_to
-        elif deleted_up_to > max(self._deleted_up_to_at_start, self._after):
+            return
+        was_deleted_during_read = deleted_up_to > self._deleted_up_to_at_start
+        includes_unread_events = deleted_up_to > self._after
+        if was_deleted_during_read and includes_unread_events:
             raise RevisionCompacted(
                 f"stream {self._stream!r} was deleted while it was read", revision=self._after, oldest=deleted_up_to + 1
             )
@@ -158,13 +165,13 @@ class ReadingAll(Reading):
         self._node = node
         self._category = encode_category(category)
         self._scan_size = self._events_left  # the number of events that the next query examines
-        # The position with the parts of all shards. When reading forwards, it advances whenever a shard is finished.
+        # The lower bounds of all shards, as one position. When a shard is finished, its `_after` is stored back here.
         self._position = self._after
         self.shards: list[int] = []
 
     def _page_gen(self) -> OpGen[list[RecordedEvent]]:
         if not self.shards:
-            shard_count = yield from count_gen(self._node)
+            shard_count = yield from count_gen(self._node)  # asks the cluster if the number is not known yet
             self.shards = sorted(range(shard_count), reverse=self._is_backward)
         index = self.shards[0]
         is_first_page_of_shard = self._revision == 0
@@ -190,7 +197,7 @@ class ReadingAll(Reading):
         other_parts = with_part(self._position, index, 0)
         if self._after + 1 >= self._before:  # this shard has nothing left between the bounds
             del self.shards[0]
-            self._revision = 0
+            self._revision = 0  # the next page is the first page of the next shard
             self._is_more = bool(self.shards)
             self._position = with_part(self._position, index, self._after)
         # If another page is needed, few events may be matching the filter, so examine more of them next time.

@@ -60,8 +60,8 @@ class Coordinator:
         work = scope.work
         if work.gtid:
             return
-        # A `@transactional` function may wait at a read until conflicting calls have finished. From now on that could
-        # deadlock, because those calls may need rows that a participant of this transaction has locked.
+        # To avoid conflicts, a read in a `@transactional` function may queue behind other transactions. This one is
+        # about to lock rows in a database or a service, so it could end up waiting for a transaction that needs them.
         scope.buffer.forbid_queueing()
         gtid, now_ms = yield from self.gtids.mint_gen()
         with self._gtid_lock:
@@ -71,7 +71,7 @@ class Coordinator:
                 # `expires_ms` is the deadline on the local clock, and `deadline_ms` is the same on the cluster's clock.
                 work.deadline_ms = now_ms + max(0, work.expires_ms - self._node.clock())
                 work.gtid = gtid
-                self.agent.began(gtid)
+                self.agent.began(gtid)  # recovery leaves a running transaction alone
 
     def is_conflict(self, error: BaseException) -> bool:
         """Return True if `error` was caused by a conflict with another transaction, so that a retry may succeed."""
@@ -94,8 +94,8 @@ class Coordinator:
         # The application may have wrapped the error in one of its own.
         causes = [cause for cause in causes_of(error) if self.is_conflict(cause)] or [error]
         # Prefer coordlib's own error, and otherwise take the innermost one.
-        own_conflicts = [cause for cause in causes if isinstance(cause, TransactionConflict)]
-        source = own_conflicts[0] if own_conflicts else causes[-1]
+        coordlib_conflicts = [cause for cause in causes if isinstance(cause, TransactionConflict)]
+        source = coordlib_conflicts[0] if coordlib_conflicts else causes[-1]
         names = self._name_resources(work, lambda resource: resource.is_conflict(source))
         if not names:
             return text_of_error(source)
@@ -105,10 +105,15 @@ class Coordinator:
         """Add an explanation to `error` if the timeout of the transaction `work` has caused it."""
         # A transaction without a gtid has used no database, so no database can have enforced its timeout.
         if work.gtid and self._node.clock() >= work.expires_ms:
+            # This calls `_note_timeout` for `error` and the exceptions behind it, until one of them yields a note.
             add_timeout_note(error, partial(self._note_timeout, work))
 
     def _note_timeout(self, work: Work, error: BaseException) -> str:
-        """Record `error` as the cause and return a note for it, or return "" if a timeout cannot have caused it."""
+        """
+        Return a note that explains `error`, or "" if no resource recognises it as a timeout.
+
+        A recognised timeout also becomes the `fault` of `work`, unless there is one already.
+        """
         names = self._name_resources(work, lambda resource: resource.is_timeout(error))
         if not names:
             return ""
@@ -134,4 +139,5 @@ class Coordinator:
         return " or ".join(f"resource {name!r}" for name in sorted(names))
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
+        """Stop the stall monitor. The cluster object calls this when it closes (see `managed.Component`)."""
         self.stalls.close(timeout_seconds)

@@ -50,11 +50,11 @@ def clear_context() -> None:
     """
     Leave all transactions, lock blocks and `independent_calls()` blocks that the current context is in.
 
-    The integration for uvicorn calls this for each request, whose context may be a copy of an earlier request's. The
-    variables that track retained locks and savepoints can stay, because each applies only within its own transaction.
+    The integration for uvicorn calls this for each request, whose context may be a copy of an earlier request's.
+    Context variables that only apply within one transaction, such as the one for savepoints, need no reset.
     """
     reset_request_context()
-    if hold_references.get():
+    if hold_references.get():  # the locks that this context holds
         hold_references.set(())
 
 
@@ -217,13 +217,14 @@ class Lifecycle:
         """
         if self._phase is not _Phase.NEW:
             raise UsageError("a transaction can begin only once: make a new one")
-        check_may_wait()  # refuses a call that the garbage collector makes on one of coordlib's own threads
+        check_may_wait()  # raises if the garbage collector has made this call on one of coordlib's own threads
         install_patches()
         finisher = self._open_finisher()
         scope = finisher.scope
         try:
             buffer = scope.buffer
             self._coordinator = scope.node.component(Coordinator)
+            # The shard is passed as a function, because the transaction's first use of a name determines it.
             self.driver = sender(scope.node, lambda: buffer.shard)
             block = TransactionBlock(scope)
             self._finisher = finisher
@@ -246,7 +247,12 @@ class Lifecycle:
             raise
 
     async def abegin(self, transaction: object, *, is_block: bool, is_async: bool) -> None:
-        """Begin a transaction whose end a coroutine will await. `is_async` is True for an `AsyncCluster`."""
+        """
+        Like `begin`, for a transaction whose end a coroutine will await.
+
+        `is_async` is True for an `AsyncCluster`, whose connections belong to the running event loop. It is False for
+        `async with` on a transaction of a blocking `Cluster`.
+        """
         loop = asyncio.get_running_loop()
         connections_loop = loop if is_async else None
         self.begin(transaction, is_block=is_block, is_awaited=True, loop=connections_loop)
@@ -283,12 +289,14 @@ class Lifecycle:
         `error` is the exception that the block raised. It is not re-raised here, so any exception comes from finishing.
         """
         scope = self.scope
-        if scope.is_inherited:
-            self._block.leave()  # the parent process finishes it
-        if scope.is_inherited or not self.is_running:
-            # There is nothing to finish here. Raise if the block succeeded but its work can no longer be committed.
+        if scope.is_inherited:  # the parent process finishes the transaction
+            self._block.leave()
             if error is None:
-                scope.buffer.check_open()
+                scope.buffer.check_open()  # raises, so that the block does not seem to have committed
+            return
+        if not self.is_running:  # for example, the block has been abandoned or dropped
+            if error is None:
+                scope.buffer.check_open()  # raises if the block's work can no longer be committed
             return
         if not may_wait():  # the garbage collector is ending the block, in a thread of coordlib that must not wait
             self._dropped()
@@ -297,8 +305,8 @@ class Lifecycle:
                     "the garbage collector ended this block, so its transaction was rolled back", reason="wrong-context"
                 )
             return
-        # A block that ends in another context is rolled back: see `_CONTEXT_WAS_LOST`. An interrupt, such as a
-        # cancellation, rolls it back anyway, and must not be replaced by that error.
+        # A block that ends in another context than it began in is rolled back with `TransactionRefused`. If it was
+        # interrupted, it is rolled back all the same, but the caller must still see the cancellation or Ctrl-C.
         is_interrupted = error is not None and not isinstance(error, Exception)
         if not self._block.encloses_caller and not is_interrupted:
             lost = TransactionRefused(_CONTEXT_WAS_LOST, reason="wrong-context")
@@ -367,15 +375,17 @@ class Lifecycle:
         scope = self.scope
         if scope.is_inherited or not self.is_running:
             return
-        self._phase = _Phase.ENDING  # the collector may go on to close a generator that is inside the block
+        # If the `with` statement is in a generator, the collector may close that generator next, which calls `end_gen`.
+        # This phase keeps `end_gen` from rolling back a second time.
+        self._phase = _Phase.ENDING
         log.warning(
             "a transaction was dropped without commit() or rollback(), and is rolled back",
             extra={"event": "transaction.forgotten"},
         )
-        self._block.drop()
+        self._block.drop()  # the next operation in the block's context raises `UsageError`
         if self._finisher.owns_scope:
             self._leave()
-            # The application may use its own connections again right away.
+            # Detach from the application's connections now, because it may reuse them before the rollback has run.
             abandon_branches(scope.work.participants)
         rollback = self._run_finisher_gen(UsageError("the transaction was dropped"))
         scope.node.component(Coordinator).agent.run_later(rollback, self._loop)

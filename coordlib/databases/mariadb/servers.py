@@ -1,4 +1,8 @@
-"""The requirements and the SQL in which MariaDB and MySQL differ. Each has a subclass of `ServerKind`."""
+"""
+The requirements and the SQL in which MariaDB and MySQL differ. Each has a subclass of `ServerKind`.
+
+A *branch* is a transaction's work in one database, which runs as an XA transaction on the server.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,11 @@ _COUNTERS: Final = (*_ROW_COUNTERS, *_STATEMENT_COUNTERS, "Com_xa_start")
 
 
 class PreparedXid(NamedTuple):
-    """A row of XA RECOVER, which is the id of a prepared branch. `data` is its gtrid followed by its bqual."""
+    """
+    A row of XA RECOVER, which is the id of a prepared branch.
+
+    `data` is the id of the whole transaction (gtrid), followed by the name of the branch within it (bqual).
+    """
 
     format_id: int
     gtrid_size: int
@@ -46,7 +54,8 @@ class ServerKind(ABC):
         ISOLATION: The variable for the isolation level.
         STATEMENT_TIMEOUT: The variable for the statement timeout.
         SHARE: The clause for a locking read.
-        BASELINE: An expression that is evaluated before a branch begins, for `write_counter`.
+        BASELINE: An expression for the number of rows that the session has written so far. It is evaluated before a
+            branch begins, and the result is passed to `write_counter`.
         CAN_PREPARE: An expression for whether the session's settings allow a branch to prepare.
     """
 
@@ -92,7 +101,7 @@ class _MariaDBKind(ServerKind):
 
     def problems(self, session: ServerSession, is_durable: bool) -> Iterator[str]:
         (flush_mode,) = session.row("SELECT @@innodb_flush_log_at_trx_commit")
-        if is_durable and flush_mode not in (1, 3):
+        if is_durable and flush_mode not in (1, 3):  # the modes that flush the log to disk before replying
             yield _not_durable("innodb_flush_log_at_trx_commit", flush_mode, "GLOBAL")
 
     def is_in_transaction(self, session: ServerSession) -> bool:
@@ -108,7 +117,7 @@ class _MariaDBKind(ServerKind):
 
     def recover(self, session: ServerSession) -> Iterator[PreparedXid]:
         for format_id, gtrid_size, bqual_size, data in session.execute("XA RECOVER"):
-            if not isinstance(data, bytes):
+            if not isinstance(data, bytes):  # the driver has decoded the column as text
                 data = data.encode("latin-1")
             yield PreparedXid(format_id, gtrid_size, bqual_size, data)
 
@@ -119,7 +128,7 @@ class _MySQLKind(ServerKind):
     ISOLATION = "transaction_isolation"
     STATEMENT_TIMEOUT = "max_execution_time"
     SHARE = "FOR SHARE"
-    BASELINE = "NULL"  # only SHOW STATUS has the counters of statements
+    BASELINE = "NULL"  # unused: `_MySQLWrites` takes its own baseline with SHOW STATUS, which is not an expression
     CAN_PREPARE = "@@xa_detach_on_prepare"
 
     def statement_timeout(self, milliseconds: int) -> float:
@@ -171,11 +180,12 @@ class _MySQLWrites:
     """
     A counter of a branch's writes on MySQL.
 
-    The server also counts the rows of internal temporary tables, as for GROUP BY. So rows count only if a statement
-    that can write has run too, which includes those in stored programs.
+    The server's row counters alone would mistake a GROUP BY for a write, because they include internal temporary
+    tables. So a write is counted only if the counter of a statement such as INSERT has grown too. The statement
+    counters include the statements in stored programs.
 
-    FLUSH STATUS resets the counters of all sessions. `Com_xa_start` then stays at 0 for the rest of the branch, in
-    which case we assume a write.
+    FLUSH STATUS resets the counters of all sessions, which could hide a write. `Com_xa_start` reveals such a reset:
+    every branch begins with XA START, so that counter cannot otherwise be 0 inside a branch.
     """
 
     def __init__(self, session: ServerSession) -> None:
@@ -187,7 +197,7 @@ class _MySQLWrites:
         last = self._last
         now = self._read()
         self._last = now
-        if not last or not now:
+        if last is None or now is None:
             self._count += 1  # the counters cannot be trusted, so assume a write
             return self._count
         has_changed_rows = any(now[name] != last[name] for name in _ROW_COUNTERS)
@@ -195,14 +205,14 @@ class _MySQLWrites:
             self._count += 1
         return self._count
 
-    def _read(self) -> dict[str, int]:
-        """Return the counters, or nothing if they cannot be trusted."""
+    def _read(self) -> dict[str, int] | None:
+        """Return the counters, or None if one is missing or they were reset during the branch."""
         rows = self._session.execute(f"SHOW SESSION STATUS WHERE variable_name IN {_COUNTERS}")
         counters = {name: int(value) for name, value in rows}
         is_complete = counters.keys() == set(_COUNTERS)
         if is_complete and counters["Com_xa_start"]:
             return counters
-        return {}
+        return None
 
 
 def kind_of(name: str, version: str) -> ServerKind:
@@ -232,8 +242,9 @@ def account_of(session: ServerSession) -> str:
 
 
 def _not_durable(setting: str, value: int, scope: str) -> str:
-    file = " and put that in the server's option file" if scope == "GLOBAL" else ""
+    """Describe an unsafe `setting`. `scope` is "PERSIST", or "GLOBAL" for a server that cannot persist a setting."""
+    extra_step = " and put that in the server's option file" if scope == "GLOBAL" else ""
     return (
         f"has {setting} = {value} and may lose prepared branches in a power failure. "
-        f"Run SET {scope} {setting} = 1{file}, or pass is_durable=False for a test server"
+        f"Run SET {scope} {setting} = 1{extra_step}, or pass is_durable=False for a test server"
     )

@@ -94,13 +94,19 @@ class Formation:
             self._disk.identity = self._disk.identity._replace(backs="")
         self.try_to_form()
 
+    @property
+    def _has_member_list(self) -> bool:
+        """True if this node has received a `MemberList` that supersedes the list of founders."""
+        return self._peers.membership.version != 0
+
     # -- input from members
 
     def peer_up(self, name: str, *, is_same_run: bool) -> None:
         """Announce this node on a new connection. `is_same_run` is True if the member `name` has not restarted."""
         self._peers.announce(name)
+        # The member's last announcement counts again now that it is connected. If it has restarted, wait for a new one.
         if is_same_run:
-            self.try_to_form()  # the member's earlier announcement was ignored while it was disconnected
+            self.try_to_form()
 
     def peer_down(self, name: str) -> None:
         """Do nothing, because `try_to_form` only counts the members that are connected."""
@@ -109,8 +115,8 @@ class Formation:
         """Handle a formation message from the member `name`. Return False for any other kind of message."""
         if type(message) is Announce:
             is_compatible = self._peers.store_announcement(name, message)
-            # Once the membership has changed, only the member list says which disk is right (see `members_changed`).
-            if is_compatible and message.cluster_uuid and not self._peers.membership.version:
+            # If there is a member list, `members_changed` checks the disk against that list instead.
+            if is_compatible and message.cluster_uuid and not self._has_member_list:
                 self._check_disk(message.known_disks)
             self.try_to_form()
         elif type(message) is Form:
@@ -124,18 +130,20 @@ class Formation:
         membership = self._peers.membership
         identity = self._disk.identity
         record = membership.records.get(identity.node_id)
-        if identity.cluster_uuid or not membership.version:
+        if identity.cluster_uuid or not self._has_member_list:
             return
         self._refusal = None
-        if record is not None and record.disk_id == identity.disk_id:
+        if record is None:
+            return  # this node has not been added to the cluster yet
+        if record.disk_id == identity.disk_id:
             self._enter(membership.cluster_uuid, membership.founders, "joined the cluster")
             # Save the member list in the same write of the identity file. Without it, this node would take the founders
             # for the current members after a restart.
             self._peers.save_members()
-        elif record is not None and record.removal != REPLACED:
-            # The list has another disk for this name, or none yet. Another disk is an error, unless it is being
-            # replaced, in which case this node may be its successor.
-            self._check_disk(membership.disks.items())
+            return
+        if record.removal == REPLACED:
+            return  # the listed disk is being replaced, and the leader may yet record this node's disk in its place
+        self._check_disk(membership.disks.items())  # passes only if the list has no disk for this node yet
 
     def _check_disk(self, disks: Iterable[tuple[str, bytes]]) -> None:
         """
@@ -220,7 +228,7 @@ class Formation:
         """Return True if a quorum backs this node, and it does not have to wait for the remaining members."""
         peers = self._peers
         backers = [announce for announce in announcements.values() if announce.backs == self._disk.identity.node_id]
-        # A backer can no longer form the cluster itself, so this node honours the backer's setting.
+        # A backer cannot become a candidate, so its `bootstrap=True` would have no effect unless this node honoured it.
         wants_bootstrap = peers.wants_bootstrap or any(announce.wants_bootstrap for announce in backers)
         has_quorum = len(backers) + 1 >= peers.membership.quorum  # this node backs itself
         are_all_present = len(announcements) == len(peers.known)
@@ -255,10 +263,14 @@ class Formation:
         membership = self._peers.membership
         if self._disk.identity.cluster_uuid:
             return  # this node is already joining a cluster
-        if peer.announce is None or peer.problem or not form.cluster_uuid:
-            return
-        if membership.version or membership.cluster_uuid not in (b"", form.cluster_uuid):
-            return  # a `MemberList` has told this node of later members, or of another cluster
+        if peer.announce is None or peer.problem:
+            return  # the sender is not known to be compatible with this node
+        if not form.cluster_uuid:
+            return  # the invitation names no cluster
+        if self._has_member_list:
+            return  # `form` only lists the founders, so `members_changed` decides instead
+        if membership.cluster_uuid not in (b"", form.cluster_uuid):
+            return  # this node has already learnt of a different cluster
         self._check_disk(form.disks)
         if self._refusal is None and membership.node_id in dict(form.disks):
             self._enter(form.cluster_uuid, form.disks, f"joined the cluster that {name!r} belongs to")

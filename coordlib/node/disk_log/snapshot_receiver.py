@@ -31,9 +31,15 @@ class SnapshotReceiver:
     """
     Receives a snapshot on a follower, writing each chunk to disk and loading it into a new state at the same time.
 
-    The new state replaces the old one only when the file is durable *and* the core accepts the snapshot. Before that,
-    the follower fetches any events of the new state that it lacks, so that every member that counts towards a quorum
-    has all events.
+    A transfer has these steps:
+
+    1. `receive` takes the chunks of the snapshot file.
+    2. `receive_events` takes the events of streams that this member lacks. A snapshot only refers to events, by their
+       *position* (sequence number), and every member that counts towards a quorum must have them all.
+    3. `stored` offers the snapshot to the Raft core (`RawNode`), once the file is durable.
+    4. `take_state` hands over the new state, if the core has accepted the snapshot.
+
+    Disk actions are queued in `out.disk`. Their argument `RECEIVED` tells this snapshot from the member's own.
     """
 
     def __init__(
@@ -61,27 +67,21 @@ class SnapshotReceiver:
         Return an acknowledgement with the next expected offset, or None if the reply must wait until the snapshot is
         durable.
         """
-        disk = self._out.disk
         if chunk.term < self._raft.term:
-            return _ack(chunk, 0, is_refused=True)
+            return _ack(chunk, next_offset=0, is_refused=True)
         if chunk.meta.index <= self._raft.commit_index:
-            # This node already has everything in the snapshot.
-            # A refusal would make the leader restart the transfer for ever.
+            # This node already has everything in the snapshot, so acknowledge all of it. A refusal would make the
+            # leader restart the transfer for ever.
             self._abort()
-            return _ack(chunk, chunk.size)
+            return _ack(chunk, next_offset=chunk.size)
         if self._is_becoming_durable:
             return None
         is_other_snapshot = self._meta != chunk.meta or self._sender != sender
         has_restarted = chunk.offset == 0 and self._received_bytes > 0
         if is_other_snapshot or has_restarted:
             if chunk.offset != 0:
-                return _ack(chunk, 0)  # ask for the beginning
-            self._abort()
-            self._sender = sender
-            self._meta = chunk.meta
-            self._size_bytes = chunk.size
-            self._sink = self._begin_restore()
-            disk.append(BeginSnapshot(RECEIVED, chunk.meta))
+                return _ack(chunk, next_offset=0)  # ask for the beginning
+            self._begin_transfer(sender, chunk)
         self._term = chunk.term
         if chunk.offset != self._received_bytes:
             return self._acknowledge_or_finish()  # a chunk was lost or duplicated
@@ -92,10 +92,19 @@ class SnapshotReceiver:
             text = f"the snapshot from {sender!r} cannot be read: {error}"
             self._out.log(logging.ERROR, "snapshot.unreadable", text, peer=sender)
             self._abort()
-            return _ack(chunk, 0, is_refused=True)
-        disk.append(WriteSnapshot(RECEIVED, chunk.data))
+            return _ack(chunk, next_offset=0, is_refused=True)
+        self._out.disk.append(WriteSnapshot(RECEIVED, chunk.data))
         self._received_bytes += len(chunk.data)
         return self._acknowledge_or_finish()
+
+    def _begin_transfer(self, sender: str, chunk: SnapshotChunk) -> None:
+        """Discard any transfer in progress, and prepare for the snapshot whose first chunk is `chunk`."""
+        self._abort()
+        self._sender = sender
+        self._meta = chunk.meta
+        self._size_bytes = chunk.size
+        self._sink = self._begin_restore()
+        self._out.disk.append(BeginSnapshot(RECEIVED, chunk.meta))
 
     def receive_events(self, sender: str, chunk: EventsChunk) -> SnapshotAck | None:
         """Store a chunk of the events that the incoming snapshot needs, and return any acknowledgement to send."""
@@ -111,8 +120,8 @@ class SnapshotReceiver:
     def _first_missing_event(self) -> int:
         """The position of the first event that the received snapshot needs but this member lacks, or 0 for none."""
         assert self._sink is not None
-        first, end = self._sink.events()
-        position = max(first, self._events.next)
+        first, end = self._sink.events()  # the snapshot needs the positions in `range(first, end)`
+        position = max(first, self._events.next)  # `next` is the position after this member's last event
         return position if position < end else 0
 
     def _acknowledge_or_finish(self) -> SnapshotAck | None:
@@ -152,10 +161,12 @@ class SnapshotReceiver:
         return sink
 
     def _abort(self) -> None:
-        if self._meta is not None and not self._is_becoming_durable:
+        """Forget the current transfer, if any, and discard its file unless that is already complete."""
+        has_partial_file = self._meta is not None and not self._is_becoming_durable
+        if has_partial_file:
             self._out.disk.append(AbortSnapshot(RECEIVED))
         self._reset()
 
 
-def _ack(chunk: SnapshotChunk, offset: int, *, is_refused: bool = False) -> SnapshotAck:
-    return SnapshotAck(chunk.term, chunk.meta.index, offset, is_refused)
+def _ack(chunk: SnapshotChunk, *, next_offset: int, is_refused: bool = False) -> SnapshotAck:
+    return SnapshotAck(chunk.term, chunk.meta.index, next_offset, is_refused)

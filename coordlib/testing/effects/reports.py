@@ -31,7 +31,7 @@ __all__ = ["CheckedRequest", "Reporter", "SideEffect"]
 log = logging.getLogger("coordlib")
 
 _ROUTES_MAX: Final = 10_000  # once this many routes are remembered, all are forgotten, so reports may repeat
-_FILES_PER_LINE_MAX: Final = 20  # the most reports that one request gets for the files that one place changes
+_FILES_PER_PLACE_MAX: Final = 20  # the most reports that one request gets for the files that one place changes
 _PLACE: Final = re.compile(r".+\.py(:\S+)?")  # a file, optionally followed by a function or a line number
 
 # The effects of these modules are never reported, because they are not the request's work.
@@ -71,7 +71,7 @@ class CheckedRequest:
         find_handlers: Returns the request's view and the application's main module, from which `application_frames`
             learns which packages are the application's own.
         scratch_paths: The temporary files and directories that the request has created, which it may change freely.
-        named_files: The `SideEffect.files` that have been reported, by (place, remedy). The remedy serves to tell
+        reported_files: The `SideEffect.files` that have been reported, by (place, remedy). The remedy serves to tell
             the kinds of effect apart.
     """
 
@@ -81,7 +81,7 @@ class CheckedRequest:
     path: str
     find_handlers: Callable[[], Iterable[object]]
     scratch_paths: set[str] = field(default_factory=set)
-    named_files: dict[object, set[tuple[str, ...]]] = field(default_factory=dict)
+    reported_files: dict[object, set[tuple[str, ...]]] = field(default_factory=dict)
 
     def is_scratch(self, file: str) -> bool:
         """Return True if `file` is one of the `scratch_paths`, or is inside one."""
@@ -93,10 +93,10 @@ class CheckedRequest:
 
         If no frame belongs to the application, the whole stack stands in for both.
         """
-        own = application_frames(stack, self.find_handlers())
-        if not own:
+        own_frames = application_frames(stack, self.find_handlers())
+        if not own_frames:
             return stack, stack
-        return own, stack[: stack.index(own[0])]
+        return own_frames, stack[: stack.index(own_frames[0])]
 
 
 class Reporter:
@@ -114,7 +114,7 @@ class Reporter:
             )
         # The leading slash keeps "shop/views.py" from matching the end of "workshop/views.py".
         self._accepted = tuple("/" + place.lstrip("/") for place in places)
-        # The routes that have been reported, each with the token of its first taker (see `_is_first_on_route`).
+        # The routes that have been reported, each with the claimant that reached it first (see `_claim_route`).
         self._routes: dict[object, object] = {}
 
     def report(self, request: CheckedRequest, effect: SideEffect) -> None:
@@ -124,24 +124,27 @@ class Reporter:
         stack = current_stack()
         if not stack or passes_through(stack, *_HOUSEKEEPING):
             return
-        own, libraries = request.split(stack)
-        place = own[0]
+        own_frames, libraries = request.split(stack)
+        place = own_frames[0]
         if passes_through(libraries, *effect.unless_by) or self._is_accepted((*libraries, place)):
             return
 
         # The effect may be a task queue or a mail backend sending a message, which coordlib can hold back until the
-        # commit. A library "has a choice" once the application has either deferred it or marked it as independent.
+        # commit. For each such library, the application chooses to defer its messages or to send them independently.
         for name, module in _DEFERRABLE.items():
             if not passes_through(libraries, module):
                 continue
             if not has_choice(name) or not is_deferring():
-                # The application has made no choice, or this thread is outside the transaction. Advice about that is
-                # more useful than a report of the underlying write or connection.
+                # The application has not chosen, or this thread is outside the transaction. Report the message itself
+                # instead of the write or connection that carries it.
                 effect = _undeferred_message(name)
-            elif not is_deferred(name) or passes_through(libraries, "coordlib.integrations"):
-                return  # the library is independent, or its adapter has dealt with the message
+                continue
+            if not is_deferred(name):
+                return  # the application has chosen to send independently
+            if passes_through(libraries, "coordlib.integrations"):
+                return  # coordlib's adapter for the library has dealt with the message
 
-        if self._is_new(request, own, effect):
+        if self._is_new(request, own_frames, effect):
             log.warning(
                 '%s %s at %s:%s, which an abort cannot undo. %s. If it is harmless, add "%s" to the accepted effects',
                 _printable(f"{request.method} {request.path}"),
@@ -149,7 +152,7 @@ class Reporter:
                 place.file,
                 place.line,
                 effect.remedy,
-                _entry(place),
+                _accepted_entry(place),
                 extra={"event": "transaction.side-effect"},
             )
 
@@ -169,8 +172,8 @@ class Reporter:
         writer = writers[0]
         if self._is_accepted((*read_libraries, reader, *write_libraries, writer)):
             return
-        # A new token matches no earlier one, so each route is reported exactly once.
-        if self._is_first_on_route((table, readers, writers), token=object()):
+        # Each call is a new claimant, so a route is reported only once, even within one request.
+        if self._claim_route((table, readers, writers), claimant=object()):
             log.warning(
                 "%s wrote to %s at %s:%s after reading it without a lock at %s:%s. %s. "
                 'If it is harmless, add "%s" to the accepted effects',
@@ -181,7 +184,7 @@ class Reporter:
                 reader.file,
                 reader.line,
                 remedy,
-                _entry(reader),
+                _accepted_entry(reader),
                 extra={"event": "transaction.unlocked-write"},
             )
 
@@ -193,32 +196,27 @@ class Reporter:
                 return True
         return False
 
-    def _is_new(self, request: CheckedRequest, own: Stack, effect: SideEffect) -> bool:
+    def _is_new(self, request: CheckedRequest, own_frames: Stack, effect: SideEffect) -> bool:
         """
-        Record `effect`, which the frames `own` have caused, and return True if it should be logged.
+        Record `effect`, which `own_frames` have caused, and return True if it should be logged.
 
         Only the first request on a route is reported, but it gets a report for each file that the place changes.
         """
-        place = own[0]
-        named_files = request.named_files.setdefault((place, effect.remedy), set())
-        # Each request has its own `named_files` set, so that object serves as the token that identifies the request.
-        if not self._is_first_on_route((request.method, own, effect.remedy), token=named_files):
+        place = own_frames[0]
+        reported_files = request.reported_files.setdefault((place, effect.remedy), set())
+        # Each request has its own `reported_files` set, so the set can stand for the request as the claimant.
+        if not self._claim_route((request.method, own_frames, effect.remedy), claimant=reported_files):
             return False
-        if effect.files in named_files or len(named_files) >= _FILES_PER_LINE_MAX:
+        if effect.files in reported_files or len(reported_files) >= _FILES_PER_PLACE_MAX:
             return False
-        named_files.add(effect.files)
+        reported_files.add(effect.files)
         return True
 
-    def _is_first_on_route(self, route: object, token: object) -> bool:
-        """
-        Record that `route` has been taken, and return True if the caller is the one that took it first.
-
-        `token` is any object that identifies the caller. The first token for a route is stored, so a later call with
-        that same token also returns True.
-        """
+    def _claim_route(self, route: object, claimant: object) -> bool:
+        """Give `route` to `claimant`, which is any object, if it is unclaimed. Return True if `claimant` now has it."""
         if len(self._routes) >= _ROUTES_MAX:
             self._routes.clear()
-        return self._routes.setdefault(route, token) is token  # in one step, because requests run concurrently
+        return self._routes.setdefault(route, claimant) is claimant  # in one step, because requests run concurrently
 
 
 def _split_query(stack: Stack) -> tuple[Stack, Stack]:
@@ -227,15 +225,15 @@ def _split_query(stack: Stack) -> tuple[Stack, Stack]:
     # Treat the outermost module that is not a framework's as the handler. Without a handler, an application that is
     # installed in site-packages would count as a library, and we would name a Django decorator around its view instead.
     modules = [frame.module for frame in frames if not frame.is_infrastructure]
-    own = application_frames(frames, handlers=modules[-1:])
-    if not own:
+    own_frames = application_frames(frames, handlers=modules[-1:])
+    if not own_frames:
         # Fall back on the outermost frame that is not coordlib's, or else on the whole stack.
         foreign = tuple(frame for frame in stack if frame.package != "coordlib")
-        own = foreign[-1:] or stack
-    return own, stack[: stack.index(own[0])]
+        own_frames = foreign[-1:] or stack
+    return own_frames, stack[: stack.index(own_frames[0])]
 
 
-def _entry(place: StackFrame) -> str:
+def _accepted_entry(place: StackFrame) -> str:
     """Return the entry of `accepted` that would silence `place`, such as "shop/views.py:upload"."""
     folder_and_file = "/".join(place.file.split("/")[-2:])
     return f"{folder_and_file}:{place.function}"

@@ -2,8 +2,9 @@
 Reading a request's stack across threads and tasks, and finding the application's frames in it.
 
 A report of `report_effects` names the application's line that caused an effect, but the effect may happen in a thread
-or a task whose own stack does not contain that line. So when a request hands work over, `handovers` saves its stack as
-the *origin* of that work, and `current_stack` continues with the origin where the thread's or task's own frames end.
+or a task whose own stack does not contain that line. So when a request hands work to a thread or a task, the module
+`handovers` saves the request's stack as the *origin* of that work. Where the thread's or task's own frames end,
+`current_stack` continues with the origin.
 """
 
 from __future__ import annotations
@@ -131,9 +132,10 @@ def current_stack(*, with_views: bool = False) -> Stack:
 
 def _frame_that_runs(task: Any) -> FrameType | None:
     """
-    Return the frame that has resumed the coroutine of the running `task`, which is the first that is not the task's.
+    Return the frame just outside the coroutine of the running `task`. The task's own frames end there.
 
-    `_EVENT_LOOPS` cannot find that boundary under uvloop, which is compiled and so has no frames of its own.
+    With asyncio's loop, this frame is in one of `_EVENT_LOOPS`. uvloop is compiled and has no frames, so there it may
+    be in any module.
     """
     coroutine_frame: FrameType | None = getattr(task.get_coro(), "cr_frame", None)
     return None if coroutine_frame is None else coroutine_frame.f_back
@@ -178,18 +180,22 @@ def application_frames(stack: Stack, handlers: Iterable[object]) -> Stack:
     These are the frames that are neither infrastructure nor part of a library. A package in site-packages counts as a
     library unless it contains one of `handlers`, which are the request's view and the application's main module.
     """
-    packages = _packages_of(handlers)
+    handler_packages = _packages_of(handlers)
     candidates = [frame for frame in stack if not frame.is_infrastructure]
-    if packages.isdisjoint(frame.package for frame in candidates):
+    if handler_packages.isdisjoint(frame.package for frame in candidates):
         # No handler's package is on the stack, so we have to guess. If all the code is in site-packages, one of
         # Django's own apps, such as the admin, may be serving the request.
         django_apps = tuple(frame for frame in stack if frame.module.startswith(_DJANGO_APPS))
         if django_apps and all(frame.is_installed for frame in candidates):
             return django_apps
+        if not candidates:
+            return ()
         # Otherwise, assume that the application is the first package that the framework has called.
-        outermost = candidates[-1:]
-        packages = {frame.package for frame in outermost}
-    return tuple(frame for frame in candidates if frame.package in packages or not frame.is_installed)
+        outermost = candidates[-1]
+        own_packages = {outermost.package}
+    else:
+        own_packages = handler_packages
+    return tuple(frame for frame in candidates if frame.package in own_packages or not frame.is_installed)
 
 
 def _packages_of(handlers: Iterable[object]) -> set[str]:
