@@ -167,6 +167,8 @@ def check_keys(data: bytes) -> None:
     cbor2 would then block the interpreter for minutes while it builds the dict. It offers no hook that runs before
     that.
 
+    This function walks from one head to the next, and tracks the open containers to tell which items are keys.
+
     Raises:
         CBORError: A map has a key that is not a string.
     """
@@ -178,27 +180,34 @@ def check_keys(data: bytes) -> None:
     is_map = False  # whether that container is a map
     outer: list[tuple[int, bool]] = []  # the same two values for each of the enclosing containers
     while offset < size:
+        # Leave the containers that are complete.
         while not items_left:
             if not outer:
                 return
             items_left, is_map = outer.pop()
+
+        # Read the first byte of the head, as in `_read_head`, and check the item if it is a key.
         major = data[offset] >> 5
         argument = data[offset] & 31
         offset += 1
         items_left -= 1
-        is_key = is_map and items_left % 2 == 1  # a key leaves its value and a number of whole pairs
+        is_key = is_map and items_left % 2 == 1  # after a key, its value and whole pairs are left
         if is_key and major != TEXT and major != BYTES:
             raise CBORError("malformed CBOR: the key of a map is not a string")
+
+        # Read the rest of the head.
         if argument > 27:
             return  # reserved or an indefinite length, so the decoder fails here and never sees the rest
         if argument >= 24:  # the real argument is in the next bytes
             start = offset
             offset += 1 << (argument - 24)
-            if BYTES <= major <= MAP:  # the argument is a length; the values of numbers and tags do not matter here
+            if BYTES <= major <= MAP:  # a string, an array or a map, so the argument is a length; others are not needed
                 argument = int.from_bytes(data[start:offset])
+
+        # Skip the content of a string, or enter a container.
         if major in (BYTES, TEXT):
             offset += argument
-        elif ARRAY <= major <= TAG:  # the item has children, so it becomes the innermost container
+        elif ARRAY <= major <= TAG:  # an array, a map or a tag
             outer.append((items_left, is_map))
             is_map = major == MAP
             if major == TAG:
@@ -240,15 +249,15 @@ def _shortcut(first_byte: int) -> tuple[int, int]:
     A distance of 0 means that `measure` has to read the whole head. That is so for a string or an array whose length is
     not in the first byte, and for any map, because `measure` has to record that there is one.
     """
-    major, argument, end = _read_head(bytes([first_byte]), 0)
-    length_follows = BYTES <= major <= ARRAY and (first_byte & 31) >= 24
+    major, argument, distance = _read_head(bytes([first_byte]), 0)
+    length_follows = major in (BYTES, TEXT, ARRAY) and (first_byte & 31) >= 24
     if major == MAP or length_follows:
         return 0, 0
     if major == ARRAY:
-        return end, argument
+        return distance, argument
     if major == TAG:
-        return end, 1
-    return end, 0
+        return distance, 1
+    return distance, 0
 
 
 _SHORTCUTS = [_shortcut(first_byte) for first_byte in range(256)]
@@ -283,8 +292,9 @@ def measure(data: bytes, items_max: int, length_max: int) -> Shape:
             offset += distance
             items += children
             continue
+        # There is no shortcut, so this is a map, a long array or a long string.
         major, length, offset = _read_head(data, offset)
-        if major >= ARRAY:  # an array or a map, as opposed to a long string
+        if major >= ARRAY:  # an array or a map
             if major == MAP:
                 has_map = True
                 items += 2 * length

@@ -52,7 +52,7 @@ The number of bytes written between fdatasync calls.
 Each of those calls takes about 0.5 ms. A single one in `finish` would stall the member for much longer.
 """
 
-_STRIDE = BLOCK_SIZE + 4  # the size of a full block in the file, with its checksum
+_STORED_BLOCK_SIZE = BLOCK_SIZE + 4  # the size of a full block in the file, with its checksum
 _MAGIC = b"coordsnp"
 _FOOTER_MAGIC = b"coordend"
 _HEADER = struct.Struct("<8sIII16s")
@@ -78,9 +78,9 @@ def parse_snapshot_name(name: str) -> tuple[int, int] | None:
         return None
 
 
-def _block_seed(seed: int, number: int) -> int:
+def _block_seed(header_checksum: int, number: int) -> int:
     """Return the initial value for a block's checksum. It differs for each block, so a misplaced block is detected."""
-    return (seed + number) & 0xFFFFFFFF
+    return (header_checksum + number) & 0xFFFFFFFF
 
 
 class SnapshotFileWriter:
@@ -99,12 +99,12 @@ class SnapshotFileWriter:
         "_buffer",
         "_check",
         "_file",
+        "_header_checksum",
         "_on_abort",
         "_on_error",
         "_on_finish",
         "_payload_size",
         "_position",
-        "_seed",
         "_synced",
     )
 
@@ -125,15 +125,15 @@ class SnapshotFileWriter:
         self._on_finish = on_finish
         self._on_abort = on_abort
         self._on_error = on_error
-        body = cbor.encode([meta.index, meta.term, [list(names) for names in meta.configuration]])
-        fields = _HEADER.pack(_MAGIC, FORMAT_VERSION, len(body), group, disk_id)
-        self._seed = crc32(body, crc32(fields))  # the header's checksum, from which all the others start
+        encoded_meta = cbor.encode([meta.index, meta.term, [list(names) for names in meta.configuration]])
+        fields = _HEADER.pack(_MAGIC, FORMAT_VERSION, len(encoded_meta), group, disk_id)
+        self._header_checksum = crc32(encoded_meta, crc32(fields))  # all other checksums start from this
         self._buffer = bytearray()  # payload that does not fill a block yet
         self._block_count = 0  # the blocks so far, and thus the number of the next one
         self._payload_size = 0  # the bytes passed to `write` so far
         self._position = 0  # the offset of the next write
         self._synced = 0  # the offset up to which the file has been synced
-        self._append(fields + _CHECKSUM.pack(self._seed) + body)
+        self._append(fields + _CHECKSUM.pack(self._header_checksum) + encoded_meta)
 
     def _append(self, data: bytes | bytearray) -> None:
         """Write `data` at the end of the file, and sync if `SYNC_SIZE` bytes have been written since the last sync."""
@@ -149,6 +149,7 @@ class SnapshotFileWriter:
             self._on_error(exc)
 
     def write(self, data: bytes) -> None:
+        """Add `data` to the payload. Bytes that do not fill a block stay in the buffer."""
         self._check()
         if self._file is None:
             raise ValueError("this snapshot was finished or aborted")
@@ -157,24 +158,25 @@ class SnapshotFileWriter:
         self._payload_size += len(data)
         if len(buffer) < BLOCK_SIZE:
             return
-        whole = len(buffer) - len(buffer) % BLOCK_SIZE  # the number of bytes that fill whole blocks
+        whole_blocks_size = len(buffer) - len(buffer) % BLOCK_SIZE
         # Write several blocks with one system call, but at most SYNC_SIZE at once.
-        for start in range(0, whole, SYNC_SIZE):
+        for start in range(0, whole_blocks_size, SYNC_SIZE):
             parts: list[bytes | memoryview] = []
             with memoryview(buffer) as view:
-                for offset in range(start, min(start + SYNC_SIZE, whole), BLOCK_SIZE):
+                for offset in range(start, min(start + SYNC_SIZE, whole_blocks_size), BLOCK_SIZE):
                     block = bytes(view[offset : offset + BLOCK_SIZE])
                     parts += (self._next_checksum(block), block)
             self._append(b"".join(parts))
-        del buffer[:whole]
+        del buffer[:whole_blocks_size]
 
     def _next_checksum(self, block: bytes | bytearray) -> bytes:
         """Return the packed checksum of `block` as the next block of the file, and count that block."""
-        checksum = _CHECKSUM.pack(crc32(block, _block_seed(self._seed, self._block_count)))
+        checksum = _CHECKSUM.pack(crc32(block, _block_seed(self._header_checksum, self._block_count)))
         self._block_count += 1
         return checksum
 
     def finish(self) -> None:
+        """Write the rest of the payload and the footer, wait until they are durable, and have the file renamed."""
         self._check()
         file = self._file
         if file is None:
@@ -184,7 +186,7 @@ class SnapshotFileWriter:
             tail = self._next_checksum(self._buffer) + bytes(self._buffer)
             self._buffer.clear()
         fields = _FOOTER.pack(_FOOTER_MAGIC, self._payload_size)
-        self._append(tail + fields + _CHECKSUM.pack(crc32(fields, self._seed)))
+        self._append(tail + fields + _CHECKSUM.pack(crc32(fields, self._header_checksum)))
         try:
             file.datasync()
             file.close()
@@ -212,7 +214,7 @@ class SnapshotFileReader:
     closes `file`, and then calls `on_close`.
     """
 
-    __slots__ = ("_blocks_offset", "_file", "_on_close", "_path", "_seed", "group", "meta", "size")
+    __slots__ = ("_blocks_offset", "_file", "_header_checksum", "_on_close", "_path", "group", "meta", "size")
 
     def __init__(self, file: File, path: str, disk_id: bytes, on_close: Callable[[], None] | None = None) -> None:
         self._file = file
@@ -223,15 +225,15 @@ class SnapshotFileReader:
             raise self._damaged("its header is cut off")
         magic, version, meta_size, group, found_disk_id = _HEADER.unpack_from(header)
         (checksum,) = _CHECKSUM.unpack_from(header, _HEADER.size)
-        body = file.pread(min(meta_size, _META_SIZE_MAX), _META_OFFSET)
-        self._seed = crc32(body, crc32(header[: _HEADER.size]))
-        if magic != _MAGIC or checksum != self._seed:
+        encoded_meta = file.pread(min(meta_size, _META_SIZE_MAX), _META_OFFSET)
+        self._header_checksum = crc32(encoded_meta, crc32(header[: _HEADER.size]))
+        if magic != _MAGIC or checksum != self._header_checksum:
             raise self._damaged("its header fails its checksum")
         check_format(path, version)
         if found_disk_id != disk_id:
             raise self._damaged(f"it was written on another disk ({found_disk_id.hex()})")
         try:
-            index, term, (voters, learners, outgoing) = cbor.decode(body)
+            index, term, (voters, learners, outgoing) = cbor.decode(encoded_meta)
             configuration = Configuration(tuple(voters), tuple(learners), tuple(outgoing))
         except (cbor.CBORError, ValueError, TypeError) as exc:
             raise self._damaged("its meta data is invalid") from exc
@@ -249,7 +251,7 @@ class SnapshotFileReader:
             raise self._damaged("its end is missing")
         magic, size = _FOOTER.unpack_from(footer)
         (checksum,) = _CHECKSUM.unpack_from(footer, _FOOTER.size)
-        is_intact = magic == _FOOTER_MAGIC and checksum == crc32(footer[: _FOOTER.size], self._seed)
+        is_intact = magic == _FOOTER_MAGIC and checksum == crc32(footer[: _FOOTER.size], self._header_checksum)
         block_count = (size + BLOCK_SIZE - 1) // BLOCK_SIZE
         if not is_intact or size + _CHECKSUM.size * block_count != blocks_size:
             raise self._damaged("its end is missing")
@@ -259,34 +261,38 @@ class SnapshotFileReader:
         return StorageCorrupt(f"{self._path}: {problem}; {CORRUPT_REMEDY}", path=self._path)
 
     def read(self, offset: int, size: int) -> bytes:
+        """Return up to `size` bytes of the payload, starting at `offset`."""
         end = min(offset + size, self.size)
         if offset < 0 or offset >= end:
             return b""
-        # Only whole blocks can be verified, so read the blocks `first` to `last`, and cut the result out of them.
-        first = offset // BLOCK_SIZE
-        last = (end - 1) // BLOCK_SIZE
-        # These are relative to the file's first block, and include the checksums. The file's last block may be short.
-        stored_start = first * _STRIDE
-        stored_end = min((last + 1) * BLOCK_SIZE, self.size) + _CHECKSUM.size * (last + 1)
+        # Only whole blocks can be verified, so read every block that the range touches, and cut the result out of them.
+        first_block = offset // BLOCK_SIZE
+        last_block = (end - 1) // BLOCK_SIZE
+        blocks = self._read_blocks(first_block, last_block)
+        payload = blocks[0] if len(blocks) == 1 else b"".join(blocks)
+        payload_offset = first_block * BLOCK_SIZE
+        return bytes(payload[offset - payload_offset : end - payload_offset])
+
+    def _read_blocks(self, first: int, last: int) -> list[memoryview]:
+        """Read the blocks numbered `first` to `last` inclusive, verify their checksums, and return their payloads."""
+        count = last - first + 1
+        payload_size = min(count * BLOCK_SIZE, self.size - first * BLOCK_SIZE)  # the file's last block may be short
+        file_offset = self._blocks_offset + first * _STORED_BLOCK_SIZE
         try:
-            data = self._file.pread(stored_end - stored_start, self._blocks_offset + stored_start)
+            data = self._file.pread(payload_size + count * _CHECKSUM.size, file_offset)
         except OSError as exc:
             raise StorageFailed(f"{self._path} cannot be read: {exc}", path=self._path) from exc
-        parts = []
+        blocks = []
         with memoryview(data) as view:
-            position = 0
             for number in range(first, last + 1):
-                block_start = position + _CHECKSUM.size
-                block = view[block_start : position + _STRIDE]
-                checksum = _CHECKSUM.pack(crc32(block, _block_seed(self._seed, number)))
-                if not block or data[position:block_start] != checksum:
+                checksum_start = (number - first) * _STORED_BLOCK_SIZE
+                payload_start = checksum_start + _CHECKSUM.size
+                block = view[payload_start : checksum_start + _STORED_BLOCK_SIZE]
+                checksum = _CHECKSUM.pack(crc32(block, _block_seed(self._header_checksum, number)))
+                if not block or data[checksum_start:payload_start] != checksum:
                     raise self._damaged(f"block {number} fails its checksum")
-                parts.append(block)
-                position += _STRIDE
-            start = offset - first * BLOCK_SIZE
-            if len(parts) == 1:
-                return bytes(parts[0][start : start + end - offset])
-            return b"".join(parts)[start : start + end - offset]
+                blocks.append(block)
+        return blocks
 
     def close(self) -> None:
         try:

@@ -3,7 +3,9 @@ Recovery of prepared branches whose initiator has died or could not reach them.
 
 A *branch* is a transaction's work in one database, or *resource*. Once it has prepared, it holds its locks until it is
 told to commit or roll back. Normally the *initiator*, which began the transaction, does that, after it has recorded the
-commit in the replicated log. There are three ways to take over:
+commit in the replicated log. A *gtid* identifies a transaction, and a *bqual* identifies one of its branches.
+
+There are three ways to take over from the initiator:
 
 * `retry_unfinished_gen` keeps trying to finish a transaction on which this process has given up as its initiator.
 * `recover_gen` starts from a database, and asks the log about each branch that is prepared there.
@@ -86,10 +88,7 @@ def retry_unfinished_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bo
     gtid = unfinished.gtid
     is_committed = unfinished.is_committed
     participants = list(unfinished.participants)
-    # RESOLVE finds out the outcome if it is unknown (None). It also records a known abort, because a participant in
-    # doubt would otherwise wait until the deadline. A one-phase commit has no record, so RESOLVE could wrongly declare
-    # it aborted.
-    must_resolve = bool(participants) and not is_committed and not unfinished.is_one_phase
+    must_resolve = _must_resolve(unfinished)
     for attempt in range(ATTEMPTS_MAX):
         if attempt:
             yield Pause(backoff(attempt - 1, PAUSE_SECONDS, PAUSE_SECONDS_MAX))
@@ -119,15 +118,27 @@ def retry_unfinished_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bo
     return False
 
 
+def _must_resolve(unfinished: Unfinished) -> bool:
+    """Return True if `resolve_gen` must run first. It aborts an undecided transaction, and returns the outcome."""
+    if not unfinished.participants:
+        return False
+    if unfinished.is_one_phase:
+        return False  # the log never records a one-phase commit, so it could wrongly declare the transaction aborted
+    if unfinished.is_committed is None:
+        return True  # only the log knows the outcome
+    # Record a known abort too. Otherwise a participant that asks the log would have to wait until the deadline.
+    return not unfinished.is_committed
+
+
 def _send_outcome_gen(
     gtid: bytes, participants: Sequence[Participant], commit: bool, recovery: Recovery
 ) -> OpGen[list[Participant]]:
     """Send the outcome to `participants`, and return the participants that have not finished yet."""
     deadline_ms = recovery.clock() + ATTEMPT_TIMEOUT_MS
-    waiting, finished, heuristics = yield from finish_all_gen(participants, commit, deadline_ms)
+    waiting, finished, ended_against_decision = yield from finish_all_gen(participants, commit, deadline_ms)
     if finished:
-        recovery.forget([(gtid, bqual) for bqual in finished])
-    for bqual, finish in heuristics:
+        recovery.forget([(gtid, bqual) for bqual in finished])  # the log can stop tracking these branches
+    for bqual, finish in ended_against_decision:  # for example, by hand; XA calls that a heuristic outcome
         yield from record_heuristic_gen(gtid, bqual, finish, recovery)
     return waiting
 
@@ -186,7 +197,7 @@ def _recover_branch_gen(
     operator.
 
     Args:
-        deadline_ms: The transaction's deadline, if the caller knows it.
+        deadline_ms: The transaction's deadline, if it is known.
     """
     name = BranchName.unpack(branch.bqual)
     is_callee = name is not None and name.execution != 0  # only a callee numbers its executions
@@ -196,27 +207,26 @@ def _recover_branch_gen(
     elif name is not None and is_callee:
         deadline_ms = name.deadline_ms
     outcome = yield from outcome_gen(branch.gtid, branch.bqual, recovery, deadline_ms=deadline_ms)
-    if outcome.status is TxStatus.NONE:
+    if outcome.status is TxStatus.NONE:  # the transaction may still commit or abort
         return UNDECIDED
 
-    # `commit` is None if neither the log nor an operator says how the branch must end.
-    commit = outcome.is_committed
     is_unlisted = is_callee and outcome.status is TxStatus.COMMITTED and branch.bqual not in outcome.pending
-    if is_unlisted:
-        commit = outcome.decision_by_hand
-    if not commit:  # False or None
-        # Before rolling back or raising an alarm, make sure that the caller's list of branches is not out of date.
+    # True to commit the branch, False to roll it back, and None if neither the log nor an operator says which.
+    decision = outcome.decision_by_hand if is_unlisted else outcome.is_committed
+    commit = decision is True
+    if not commit:
+        # Before rolling back or raising an alarm, make sure that the branch is still prepared.
         still_prepared: list[PreparedBranch] = yield Do(resource.prepared)
         if branch not in still_prepared:
             # Another process has finished the branch in the meantime, which may be why the log no longer lists it.
             return None
-    if commit is None:
+    if decision is None:
         has_failed_over = yield from _check_for_failover_gen(resource, branch, outcome, recovery)
-        if outcome.status is TxStatus.UNKNOWN:
+        if outcome.status is TxStatus.UNKNOWN:  # the log has dropped the record
             return _TOO_OLD
         if has_failed_over:
             return _AFTER_FAILOVER
-        commit = False  # the branch is unlisted because the initiator never received its vote
+        # Without a failover, the branch is unlisted because the initiator never received its vote, so roll it back.
 
     try:
         finish: Finish = yield Do(partial(resource.finish, branch, commit))

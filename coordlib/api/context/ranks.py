@@ -5,20 +5,19 @@ A process limits the transactions that run at once to what its connection pools 
 *slot* (see `api.transactions.admission`). `Work` is one process's part of a transaction, and its *rank* is its priority
 in the queue for a slot. Higher ranks go first. Only this module sets `Work.rank`.
 
-A transaction keeps its slot while it waits for other work, such as a nested transaction or an HTTP call. If that work
-needed one of the same slots, a burst of callers could take them all, and none would ever finish. Two rules prevent
-this:
+Suppose that 8 transactions hold all 8 slots, and each then begins a nested transaction. The nested ones wait for a
+slot, and the outer ones wait for the nested ones, so none would ever finish. The same can happen with HTTP calls. Two
+rules prevent this:
 
-1. Work ranks higher than any transaction that is waiting for it. This module ensures that.
-2. Work only waits for a slot while one is held by work of the same or a higher rank. `ConnectionLimit` ensures that.
-
-Consider the highest-ranking work that is waiting for a slot, in any process. By rule 2, there is a holder that ranks at
-least as high. By rule 1, whatever that holder is waiting for ranks higher still, and is therefore not waiting for a
-slot. So the holder finishes and frees its slot, and the queue moves.
+1. Work ranks higher than any transaction that is waiting for it. Here, the outer transactions have rank 0, and the
+   nested ones have rank 1. This module ensures that.
+2. If every slot is held by work of a lower rank, `ConnectionLimit` grants an extra slot instead of making the work
+   wait. So a nested transaction runs, and its outer transaction can then finish.
 
 Rule 1 always holds for nested transactions and for HTTP calls, because the waiting transaction is known. But we cannot
-know which transactions are waiting for a lock or a row. Its owner is raised by one rank, which only puts it above the
-transactions that are nested as deeply as itself. Any deadlock that remains ends at the transactions' deadline.
+know which transactions are waiting for a lock or a row. A transaction that holds a lock or a row therefore just gains
+one rank. That is not enough if a more deeply nested transaction waits for it, and such a deadlock only ends at the
+transactions' deadline.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ def rank_initiator(work: Work) -> None:
 
 
 def rank_callee(branch: ServiceBranch, sent_rank: int) -> None:
-    """Set the rank of an HTTP request that joins its caller's transaction, and has brought its `rank_of_call`."""
+    """Set the rank of an HTTP request that joins a transaction. `sent_rank` is the caller's `rank_of_call`."""
     # An outer middleware may have joined a transaction already, which then waits for this one too.
     branch.rank = max(sent_rank, rank_in_context())
 

@@ -6,6 +6,7 @@ The backends that append and read encoded events on behalf of streams, aggregate
 
 An event's *version* is its number within its stream, and its *position* is its number among the events of all streams.
 Each shard numbers its own events, so a position packs one *part* per shard into a single int (see `feeds.positions`).
+A shard replies with only its own part, and `with_part(0, shard_index, part)` turns that into a position.
 """
 
 from __future__ import annotations
@@ -137,7 +138,7 @@ class ReplicatedStreams:
         with suppress(RevisionCompacted):  # the events at that version have been dropped
             start = expected  # the earlier attempt's events would follow this version
             if expected == NO_STREAM:  # they would follow the deleted events, if there are any
-                empty_page = yield from self.page_gen(stream, after=UINT_MAX)
+                empty_page = yield from self.page_gen(stream, after=UINT_MAX)  # only reads the stream's state
                 start = empty_page.deleted_up_to
             # Read the one event at the version that the append's last event would have.
             page = yield from self.page_gen(stream, after=start + len(events) - 1, limit=1)
@@ -199,7 +200,7 @@ class ReplicatedStreams:
         spans = yield from self._spans_gen()
         parts = []
         for span in spans:
-            # The very first event is number 1 once the gaps are left out, even if a restore gave it a higher position.
+            # `span.oldest > 1` would be wrong if a restore has skipped positions before the very first event.
             has_dropped = without_gaps(span.gaps, span.oldest) > 1
             parts.append(span.oldest - 1 if has_dropped else 0)
         return join(parts)
@@ -212,12 +213,14 @@ class ReplicatedStreams:
         the functions of `feeds.positions` apply to it. The `distance` between the two counts is the number of events
         after `position`.
         """
-        newest = 0
+        count_up_to_position = position  # the loop replaces each of its parts
+        total_count = 0
         spans = yield from self._spans_gen()
         for index, span in enumerate(spans):
-            position = with_part(position, index, without_gaps(span.gaps, part_of(position, index)))
-            newest = with_part(newest, index, without_gaps(span.gaps, span.newest))
-        return position, newest
+            count_in_shard = without_gaps(span.gaps, part_of(position, index))
+            count_up_to_position = with_part(count_up_to_position, index, count_in_shard)
+            total_count = with_part(total_count, index, without_gaps(span.gaps, span.newest))
+        return count_up_to_position, total_count
 
     def check_position_gen(self, position: int) -> OpGen[None]:
         """Raise RevisionCompacted if `position` was lost in a restore."""
@@ -243,6 +246,9 @@ class TransactionStreams(ReplicatedStreams):
 
     New events are buffered until the commit, and each stream version that the transaction reads becomes a condition of
     the commit. Because stored events never change, they are read in the usual way, up to that version.
+
+    The buffer holds queries, conditions and writes as `Part` tuples, which `Streams.<method>.part(...)` builds. They
+    become parts of the commit command, and have nothing to do with the parts of a position.
     """
 
     def __init__(self, node: Node, buffer: WriteBuffer) -> None:
@@ -256,21 +262,21 @@ class TransactionStreams(ReplicatedStreams):
         Events that this transaction has only buffered are not counted.
         """
 
-        def is_unchanged(*fields: Any) -> Part:
+        def commit_condition(*fields: Any) -> Part:
             seen = StreamPage.from_fields(fields)
             return Streams.is_at.part(name, seen.version, seen.deleted)
 
-        fields = yield from self._buffer.ask_gen(version_query(name), is_unchanged)
+        fields = yield from self._buffer.ask_gen(version_query(name), commit_condition)
         page = StreamPage.from_fields(fields)
         return page.version, page.deleted
 
     def _receipt_gen(self, name: bytes, append_id: bytes) -> OpGen[AppendReceipt]:
         """Return the cluster's receipt for an append, and make the commit depend on it."""
 
-        def is_unchanged(*fields: int) -> Part:
+        def commit_condition(*fields: int) -> Part:
             return Streams.has_receipt.part(name, append_id, AppendReceipt(*fields).digest)
 
-        fields = yield from self._buffer.ask_gen(Streams.receipt.part(name, append_id), is_unchanged)
+        fields = yield from self._buffer.ask_gen(Streams.receipt.part(name, append_id), commit_condition)
         return AppendReceipt(*fields)
 
     def _buffered_events(self, name: bytes) -> list[EventFields]:
@@ -309,32 +315,31 @@ class TransactionStreams(ReplicatedStreams):
                 return earlier.version, with_part(0, self._shard_index, earlier.position)
 
         if expected == ANY:  # reading the version would make the transaction conflict with other appends
-            version = deleted_up_to = 0
+            stored_version = deleted_up_to = 0
         else:
-            version, deleted_up_to = yield from self._stored_version_gen(name)
-        start = version or deleted_up_to  # the buffered events follow this version, even in a deleted stream
+            stored_version, deleted_up_to = yield from self._stored_version_gen(name)
+        base_version = stored_version or deleted_up_to  # the buffered events follow this, even in a deleted stream
         buffered = self._buffered_events(name)
 
-        # In both cases, `count` is the number of buffered events up to and including the last one of this append.
         buffered_digest = self._buffered_digest(name, append_id)
-        if buffered_digest != _NO_DIGEST:  # the transaction repeats one of its appends
+        if buffered_digest != _NO_DIGEST:  # the transaction repeats one of its appends, so return the same result
             check_digest(buffered_digest, digest)
-            count = [id_of(event) for event in buffered].index(last_id) + 1
+            last_version = base_version + [id_of(event) for event in buffered].index(last_id) + 1
         else:
-            if buffered:
-                version = start + len(buffered)
+            version = base_version + len(buffered) if buffered else stored_version
             if not is_expected(version, expected):
                 raise VersionConflict(
                     f"stream {stream!r} is at version {version} in this transaction, but another version was expected",
                     version=version,
                 )
-            count = len(buffered) + len(events)
+            last_version = base_version + len(buffered) + len(events)
             # The buffer keeps one write per stream, under the query that reads the stream, so extend that write.
             self._buffer.write(version_query(name), Streams.append_events.part(name, [*buffered, *events]), guard)
             if has_id:
-                remember = Streams.remember.part(name, append_id, digest, last_id)
-                self._buffer.write(Streams.receipt.part(name, append_id), remember)
-        last_version = 0 if expected == ANY else start + count
+                store_receipt = Streams.remember.part(name, append_id, digest, last_id)
+                self._buffer.write(Streams.receipt.part(name, append_id), store_receipt)
+        if expected == ANY:
+            return 0, 0
         return last_version, 0
 
     def page_gen(

@@ -1,8 +1,8 @@
 """
 One transaction's work in one of Django's databases, which is called a *branch*.
 
-While a branch lasts, it is the `owner` of its connection. `DjangoBranch` is the real one, and `SavepointBranch` takes
-its place in Django's `TestCase`.
+While a branch lasts, it is the `owner` of its connection, and is shown each statement before it runs. `DjangoBranch`
+takes part in two-phase commit. `SavepointBranch` takes its place in Django's `TestCase`.
 """
 
 from __future__ import annotations
@@ -41,9 +41,14 @@ class DjangoBranch(OrmBranch[AliasResource]):
     """
     A transaction branch that runs on one of Django's database connections.
 
+    `OrmBranch` prepares, commits and rolls back through `_branch`, the database driver's own branch, which is None
+    until the database transaction has begun. This class keeps Django in step: to Django, the whole branch looks like an
+    outermost `atomic()` block.
+
     Attributes:
         connection: The object that `connections[alias]` returns inside the transaction.
-        settings: Records the connection's settings for hooks.
+        settings: Records PostgreSQL settings such as the search path, so that each `on_commit` hook can run with those
+            that applied when it was registered.
     """
 
     def __init__(
@@ -56,7 +61,7 @@ class DjangoBranch(OrmBranch[AliasResource]):
     ) -> None:
         super().__init__(resource, connection.wrapper, transaction.gtid, bqual, remaining_s)
         self._connection = connection
-        self._first_transaction = transaction
+        self._transaction_at_begin = transaction
         self._thread = threading.current_thread()
         self._was_autocommit = connection.is_autocommit
         self._impact = Impact.NONE
@@ -74,12 +79,16 @@ class DjangoBranch(OrmBranch[AliasResource]):
 
     @property
     def _transaction(self) -> CurrentTransaction:
-        """The transaction as the running call sees it. A service's branch outlives the call that began it."""
-        if self._first_transaction.is_service:
+        """
+        The object that represents the transaction in the call that is running.
+
+        One branch of a hosted service may serve several calls, and each of them has its own such object.
+        """
+        if self._transaction_at_begin.is_service:
             current = self.resource.find_transaction()
             if current is not None and current.find_branch(self.resource) is self:
                 return current
-        return self._first_transaction
+        return self._transaction_at_begin
 
     def _capture_origin(self) -> Origin:
         return self._transaction.capture_origin()
@@ -118,12 +127,13 @@ class DjangoBranch(OrmBranch[AliasResource]):
         try:
             self._begin_in_database()
         except UsageError as error:
-            # Prevent the commit even if the application catches this error. We cannot leave that to Django, which marks
-            # the connection for rollback after some failed statements, but not after others.
+            # `refuse` prevents the commit even if the application catches the error. We cannot leave that to Django,
+            # which marks the connection for rollback after some failed statements, but not after others.
             self._transaction.refuse("cannot-join", str(error))
             raise as_refusal("cannot-join", error) from error.__cause__
 
     def _begin_in_database(self) -> None:
+        """Connect if necessary, and begin the database transaction. Discard the connection if either fails."""
         connection = self._connection
         adapter = self.resource.adapter
         with connection.internal_use():
@@ -155,19 +165,23 @@ class DjangoBranch(OrmBranch[AliasResource]):
         self.settings.finish()
 
     def keep_advisory_locks(self) -> bool:
+        """Hold the connection's advisory locks until the branch has finished. Return False if that is impossible."""
         if self._connection.needs_rollback and self._branch is not None:
             self._branch.abandon()  # Django will refuse to run the unlock, so free the locks by disconnecting
             return False
         return super().keep_advisory_locks()
 
     def abandon(self) -> None:
+        """Give the connection back to Django without committing. Recovery finishes a branch that has prepared."""
         self._release(Ending.ROLLED_BACK)
 
     @property
     def _history(self) -> Impact:
+        """The combined impact of all statements so far."""
         return self._impact
 
     def _check(self) -> None:
+        """Raise `BranchFailed` if Django does not allow a commit."""
         # The branch's own block counts as one, so any other depth means that the application's blocks are unbalanced.
         if self._connection.needs_rollback or self._connection.atomic_depth != 1:
             cause = self._connection.rollback_cause
@@ -181,9 +195,10 @@ class DjangoBranch(OrmBranch[AliasResource]):
         return error
 
     def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
+        """Return the connection to Django in its original autocommit mode, or discard it if it cannot be reused."""
         connection = self._connection
         # The connection of a hosted service, or of a thread that has exited, would never be used again.
-        will_be_reused = self._thread.is_alive() and not self._first_transaction.is_service
+        will_be_reused = self._thread.is_alive() and not self._transaction_at_begin.is_service
         try:
             if not (is_usable and will_be_reused):
                 connection.discard()

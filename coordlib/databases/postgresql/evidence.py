@@ -2,11 +2,16 @@
 Proving how a prepared branch ended, once it has *vanished* from the server's list of prepared transactions.
 
 COMMIT PREPARED fails if the transaction has already ended, without saying how it ended. So a branch stores *evidence*
-in its id, the bqual: the server's identity (see `identity`), and the *transaction number* (xid), which the server
-assigns at a transaction's first write. `pg_xact_status` reports the outcome for that number.
+in its id, the bqual:
+
+* The *transaction number* (xid), which the server assigns at a transaction's first write. `pg_xact_status` reports the
+  outcome for that number.
+* The server's *system identifier*, which differs between unrelated servers, and its *timeline*, which increases with
+  each failover. Either is `UNKNOWN` if the server refuses to reveal it.
 
 The status is proof only if the number still belongs to the same transaction, which may not be so on another server or
-after a failover. Without proof, the branch is reported as a HAZARD, or as UNVERIFIED if a failover is the reason.
+after a failover. With proof, `Finish.found` compares the outcome with the decision. Without it, the result is
+`Finish.UNVERIFIED` if a failover is the reason, and `Finish.HAZARD` otherwise.
 """
 
 from __future__ import annotations
@@ -17,7 +22,7 @@ from typing import Final, NamedTuple
 from coordlib.databases.base import sqlstate_of
 from coordlib.databases.flows import Flow
 from coordlib.databases.postgresql.connection import DriverConnection
-from coordlib.databases.postgresql.identity import FUNCTION_REFUSED, UNKNOWN, select_with_identity_gen
+from coordlib.databases.postgresql.identity import FUNCTION_REFUSED, UNKNOWN, IdentifiedRow, select_with_identity_gen
 from coordlib.txn.branches import Finish, ResourceBusy
 from coordlib.txn.gtid import BranchName
 
@@ -52,7 +57,7 @@ class Evidence(NamedTuple):
         return _EVIDENCE.pack(*self)
 
     def predates(self, timeline: int) -> bool:
-        """Return True if a server that is now on `timeline` is known to have left the branch's timeline."""
+        """Return True if the branch is known to be from before a failover, given the server's current `timeline`."""
         are_both_known = self.timeline != UNKNOWN and timeline != UNKNOWN
         return are_both_known and self.timeline != timeline
 
@@ -75,15 +80,9 @@ def classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_ls
     evidence = Evidence.of(bqual)
     if evidence is None:
         return Finish.HAZARD
-    try:
-        server = yield from select_with_identity_gen(connection, f"SELECT pg_xact_status('{evidence.xid}')")
-    except connection.error_class as exc:
-        if sqlstate_of(exc).startswith(FUNCTION_REFUSED):
-            return Finish.HAZARD
-        if sqlstate_of(exc) != _INVALID_PARAMETER_VALUE:
-            raise
-        # "Transaction ID is in the future": the server has lost the transaction in a crash or a restore.
-        server = yield from select_with_identity_gen(connection, "SELECT 'aborted'")
+    server = yield from _select_status_gen(connection, evidence.xid)
+    if server is None:
+        return Finish.HAZARD
     (status,) = server.row
     if server.system != evidence.system:
         return Finish.HAZARD  # this may be a different server, where the number means something else
@@ -93,7 +92,7 @@ def classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_ls
     if status == "aborted" and server.system != UNKNOWN:
         if commit and has_failed_over:
             return Finish.UNVERIFIED  # the former primary may have committed it without the standby receiving that
-        # If the number was reused, our transaction was lost, so it did not commit either.
+        # This is true even if the number now belongs to another transaction, because ours was then lost.
         return Finish.found(was_committed=False, commit=commit)
 
     # Any other status counts only if the number is known to belong to our transaction.
@@ -111,6 +110,20 @@ def classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_ls
         return Finish.found(was_committed=True, commit=commit)
     # Either the server hides its identity, or the transaction is so old that its status is no longer kept.
     return Finish.HAZARD
+
+
+def _select_status_gen(connection: DriverConnection, xid: int) -> Flow[IdentifiedRow | None]:
+    """Return a row with the status of the transaction `xid`, or None if the server refuses to report it."""
+    try:
+        return (yield from select_with_identity_gen(connection, f"SELECT pg_xact_status('{xid}')"))
+    except connection.error_class as exc:
+        if sqlstate_of(exc).startswith(FUNCTION_REFUSED):
+            return None
+        if sqlstate_of(exc) != _INVALID_PARAMETER_VALUE:
+            raise
+        # "Transaction ID is in the future": the server has lost the transaction in a crash or a restore, which counts
+        # as an abort. This second query only serves to get the server's identity.
+        return (yield from select_with_identity_gen(connection, "SELECT 'aborted'"))
 
 
 def _inherited_lsn_gen(connection: DriverConnection, timeline: int) -> Flow[int]:

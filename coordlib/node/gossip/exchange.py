@@ -8,7 +8,8 @@ other direction, so a node normally has a query waiting at each peer, and holds 
 A peer's query is answered shortly after there are changes for it. In addition, each peer has a timer that fires once
 per *round*. It answers the peer's query if that has timed out, and resends ours if it seems to be lost.
 
-The package's docstring has a diagram of this exchange.
+A change is *safe* once it is on a member's disk or in etcd, and a *flush* is a client's wait for its changes to be
+safe. The package's docstring has a diagram of the exchange.
 """
 
 from __future__ import annotations
@@ -76,11 +77,11 @@ class GossipPeer:
     received_up_to: int = 0  # the last of our changes that the peer has received
     was_reply_partial: bool = False  # more changes remained than fitted into our last reply
     partial_up_to: int = 0  # the last change that our latest partial reply covered
-    flush_target_sent: int = 0  # the value of `Gossip._flush_target` at our last complete reply
+    flush_target_sent: int = 0  # it has been told of the flushes that wait for our changes up to this number
 
     # Only clients use these.
     active_ms: int = 0  # when we last received from it, replied to it, or chose it
-    synced_ms: int | None = None  # when it last had all changes that a majority had, according to its last reply
+    synced_ms: int | None = None  # its last reply said that it has all changes that a majority had at this time
     synced_changed_ms: int = 0  # when we last saw `synced_ms` change
     # By map id: how far we have downloaded a newly opened map. Once the map is loaded, `cursor` applies instead.
     downloads: dict[bytes, Place] = field(default_factory=dict)
@@ -89,7 +90,7 @@ class GossipPeer:
     run: int = 0  # the run of the peer's process
     is_deferred: bool = False  # our reply to this client is waiting in the scheduler
     last_change_at_query: int = 0  # the number of our last change when its query arrived
-    has_read_all: bool = False  # it has acknowledged a reply that was not partial
+    has_read_all: bool = False  # it has caught up with our replica at least once
     its_safe_place: Place = BEGINNING  # how far the peer's changes are known to be safe
     its_safe_place_sent: Place = BEGINNING  # `its_safe_place` as our last reply reported it to the peer
 
@@ -138,7 +139,7 @@ class Gossip(ABC):
         self._last_number = 0  # the last number that was given to a query or to a round timer
         self._batch_until_ms = 0  # until this time, new changes are collected rather than sent
 
-        # A *flush* is a client's wait for its changes to be *safe*, which means on a member's disk or in etcd.
+        # Flushes.
         self._flush_target = 0  # the highest change number that a flush has waited for
         self._saved_by_member_up_to = 0  # the last of our changes that a member has reported as safe
 
@@ -270,23 +271,25 @@ class Gossip(ABC):
 
         A reply from a member may also correct our clock, and either raise our horizon or start a resync.
         """
-        replica = self.replica
         peer.awaited_number = NO_QUERY
         if isinstance(source, str):  # the peer is a member
             self._correct_clock(source, self._clock_error_ms(peer, reply, now))
-            # If the member has a later horizon, it can no longer tell us about the deletions before that time. We may
-            # simply adopt its horizon if we cannot have missed any of them: either we have never had a key, or we were
-            # in sync recently. Otherwise we may have keys that were deleted elsewhere, and must resync.
-            if reply.horizon_ms > replica.horizon_ms and self._resync is None:
-                has_had_keys = replica.log.last > 0
-                if has_had_keys and not self.horizon.has_deletions_before(reply.horizon_ms, reply.time_ms):
+            if reply.horizon_ms > self.replica.horizon_ms and self._resync is None:
+                if self._may_have_missed_deletions(reply):
                     self._begin_resync(source, reply.horizon_ms, now)
                     return
-                replica.horizon_ms = reply.horizon_ms
+                self.replica.horizon_ms = reply.horizon_ms
         if self._may_revive_deleted_keys(reply):
             self._refuse_reply(now)
         else:
             self._accept_reply(source, peer, reply, now)
+
+    def _may_have_missed_deletions(self, reply: GossipReply) -> bool:
+        """Return True if this replica may still have a key whose deletion the sender of `reply` has forgotten."""
+        if self.replica.log.last == 0:
+            return False  # it has never had a key
+        has_received_deletions = self.horizon.has_deletions_before(reply.horizon_ms, reply.time_ms)
+        return not has_received_deletions
 
     def _clock_error_ms(self, peer: GossipPeer, reply: GossipReply, now: int) -> int:
         """Return how far the clock of the sender of `reply` is certainly ahead of ours, or behind if negative."""
@@ -302,8 +305,8 @@ class Gossip(ABC):
         """
         Discard a reply whose changes could bring a deleted key back.
 
-        No new query is sent here. The peer catches up, if necessary by a resync, when it sees a member's later horizon,
-        and we poll it again after its next query.
+        We do not ask again at once, because the reply would be refused again until the peer has raised its horizon. It
+        does so when a member's reply shows it a later one. Polling resumes when the peer's next query arrives.
         """
         self.counters["replies_refused"] += 1
 
@@ -351,7 +354,7 @@ class Gossip(ABC):
             self.replica.sweep(self._resync.last_change_before, self._resync.horizon_ms)
             self.replica.horizon_ms = self._resync.horizon_ms
             self._resync = None
-        self._cursors[member] = reply.since
+        self._cursors[member] = reply.since  # in a reply, `since` is where the next query starts
 
     def _pass_on_and_ask_again(self, source: Source, reply: GossipReply, now: int) -> None:
         """Schedule replies that forward the changes or the flush in `reply` to our peers, and poll `source` again."""
@@ -403,8 +406,10 @@ class Gossip(ABC):
         """
         Answer a peer's query with the changes that the peer does not have yet, and return their size in bytes.
 
-        If there are none, the query stays pending unless `even_if_empty` is set. `coming` identifies the changes that
-        the peer is expected to receive from other members (see `Replica.changes`).
+        Args:
+            even_if_empty: Reply even if there are no changes. Otherwise the query then stays pending.
+            coming: Identifies the changes that the peer will soon receive directly from the members where they arose.
+                The reply ends before the first of them, so that it is not sent twice. See `Replica.changes`.
         """
         peer = self._peers[source]
         replica = self.replica

@@ -156,10 +156,10 @@ def restore(
 def _read_start(pieces: Iterator[bytes]) -> tuple[int, bytes]:
     """Read a backup up to its first header, and return the number of shards and that header."""
     piece = next(pieces)
-    kind, count, *_ = cbor.decode(piece)  # the second field is a count only in a SHARDS piece
-    if kind == Piece.SHARDS:
-        return count, next(pieces)
-    return 1, piece
+    kind, shard_count, *_ = cbor.decode(piece)
+    if kind != Piece.SHARDS:
+        return 1, piece  # the backup of a cluster without shards begins directly with its header
+    return shard_count, next(pieces)
 
 
 def _by_shard(pieces: Iterable[bytes]) -> Iterator[tuple[int, Iterator[bytes]]]:
@@ -182,9 +182,10 @@ def _by_shard(pieces: Iterable[bytes]) -> Iterator[tuple[int, Iterator[bytes]]]:
 
 def repair(storage: LogStorage, found: RecoveredDisk, machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
     """
-    Turn this member into the only member of a new cluster, using the state returned by `load_directory`.
+    Turn this member into the only member of a new cluster.
 
-    An interrupted repair can safely be run again.
+    `found` is the result of `storage.open()`, and `machine` that of `load_directory`. An interrupted repair can safely
+    be run again.
 
     Raises:
         UsageError: The clock is wrong. Nothing was changed.
@@ -197,8 +198,8 @@ def repair(storage: LogStorage, found: RecoveredDisk, machine: Machine, now_ms: 
     # members never receive the new state. The list of members changes last, so that this member cannot lead alone with
     # the old state.
     storage.set_identity(identity._replace(cluster_uuid=cluster_uuid))
-    ((number, group),) = found.groups.items()  # a directory holds exactly one Raft group
-    _save_as_only_member(storage, machine, identity, term=group.hard_state.term + 1, group=number)
+    ((group, recovered),) = found.groups.items()  # a directory holds exactly one Raft group
+    _save_as_only_member(storage, machine, identity, term=recovered.hard_state.term + 1, group=group)
     storage.set_identity(_identity_of_only_member(identity, cluster_uuid))
 
 
@@ -207,7 +208,7 @@ def load_backup(pieces: Iterable[bytes], events: EventStorage) -> tuple[Machine,
     machine = Machine(events=events)
     sink = machine.begin_restore()
     states: list[SavedState] = []
-    events.resume(1, 1)  # begin with an empty range of events
+    events.resume(1, 1)  # the first and the next position are both 1, so there are no events yet
     for kind, *fields in map(cbor.decode, pieces):
         if kind == Piece.STATE:
             sink.feed(*fields)
@@ -233,19 +234,19 @@ def load_directory(storage: LogStorage, found: RecoveredDisk) -> Machine:
     Raises:
         UsageError: The member has no log, or some of its events are missing.
     """
-    number, group = next(iter(found.groups.items()), (0, None))
-    if group is None or not (group.snapshot or group.entries):
+    group, recovered = next(iter(found.groups.items()), (0, None))  # a directory holds at most one Raft group
+    if recovered is None or not (recovered.snapshot or recovered.entries):
         raise UsageError("this member has no data. Repair another survivor, or use `coordlib restore`")
-    events = storage.events(number)
+    events = storage.events(group)
     founders = tuple((name, "", disk_id) for name, disk_id in found.identity.disks)  # "" is an unknown endpoint
     machine = Machine(events=events, initial_members=founders)
-    if group.snapshot is not None:
+    if recovered.snapshot is not None:
         sink = machine.begin_restore()
-        for data in DiskAgent(storage, number).read_snapshot():
+        for data in DiskAgent(storage, group).read_snapshot():
             sink.feed(data)
         sink.finish()
     events.resume(machine.kind(Streams).first, machine.kind(Streams).next)
-    for entry in group.entries:
+    for entry in recovered.entries:
         if entry.kind != EntryKind.COMMAND:
             machine.skip(entry.index)
             continue
@@ -281,20 +282,31 @@ def needs_repair(found: RecoveredDisk, alive: Iterable[str]) -> bool:
 
     The quorum is determined by the newest configuration in the recovered log.
     """
-    identity = found.identity
-    (group,) = found.groups.values()
-    configuration = Configuration(tuple(name for name, _ in identity.disks))  # the founders
-    if group.snapshot is not None:
-        # `repair` replaces the log with a snapshot of a one-member cluster, and then makes the identity file match it.
-        is_identity_old = bool(identity.member_list) or configuration != group.snapshot.configuration
-        configuration = group.snapshot.configuration
-        is_log_repaired = configuration == Configuration((identity.node_id,)) and not group.entries
-        if is_identity_old and is_log_repaired:
-            return True  # `repair` was interrupted before its last step
-    for entry in group.entries:
+    if _was_repair_interrupted(found):
+        return True
+    (recovered,) = found.groups.values()
+    snapshot = recovered.snapshot
+    configuration = _founders_of(found.identity) if snapshot is None else snapshot.configuration
+    for entry in recovered.entries:
         if entry.kind == EntryKind.CONFIGURATION:
             configuration = ConfigurationEntry.decode(entry.data).configuration
     return vote_result(configuration, dict.fromkeys(alive, True)) is not VoteResult.WON
+
+
+def _was_repair_interrupted(found: RecoveredDisk) -> bool:
+    """Return True if `repair` has replaced the log, but has not yet removed the old members from the identity file."""
+    identity = found.identity
+    (recovered,) = found.groups.values()
+    if recovered.snapshot is None or recovered.entries:
+        return False  # a repaired log is a snapshot without any entries
+    only_this_member = Configuration((identity.node_id,))
+    is_log_repaired = recovered.snapshot.configuration == only_this_member
+    is_identity_repaired = _founders_of(identity) == only_this_member and not identity.member_list
+    return is_log_repaired and not is_identity_repaired
+
+
+def _founders_of(identity: DiskIdentity) -> Configuration:
+    return Configuration(tuple(name for name, _disk_id in identity.disks))
 
 
 def check_clock(date_ms: int, now_ms: int, not_before_ms: int) -> None:
@@ -318,49 +330,52 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
 
     The resulting gaps in revisions and event positions are recorded in the state.
 
-    The state machine has three clocks. Its *date* is the wall-clock time of its last write. *Elapsed time* measures
-    durations, and never jumps. *Transaction time* is the elapsed time plus an offset that only grows, and is part of
-    each transaction's id. Calling the `function` of a command runs it directly, without a log entry.
-
     Args:
         now_ms: The current wall-clock time. The original cluster must have stopped before this time.
         not_before_ms: The time of the original cluster's newest id, if that could be later than `now_ms`. If `now_ms`
             is earlier than the last write, all numbers are derived from this time instead.
     """
-    if now_ms < machine.date_ms:
-        now_ms = not_before_ms  # this clock is no guide to when the original stopped
-    now_ms = max(now_ms, machine.date_ms + 1)
-    age_ms = now_ms - DEFAULT_EPOCH_MS  # the time since the start of 2025, from which the new numbers are derived
+    # A clock that is behind the last write (`machine.date_ms`) is no guide to when the original stopped.
+    stopped_ms = not_before_ms if now_ms < machine.date_ms else now_ms
+    restore_ms = max(stopped_ms, machine.date_ms + 1)
+    age_ms = restore_ms - DEFAULT_EPOCH_MS  # the time since the start of 2025, from which the new numbers are derived
 
     # Skip log indexes, which are also the maps' revisions, and the positions of events.
-    expire = Sessions.expire.encode([live.session for live in machine.sessions.live()])
     index = max(machine.applied_index + 1, age_ms * ENTRIES_PER_MS)
     machine.kind(Maps).gaps.append([machine.applied_index, index - 1])  # the last kept and the last skipped revision
     machine.kind(Streams).skip_to(age_ms * EVENTS_PER_MS)
 
-    # Expire the sessions with an entry at the new index, and advance the clocks. Elapsed time continues from the last
-    # write, or starts at `now_ms` if there was none. The date becomes `now_ms`. Transaction time must overtake that of
-    # the original, which has kept running since the last write.
+    # Transactions have a clock of their own, whose time is part of each transaction's id. It must overtake that of the
+    # original, which has kept running since the last write.
     transactions = machine.kind(Transactions)
-    transaction_ms = max(now_ms, not_before_ms, transactions.now_ms + now_ms - machine.date_ms)
-    entry = commands.pack_entry(machine.elapsed_ms or now_ms, session=0, sequence=0, acknowledged=0, command=expire)
-    machine.apply(index, entry)
-    MemberRegistry.log_time.function(machine.kind(MemberRegistry), now_ms - machine.elapsed_ms)
+    since_last_write_ms = restore_ms - machine.date_ms
+    transaction_ms = max(restore_ms, not_before_ms, transactions.now_ms + since_last_write_ms)
+    _expire_sessions_and_set_date(machine, index, restore_ms)
     transactions.advance(transaction_ms)
 
     # Skip fencing tokens.
     locks = machine.kind(Locks)
-    epoch, within_ms = divmod(age_ms, EPOCH_MS)
-    locks.epoch, locks.grants = max((locks.epoch, locks.grants), (epoch, within_ms * GRANTS_PER_MS))
+    day, within_day_ms = divmod(age_ms, EPOCH_MS)
+    locks.epoch, locks.grants = max((locks.epoch, locks.grants), (day, within_day_ms * GRANTS_PER_MS))
 
     # Skip ids. The original's ids may have run ahead of the date by `lead_ms`, and it may have granted one more window.
     ids = machine.kind(IdWindows)
     limits = machine.limits
-    floor_ms = max(now_ms + ids.lead_ms(), not_before_ms) + limits.ids_window_ms_max + SLACK_MS
-    IdWindows.skip.function(ids, floor_ms)
+    floor_ms = max(restore_ms + ids.lead_ms(), not_before_ms) + limits.ids_window_ms_max + SLACK_MS
+    IdWindows.skip.function(ids, floor_ms)  # `function` runs a command directly, without a log entry
 
     # The original may have decided transactions that this state lacks, so report their outcome as unknown.
     Transactions.skip.function(transactions, transaction_ms + limits.tx_lifetime_ms)
+
+
+def _expire_sessions_and_set_date(machine: Machine, index: int, date_ms: int) -> None:
+    """Apply a log entry at `index` that expires all sessions, and set the machine's wall-clock time to `date_ms`."""
+    expire = Sessions.expire.encode([live.session for live in machine.sessions.live()])
+    # Every entry carries the *elapsed time*, a clock that must never jump. It continues from the last write, if any.
+    elapsed_ms = machine.elapsed_ms or date_ms
+    machine.apply(index, commands.pack_entry(elapsed_ms, session=0, sequence=0, acknowledged=0, command=expire))
+    # The machine stores the date as an offset from the elapsed time.
+    MemberRegistry.log_time.function(machine.kind(MemberRegistry), date_ms - machine.elapsed_ms)
 
 
 def _save_as_only_member(storage: LogStorage, machine: Machine, identity: DiskIdentity, term: int, group: int) -> None:

@@ -73,7 +73,7 @@ def driver_maker(settings: MemberSettings) -> DriverMaker:
         from coordlib.node.etcd_log.driver import EtcdDriver
 
     def make(settings: MemberSettings, lock: PosixLock) -> ServerDriver:
-        # Signing writes our pid into the lock file, only for error messages. This member can run without a disk.
+        # The pid in the lock file is only for error messages, and this member can run without a working disk.
         with contextlib.suppress(OSError):
             lock.record_holder()
         return EtcdDriver(settings, settings.local_socket)
@@ -111,15 +111,16 @@ class Server:
     def __init__(self, settings: MemberSettings, version: MemberVersion, lock: PosixLock, make: DriverMaker) -> None:
         self.driver = make(settings, lock)
         self._lock = lock
-        # The storage releases the lock when it closes. Make that do nothing, because `finish` still needs the lock.
+        # A pinned lock ignores attempts to release it. The storage makes one when it closes, but `finish` still needs
+        # the lock after that.
         lock.is_pinned = True
         self.linger_ms = LINGER_MS
         with contextlib.suppress(OSError):  # the storage will hit the same error and report it
             lock.record_holder()
         self._version = version
         self._directory = MemberDirectory(settings)
-        self._needed_ms = monotonic_ms()  # when the member was last known to be needed
-        # When this member last found cluster objects attached, and the directory's modification time at that point.
+        self._last_needed_ms = monotonic_ms()
+        # The time of the last read of the directory that found this version attached, and its mtime at that read.
         self._found_attached_ms = 0
         self._found_modified_ns = -1  # matches no real time, so the first check reads the directory
 
@@ -127,15 +128,10 @@ class Server:
         """Return True if the member has stopped or is no longer needed. Call this a few times a second."""
         if not self.driver.is_running:
             return True
-
-        # Reading the directory would take the GIL from the member's thread for a millisecond, so skip that if nothing
-        # seems to have changed. After SIGTERM, `linger_ms` is 0, and the directory is read every time.
         now = monotonic_ms()
         modified_ns = self._directory.modified_ns()
-        is_unchanged = modified_ns == self._found_modified_ns
-        was_read_recently = now - self._found_attached_ms < READ_DIRECTORY_MS
-        if is_unchanged and was_read_recently and self.linger_ms:
-            self._needed_ms = now
+        if self._can_assume_attached(now, modified_ns):
+            self._last_needed_ms = now
             return False
 
         if self._is_removed():
@@ -144,27 +140,42 @@ class Server:
             attached = self._directory.attached()
         except OSError:
             return False  # for example, there is no free descriptor
-        own = next((version for version in attached if version == self._version), None)
-        if own is not None:  # cluster objects with this member's version are attached
-            self._version = own  # equal versions can differ in `made_ms` and `claim`, so take the current values
-            self._needed_ms = now
+        own_version = next((version for version in attached if version == self._version), None)
+        if own_version is not None:
+            self._version = own_version  # refresh `made_ms` and `claim`, which do not count for equality
+            self._last_needed_ms = now
             self._found_attached_ms = now
             self._found_modified_ns = modified_ns
         if self._has_successor(attached):
             return True
-        has_lingered = monotonic_ms() - self._needed_ms >= self.linger_ms
-        return own is None and (has_lingered or self._directory.was_closed(self._version))
+        # Without cluster objects, stop at once if the last one was closed, and after lingering if it was killed.
+        has_lingered = monotonic_ms() - self._last_needed_ms >= self.linger_ms
+        return own_version is None and (has_lingered or self._directory.was_closed(self._version))
+
+    def _can_assume_attached(self, now: int, modified_ns: int) -> bool:
+        """
+        Return True if the last read of the directory found this version attached, and need not be repeated yet.
+
+        Each read takes the GIL from the member's thread for a millisecond.
+        """
+        if self.linger_ms == 0:
+            return False  # after SIGTERM, the member must notice at once that its last application has gone
+        is_unchanged = modified_ns == self._found_modified_ns
+        return is_unchanged and now - self._found_attached_ms < READ_DIRECTORY_MS
 
     def _has_successor(self, attached: list[MemberVersion]) -> bool:
         """Return True if the member should make way for one with another of the `attached` versions."""
         successor = choose_version(attached)
         if successor is None or successor == self._version:
             return False
-        # `choose_version` may choose an older version, for example while our killed workers are being replaced. Make
-        # way only for `coordlib serve` (pinned), for a network that other members are more likely to reach (`claim`),
-        # or, if the claims are equal, for a version that is at least as new.
-        is_preferred = (successor.claim, successor.made_ms) >= (self._version.claim, self._version.made_ms)
-        return successor.is_pinned or is_preferred
+        if successor.is_pinned:  # it is the version of `coordlib serve`
+            return True
+        # If containers with separate networks share the directory, the other members are most likely to reach the one
+        # with the highest `claim`.
+        if successor.claim != self._version.claim:
+            return successor.claim > self._version.claim
+        # Do not make way for an older version, which may be the only one attached while our killed workers restart.
+        return successor.made_ms >= self._version.made_ms
 
     def _is_removed(self) -> bool:
         """Return True if the directory, or at least its lock file, has been deleted or replaced."""
@@ -176,7 +187,7 @@ class Server:
         """
         Stop the member gracefully, and record the end of the run in its directory.
 
-        Return the error that stopped the member, if any, and whether the `Run` record was written.
+        Return the error that stopped the member, if any, and whether that record (a `Run`) could be written.
         """
         driver = self.driver
         driver.stop(STOP_SECONDS)
@@ -185,14 +196,9 @@ class Server:
             return error, False
         run = replace(self._directory.read_run(), is_running=False, problem=str(error or ""))
         if error is not None:
-            # `is_final` keeps the supervisors from restarting the member. A failed write, or a failure to start such as
-            # a port in use, may soon go away. Corruption, removal from the cluster and bugs are permanent.
-            if isinstance(error, StorageFailed):
-                run.is_final = False
-            else:
-                run.is_final = driver.has_opened or isinstance(error, FatalError)
+            run.is_final = _is_permanent(error, has_started=driver.has_opened)  # if so, no application restarts it
             if isinstance(error, StartError | ConfigError) and not driver.has_opened:
-                # The version may be to blame, so let the supervisors prefer another one.
+                # The version may be to blame, so let the applications prefer another one.
                 with contextlib.suppress(OSError):  # the version's file is gone if its cluster objects have detached
                     self._directory.mark_failed(self._version)
         return error, self._directory.write_run(run)
@@ -205,6 +211,15 @@ class Server:
         """
         self._lock.is_pinned = self.driver.is_running  # while this is true, `release` does nothing
         self._lock.release()
+
+
+def _is_permanent(error: CoordError, *, has_started: bool) -> bool:
+    """Return True if a member that has stopped with `error` should not be restarted."""
+    if isinstance(error, StorageFailed):
+        return False  # a failed write may succeed later
+    if has_started:
+        return True  # for example corruption, removal from the cluster, or a bug
+    return isinstance(error, FatalError)  # other failures to start, such as a port in use, may soon go away
 
 
 class _LogForwarder(logging.Handler):
