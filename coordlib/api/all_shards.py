@@ -29,21 +29,23 @@ def send_to_all(node: Node, request: Request, to: AllShards) -> None:
     shard_count = node.shard_count
     replies: dict[int, list[Any]] = {}  # by the index of the shard
     ended: list[Request] = []
-    # Each shard's driver calls `on_copy_ended` from its own thread, so several may find that the request is ready to
-    # be completed. Popping from a dict is atomic, and only the thread that gets this entry completes the request.
-    uncompleted = {"request": request}
+    # Each shard calls `on_copy_ended` from its own thread, and two of them must not both complete the request. A thread
+    # has to pop this entry first, which is atomic, and so succeeds only once.
+    right_to_complete = {"request": request}
 
     def on_copy_ended(index: int, copy: Request) -> None:
         if copy.error is None:
             replies[index] = commands.decode_reply(copy.reply or b"")
         ended.append(copy)
         is_final = copy.error is None and to.is_final is not None and to.is_final(replies[index])
-        if not is_final and len(ended) != shard_count:
+        is_ready = is_final or len(ended) == shard_count
+        if not is_ready:
             return
-        if uncompleted.pop("request", None) is None:
-            return
+        if right_to_complete.pop("request", None) is None:
+            return  # another thread completes the request
         error = next((other.error for other in ended if other.error is not None), None)
         if is_final or error is None:
+            # Copy the dict, because other threads may still be adding replies.
             in_shard_order = [reply for _, reply in sorted(replies.copy().items())]
             request.reply = cbor.encode((0, *to.merge(in_shard_order)))  # the 0 marks a success
         elif request.kind == RequestKind.COMMAND and isinstance(error, DefiniteError):

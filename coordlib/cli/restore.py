@@ -42,34 +42,42 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 @reporting_file_errors()
 def run(arguments: argparse.Namespace) -> int:
-    values, not_before_ms = load_settings(arguments)
+    """Verify the backup, restore it, and return the exit status."""
+    settings, not_before_ms = load_settings(arguments)
     is_stdin = names_descriptor(arguments.file, STDIN)
     name = "the backup" if is_stdin else arguments.file
     source = STDIN if is_stdin else arguments.file
     # This verifies the whole backup at once, and returns an iterator that reads its content later.
-    pieces = read_backup(source, _spool_directory(values.get("data_dir")))
+    pieces = read_backup(source, _spool_directory(settings.get("data_dir")))
     if not arguments.original_is_stopped:
         raise UsageError(
             f"{name} is intact; nothing was restored yet. All writes after this backup will be lost. If the "
             "original cluster still runs, both will grant the same locks. Stop its members and applications for good, "
             "then repeat this with --original-is-stopped"
         )
-    if values.get("log"):
-        with stored_cluster(values["log"], values["cluster"], values.get("secret")) as stored:
-            with fork.importing_extra("etcd"):
+    if settings.get("log"):  # the URL of etcd
+        with stored_cluster(settings["log"], settings["cluster"], settings.get("secret")) as etcd_store:
+            with fork.importing_extra("etcd"):  # an optional dependency
                 from coordlib.node.process.move_in import restore_into_etcd
 
-            restore_into_etcd(stored, pieces, events_limit(values), wall_ms(), not_before_ms)
-        show(f"restored {name} into {stored.address}. All locks are free. Start the applications")
+            restore_into_etcd(etcd_store, pieces, events_limit(settings), wall_ms(), not_before_ms)
+        show(f"restored {name} into {etcd_store.address}. All locks are free. Start the applications")
         return 0
-    check_owner(values["data_dir"])
-    for shard in range(values["shards"]):
-        refuse_leader(query_statuses(values, shard, extra_members=(), seconds=arguments.timeout))
-    machine = restore(
-        pieces, values["data_dir"], values["cluster"], values["node"], wall_ms(), not_before_ms, values["shards"]
+    check_owner(settings["data_dir"])  # raises if the directory belongs to another user
+    # Raise if any member reports a leader, because the original cluster is then still running.
+    for shard in range(settings["shards"]):
+        refuse_leader(query_statuses(settings, shard, extra_members=(), seconds=arguments.timeout))
+    restored_state = restore(
+        pieces,
+        settings["data_dir"],
+        settings["cluster"],
+        settings["node"],
+        wall_ms(),
+        not_before_ms,
+        settings["shards"],
     )
-    show(f"restored {name} into {values['data_dir']}")
-    print_next_steps(values, machine)
+    show(f"restored {name} into {settings['data_dir']}")
+    print_next_steps(settings, restored_state)
     return 0
 
 

@@ -197,7 +197,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         self._collect_submissions(timeout=0)
         while True:
             now = time.monotonic()
-            pause_seconds = self._check_waiting_runs()
+            pause_seconds = self._check_waiting_runs()  # infinite if no run is left to start
             if now + pause_seconds >= self._stop_at:
                 break
             time.sleep(pause_seconds)
@@ -221,7 +221,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         """
         Start the waiting runs that are due, and drop those that are too late or were claimed by another process.
 
-        Return the number of seconds until the next check.
+        Return the number of seconds until the next check, or infinity if no run is waiting to start.
         """
         waiting = self._waiting
         try:
@@ -256,11 +256,10 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
                 if early_seconds > 0:  # this host's clock is ahead of the cluster's
                     run.due_at = now + early_seconds
                     pause_seconds = min(pause_seconds, early_seconds)
-                elif last_record is not None and not _is_later_run(run, last_record.time):
-                    if run.claimed_elsewhere_at is None:
-                        run.claimed_elsewhere_at = now
-                    if now - run.claimed_elsewhere_at >= GIVE_BACK_SECONDS:
-                        runs.remove(run)
+                    continue
+                is_claimed = last_record is not None and not _is_later_run(run, last_record.time)
+                if is_claimed:
+                    _expire_claimed_run(runs, run, now)
                 elif _has_waited_too_long_for_capacity(run, now) or self._has_waited_too_long_for_cluster(run):
                     self._drop_as_missed(runs, run, "it is later than misfire_grace_time allows")
                 else:
@@ -268,9 +267,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
             if not ready:
                 return pause_seconds
             if self._lacks_capacity_for(ready[-1].job):
-                for run in ready:
-                    if run.busy_since is None:
-                        run.busy_since = now
+                _note_executor_is_busy(ready, now)
                 return POLL_SECONDS
             if not self._claim_and_start(key, last_record, ready):
                 return 0  # the record has probably changed, so read it again at once
@@ -279,7 +276,9 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         except Exception:  # as in APScheduler, one job must not stop the others
             log.exception("job %r could not be started here", key, extra={"event": "schedule.failed"})
             if not ready:
-                runs.clear()  # or the same error would recur at every check
+                # The error came from examining the runs. Drop them all, or it would recur at every check.
+                runs.clear()
+        # The ready runs have either started or failed to start, and are not tried again.
         runs[:] = [run for run in runs if run not in ready]
         return pause_seconds
 
@@ -316,7 +315,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
             has_begun = _make_close_wait_for(job, self._node.activities)
             is_claimed = claim()
             if is_claimed:
-                # Wait briefly for the job's own activity to begin, or `Cluster.close` could find neither of the two.
+                # If this activity ended before the job's had begun, `Cluster.close` could return without waiting.
                 has_begun.wait(RETRY_SECONDS)
             return is_claimed
 
@@ -358,6 +357,20 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
 
 
 # --- runs and jobs -----------------------------------------------------------------------------------------
+
+
+def _expire_claimed_run(runs: list[_Run], run: _Run, now: float) -> None:
+    """Remove `run` from `runs` once `GIVE_BACK_SECONDS` have passed since we saw that another process claimed it."""
+    if run.claimed_elsewhere_at is None:
+        run.claimed_elsewhere_at = now
+    if now - run.claimed_elsewhere_at >= GIVE_BACK_SECONDS:
+        runs.remove(run)
+
+
+def _note_executor_is_busy(runs: list[_Run], now: float) -> None:
+    for run in runs:
+        if run.busy_since is None:
+            run.busy_since = now
 
 
 def _has_waited_too_long_for_capacity(run: _Run, now: float) -> bool:

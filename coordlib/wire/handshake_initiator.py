@@ -4,6 +4,9 @@ The side of the handshake that opens the connection. handshake.py describes the 
 `node.network` has an `Initiator` for each connection that it opens. Once the handshake has yielded a `Channel`, it
 passes each frame that begins with `Channel.prefix` straight to that channel, and only other frames to the `Initiator`.
 
+A channel has a *sealer* that encrypts outgoing frames, and an *opener* that decrypts incoming ones. Each has a *kid*
+(key id), which the frames carry to name their key. In this module, a *session* is the lifetime of one channel.
+
 A *rekey* is another handshake on the same connection, which replaces the channel. An *epoch* is the set of keys that
 comes from one cluster secret. A node has several while the secret is rotated, and tries another if one is refused.
 """
@@ -66,7 +69,7 @@ REKEY_MESSAGES: Final = 2**30
 REKEY_AGE_SECONDS: Final = 3600.0
 
 _EPOCHS_MAX: Final = 8  # the most epoch ids that a REJECT may list
-_ARRAY_OF_TWO: Final = 0x82  # begins a REHELLO
+_REHELLO_FIRST_BYTE: Final = 0x82  # CBOR for "an array of two items"; a REJECT is a longer array
 
 
 class Rejected(NamedTuple):
@@ -217,9 +220,10 @@ class Initiator:
         self._previous_channel = None
 
     def _receive_welcome(self, frame: bytes) -> Channel:
+        """Verify that `frame` is the peer's authentic answer to our latest HELLO, and switch to the new channel."""
         if frame[:3] != HANDSHAKE_HEAD:
             raise MalformedFrame("neither a sealed message nor a handshake")
-        key_id, payload = peek_mac0(frame[HEAD_SIZE:])
+        key_id, payload = peek_mac0(frame[HEAD_SIZE:])  # not authenticated yet
         welcome = WelcomePayload(*decode_fields(payload, WELCOME_FIELD_TYPES, "WELCOME"))
         if welcome.kind != WELCOME or welcome.version == HINT_VERSION:
             raise MalformedFrame("WELCOME: wrong kind or version")
@@ -229,6 +233,7 @@ class Initiator:
             raise UnknownSession("WELCOME to an older HELLO")
         if key_id != pending.epoch.key_id:
             raise SealBroken("WELCOME uses another key epoch than our HELLO")
+        # This verifies the MAC, and raises `SealBroken` if it is wrong.
         open_mac0(pending.epoch.handshake_mac, frame[HEAD_SIZE:], welcome_aad(pending.frame))
         self._check_responder(welcome)
         shared = exchange_keys(pending.private, welcome.ephemeral)
@@ -266,8 +271,8 @@ class Initiator:
             raise WrongPeer(f"node {node!r} answers, but is not a member of the cluster")
 
     def _receive_hint(self, frame: bytes) -> Rejected | RehelloWanted:
-        """Process a REHELLO or a REJECT. Neither is authenticated."""
-        if frame[HEAD_SIZE] == _ARRAY_OF_TWO:
+        """Process a *hint*, an unauthenticated frame: REHELLO asks for a new HELLO, and REJECT refuses one."""
+        if frame[HEAD_SIZE] == _REHELLO_FIRST_BYTE:
             kind, kid = decode_fields(frame[HEAD_SIZE:], [int, bytes], "REHELLO")
             if kind != REHELLO or len(kid) != KID_SIZE:
                 raise MalformedFrame("REHELLO: wrong kind or length")

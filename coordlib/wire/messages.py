@@ -89,8 +89,8 @@ class RequestKind(IntEnum):
     CALL = 6  # body: a call to another application's service; sent as RoutedCall
     LOCAL_QUERY = 7  # body: a query that one member answers from its own state; sent as LocalQuery
     FLUSH = 8  # the client waits until its writes to eventual maps are stored durably
-    # The answer to `ReplyStatus.WANTS_RECEIPT`. Its `sequence` is the number from that notice, and its body is the name
-    # of the member that asked. It has no reply.
+    # The client confirms that it has read its replies, as a member asked with `ReplyStatus.WANTS_RECEIPT`. The body is
+    # that member's name, and `sequence` repeats the number that the member sent. There is no reply.
     RECEIPT = 9
     TRANSFER = 16  # body: CBOR [term, member]; see `node.member.leadership.Leadership.transfer`
     BACKUP = 17  # body: CBOR [number of a piece, name of the backup]; see `node.member.backup.Backups.piece`
@@ -230,7 +230,8 @@ class Announce(NamedTuple):
     remembered_term: int
     remembered_index: int
     wants_answer: bool  # the sender has not received the receiver's announcement yet
-    # The member that should form the cluster, in the sender's view; "" if it is undecided or the cluster has formed.
+    # The name of the member that the sender backs (votes for) to form the cluster; "" if it has not chosen one yet, or
+    # if the cluster has formed.
     backs: str
 
 
@@ -423,9 +424,10 @@ class RoutedCall(NamedTuple):
     """
     A call from one application to another, which is forwarded by at most two members.
 
-    No application has session 0, so the target 0 marks two special messages. From a member, it says that the member is
-    about to stop. From a client, it wraps a call that the leader holds back until the call's transaction has committed.
-    See `node.network.calls`.
+    No application has session 0, so a `target` of 0 has a special meaning (see `node.network.calls`):
+
+    * From a member: the member is about to stop.
+    * From a client: `body` contains another call, which the leader holds back until its transaction has committed.
     """
 
     call_id: int  # chosen by the sender; rises on each connection
@@ -474,15 +476,15 @@ class LocalReply(NamedTuple):
 # -- gossip ------------------------------------------------------------------------------------------
 #
 # *Eventual maps* bypass the log, and nodes exchange their changes directly. A *run* is one lifetime of a process, and
-# is identified by a random number.
+# is identified by a random number. Each node numbers its changes in order, so a `Place`, which is a run and the number
+# of a change, says how far the changes of one node have been read.
 
 
 class GossipQuery(NamedTuple):
     """
     A request for the keys of eventual maps that have changed.
 
-    The receiver replies as soon as there are changes, or after `wait_ms` if there are none. Each node numbers its own
-    changes, and a `Place` is such a number together with the run of that node.
+    The receiver replies as soon as there are changes, or after `wait_ms` if there are none.
     """
 
     number: int  # identifies this query in its reply
@@ -495,7 +497,7 @@ class GossipQuery(NamedTuple):
 
 class GossipReply(NamedTuple):
     """
-    The reply to a `GossipQuery`, with a batch of changes and the position at which the next query should continue.
+    The reply to a `GossipQuery`, with a batch of changes and the place at which the next query should continue.
 
     A change is *safe* once it is on a member's disk or in etcd. A *flush* is a client's wait for its changes to be
     safe.

@@ -3,6 +3,9 @@ The decorator `@cluster.leader_only`, which runs a function only in the process 
 
 Each call asks the cluster who holds the election's lock, and campaigns if no process does. If this process leads, the
 call keeps the lock held until the function returns. Otherwise, it returns None without running the function.
+
+A `Campaign` is a request for the election's lock, and a `Hold` is one use of the lock once it is granted. The lock is
+released when its last hold ends. The winning candidate has a hold until it resigns, and each running call adds another.
 """
 
 from __future__ import annotations
@@ -62,14 +65,15 @@ class LeaderOnly:
         for _ in range(_POLLS_MAX):
             fields = yield from ask_gen(self._node, RequestKind.QUERY, Locks.info.encode(self._key))
             holder = LockReport.from_fields(fields).holder
-            session = self._node.driver.view
+            our_session = self._node.driver.view
             if holder is None:
                 return _NotLeading.VACANT
-            if holder.session != session.session_id:
+            if holder.session != our_session.session_id:
                 return _NotLeading.OTHER_LEADER
             # This process holds the lock. Find the campaign that won it among all the grants of its session.
-            for campaign in list(session.grants.values()):
+            for campaign in list(our_session.grants.values()):
                 if isinstance(campaign, Campaign) and campaign.spec.keys == (self._key,) and campaign.holds:
+                    # If only running calls still hold the lock, the candidate has ended its own hold by resigning.
                     has_resigned = all(_is_hold_of_call(hold) for hold in campaign.holds)
                     if has_resigned or campaign.lost:
                         return _NotLeading.STEPPED_DOWN
@@ -100,7 +104,8 @@ class LeaderOnly:
     def __call__(self, function: Callable[P, T]) -> Callable[P, T | None]: ...
 
     def __call__(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        if check_function(function, '@cluster.leader_only("name")', needs_async=self._is_async):
+        is_coroutine_function = check_function(function, '@cluster.leader_only("name")', needs_async=self._is_async)
+        if is_coroutine_function:
 
             @functools.wraps(function)
             async def awrapper(*args: Any, **kwargs: Any) -> Any:
@@ -153,7 +158,7 @@ def _holding(campaign: Acquisition) -> Iterator[None]:
             hold.begin(campaign)  # only from here on does the hold keep the lock held
             yield
     finally:
-        hold.is_block = False  # the block is over, so `context_holds` must stop listing the hold
+        hold.is_block = False  # later code in this thread or task must no longer count as holding the lock
         hold.abandon()  # this releases the lock only if no other hold remains, as after a resignation
 
 

@@ -25,8 +25,8 @@ __all__ = ["GtidSource"]
 
 SESSION_POLL_SECONDS: Final = 0.02
 
-_PLAUSIBLE_SHARE: Final = 0.9
-"""`time_until_gen` trusts the estimate if it leaves at least this share of the expected time."""
+_TIME_LEFT_RATIO_MIN: Final = 0.9
+"""`time_until_gen` asks the cluster again if its estimate leaves less than this fraction of the expected time."""
 
 
 class GtidSource:
@@ -42,7 +42,8 @@ class GtidSource:
         self._lock = threading.RLock()
         self._minter = GtidMinter()
         self._offset_ms = 0  # transaction time minus the local clock, or 0 until the time has been read
-        # The cluster may have dropped the outcomes from before this time, so it no longer decides an older gtid.
+        # The cluster refuses to commit a gtid that was minted before its *horizon*, because it may have forgotten the
+        # outcomes of transactions that old. `mint_gen` therefore never uses an earlier time.
         self._horizon_ms = 0
         # The session in which the offset and the horizon were read, or 0 if they have to be read again.
         self._synchronised_session = 0
@@ -62,7 +63,7 @@ class GtidSource:
         if (claims := driver.read_only_claims) is not None:  # this process only has a read-only key
             raise claims.denial("a transaction with databases or services")
         if session := driver.view.session_id:
-            return session
+            return session  # the usual case, which needs no deadline
         deadline_ms = self._node.clock() + self._node.request_timeout_ms
         while True:
             if session := self._node.driver.view.session_id:
@@ -75,11 +76,16 @@ class GtidSource:
         """
         Return the milliseconds until `deadline_ms`, which is given in transaction time.
 
-        A callee uses this for the deadline that comes with a request. `expected_ms` is the time that was left when the
-        caller sent it. If our estimate leaves much less, the estimate may have run ahead, so it is refreshed first.
+        A process uses this when it receives a request that is part of another process's transaction. `expected_ms` is
+        the time that was left when that request was sent.
         """
-        if self._synchronised_session != session or deadline_ms - self.estimate_ms() < expected_ms * _PLAUSIBLE_SHARE:
+        if self._synchronised_session != session:
             yield from self._synchronise_gen(session)
+        else:
+            left_ms = deadline_ms - self.estimate_ms()
+            if left_ms < expected_ms * _TIME_LEFT_RATIO_MIN:
+                # The estimate may have run ahead, which would make this process reject the request as late.
+                yield from self._synchronise_gen(session)
         return deadline_ms - self.estimate_ms()
 
     def ensure_time_gen(self) -> OpGen[None]:

@@ -69,14 +69,15 @@ class HostedService:
         return method is not None and inspect.iscoroutinefunction(method.function)
 
     def call_in_transaction(self, branch: ServiceBranch, operation: str, payload: bytes) -> bytes:
-        """Run an operation inside a transaction block that has joined the caller's transaction."""
+        """Run an operation as part of the caller's transaction. `branch` records this service's work in it."""
         runs_in_loop = self.runs_in_loop(operation)
+        # `with transaction` below calls `open_callee`, and so joins the caller's transaction instead of beginning one.
         open_callee = partial(ServiceCallee, self._node, branch, is_async=self.is_async, runs_in_loop=runs_in_loop)
         transaction = Transaction(Lifecycle(open_callee))
         if self.resource is not None and not branch.participants:
             # On the transaction's first call, add the journal, so that the commit calls the handler's `prepare`.
-            bqual = branch.name_branch(self.resource.tag)
-            branch.enlist(JournalBranch(self.resource, branch.gtid, bqual, branch.deadline_ms, transaction))
+            journal_branch_id = branch.name_branch(self.resource.tag)
+            branch.enlist(JournalBranch(self.resource, branch.gtid, journal_branch_id, branch.deadline_ms, transaction))
         with transaction:
             result = self.call(operation, payload, branch)
         if self._node.clock() >= branch.expires_ms:
@@ -93,12 +94,16 @@ class HostedService:
             return self._call_method(operation, payload)
         except Exception as error:
             if branch is not None:
-                self._coordinator.explain_timeout(branch, error)
+                self._coordinator.explain_timeout(branch, error)  # adds a note to `error` if the timeout caused it
             self._log_exception(operation, error, branch)
             raise
 
     def _log_exception(self, operation: str, error: Exception, branch: ServiceBranch | None) -> None:
-        """Log an operation's exception, with a traceback unless it is declared, or is a conflict before the timeout."""
+        """
+        Log an operation's exception, with a traceback unless it is expected.
+
+        It is expected if the operation declares that it raises this class, or if it is a conflict before the timeout.
+        """
         message = f"{self.name}.{operation} raised {type(error).__name__}"
         extra = {"event": "service.raised"}
         if branch is not None:
@@ -107,10 +112,11 @@ class HostedService:
             if branch.fault is not None:
                 message += f": {branch.fault.for_log}"
         method = self.operations.get(operation)
-        # A report only lists class names for an exception that the operation has declared.
+        # `class_names` lists the declared classes that match `error`, so it is empty for an undeclared exception.
         is_declared = method is not None and report_error(error, method.declared_errors).class_names
         has_timed_out = branch is not None and branch.has_timed_out
-        if is_declared or (self._coordinator.is_conflict(error) and not has_timed_out):
+        is_expected = is_declared or (self._coordinator.is_conflict(error) and not has_timed_out)
+        if is_expected:
             log.info("%s", message, extra=extra)
         else:
             log.warning("%s", message, exc_info=error, extra=extra)
@@ -130,7 +136,7 @@ class HostedService:
             else:
                 result = function(*args, **kwargs)
         except Exception:
-            raise
+            raise  # only the likes of `SystemExit` are converted below
         except BaseException as error:
             raise _exit_error(error) from error  # sys.exit() must not stop a shared worker thread
         return method.encode_result(result)

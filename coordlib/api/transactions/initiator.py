@@ -119,6 +119,7 @@ class TransactionInitiator:
         self.scope = Scope(node, self.record, buffer, ScopeRole.INITIATOR, failures, is_async=is_async)
         self.locks = TransactionLocks(node, self.record, history)
         self._node = node
+        # This sends the transaction's requests. It takes a function, because the shard is only known after a first use.
         self._driver = sender(node, lambda: buffer.shard)
         self._ticket = ticket
         # `@transactional` calls `report_failure` and `end_measurement` itself, once it knows whether it will retry.
@@ -127,15 +128,16 @@ class TransactionInitiator:
         self._fault: TransactionFault | None = None  # the cause to report if the transaction fails (see `failures`)
         rank_initiator(self.record)  # set its precedence in the wait for database connections (see `admission`)
         enter_keeper(self.locks)  # the transaction retains any lock that the block takes
-        self._submit_result = node.instruments.begin("transaction")
+        self._submit_result = node.instruments.begin("transaction")  # a function, which `end_measurement` calls
 
     def enter_loop_gen(self, loop: asyncio.AbstractEventLoop) -> OpGen[None]:
         """Note that a coroutine in `loop` runs the block, and wait until it may use database connections."""
         self.scope.loop = loop
-        # The transactions that have the database connections may be waiting for a lock that the caller holds, or for
-        # its turn in a retry queue. In that case, this transaction must not wait behind them for a connection.
-        has_queued = self._ticket is not None and self._ticket.subjects
-        if context_holds() or has_queued:
+        # Prevent a deadlock: other transactions may occupy the database connections while they wait for a lock that our
+        # caller holds, or wait behind it in a retry queue. So such a caller gets precedence for a connection.
+        is_in_retry_queue = self._ticket is not None and self._ticket.subjects
+        held_locks = context_holds()
+        if held_locks or is_in_retry_queue:
             promote_lock_holder(self.record)
         self._coordinator.stalls.watch(loop, self.record, self.locks)
         return self._coordinator.admission.admit_initiator_gen(self.record)
@@ -152,8 +154,8 @@ class TransactionInitiator:
         yield from self.scope.before_commit_gen()
         participants = self.record.participants
         if self.record.advisory_locks.outside_holders:
-            # The application has taken a database's advisory lock on a connection outside the transaction. That lock
-            # cannot protect the writes, because closing the connection would have released it unnoticed.
+            # The application has taken a database's advisory lock on a connection outside the transaction. If that
+            # connection broke, the lock would be released and the writes would still commit, so refuse any writes.
             has_written = yield Do(partial(may_have_written, participants))
             if has_written:
                 self.record.refuse(HELD_OUTSIDE)
@@ -162,9 +164,11 @@ class TransactionInitiator:
             yield Do(partial(batch.check_transaction, participants))
 
     def finish_gen(self) -> OpGen[None]:
+        """Commit, release the locks, and call the hooks. If this raises, `Lifecycle` calls `fail_gen`."""
         commit = self._commit_gen()
         if self._node.instruments.is_enabled:
             commit = self._node.instruments.measure(commit, "transactions.commit", labels_of(self.record.participants))
+        # If a coroutine has used only blocking databases, this runs the commit on a thread instead of the event loop.
         yield from without_loop_gen(self.scope, self._driver, commit)
         yield from self._release_and_announce_gen()
         self.end_measurement()
@@ -179,15 +183,17 @@ class TransactionInitiator:
             record.change = with_transaction(record.change, record.gtid)
         record.locks = self.locks.collect(buffer.shard)
         try:
+            # `once_routable` delays the requests until this process knows the number of shards.
             result = yield from once_routable(buffer.shard, commit_gen(record, self._coordinator.context))
         except TransactionOutcomeUnknown:
             # The cluster may have been down, which pauses its clock, so our estimate of its time may now be wrong.
             self._coordinator.gtids.invalidate_time()
             raise
         except TransactionAborted as error:
-            if error.reason in ("deadline", ConditionFailed.code) and self._node.clock() < record.expires_ms:
-                # The error says that the deadline has passed, or that the gtid's timestamp is in the future, but the
-                # local clock shows time left. Both values came from our estimate of the cluster's time, so refresh it.
+            # The cluster gives these reasons if the deadline has passed, or if the gtid's timestamp is in the future.
+            may_be_about_time = error.reason in ("deadline", ConditionFailed.code)
+            if may_be_about_time and self._node.clock() < record.expires_ms:
+                # The local clock shows time left, so our estimate of the cluster's time may be wrong.
                 self._coordinator.gtids.invalidate_time()
             if error.reason == "conflict" and record.failed_condition >= 0:
                 # A value has changed since the transaction read it. Raise an error that says which one.
@@ -219,6 +225,7 @@ class TransactionInitiator:
     # -- rolling back
 
     def fail_gen(self, error: BaseException) -> OpGen[None]:
+        """Roll back after `error` unless the commit has begun, then release the locks and call the hooks."""
         self._fault = diagnose(self._coordinator, self.record, error)
         if self.record.state is State.ACTIVE:
             rollback = self._node.instruments.measure(self._roll_back_gen(), "transactions.roll_back")
@@ -253,7 +260,7 @@ class TransactionInitiator:
             return
         self.record.reservations.release()  # admit the next transaction that is waiting for database connections
         if self.record.gtid:
-            self._coordinator.agent.ended(self.record.gtid)
+            self._coordinator.agent.ended(self.record.gtid)  # stop reporting that this process is working on it
         yield from self.locks.release_gen()
         self._has_released_locks = True
         yield from self._announce_outcome_gen()

@@ -1,5 +1,8 @@
 """
-Joining another application's transaction to serve one request. This is the callee's side of `exports`.
+Joining another application's transaction to serve one request. The caller's side is in `exports`.
+
+The caller's request has a *header* that names the transaction. This process, the *callee*, responds with a *vote* that
+says whether it can commit its *branches*, which are its work in each database. Both are *sealed*: encoded and signed.
 
 A request passes through three objects:
 
@@ -73,8 +76,12 @@ def join_gen(
     """
     Verify a transaction header, and return an object for joining the transaction that it names.
 
-    This implements `Cluster.join_transaction`. If `refusal` is given, vote no for that reason instead of joining.
-    The `path` of an HTTP request only appears in the log.
+    This implements `Cluster.join_transaction`.
+
+    Args:
+        name: The name of the request. The header is only valid if the caller has sealed it for the same name.
+        refusal: If given, vote no for this reason instead of joining.
+        path: The path of an HTTP request, which only appears in the log.
     """
     attempt = _JoinAttempt(node, sealed_header, name)
     result = yield from attempt.accept_gen(f"{name} {path}".rstrip(), refusal)
@@ -287,7 +294,7 @@ class _AcceptedRequest:
         self.sealed_header = sealed_header
         self.vote = ""
         self.vote_bytes_max = VOTE_BYTES_MAX
-        self.abort_advice = ""  # see `set_abort_advice`
+        self.abort_advice = ""  # the text to append to a "no" vote after a server error; see `set_abort_advice`
         self._description = f"the handler of {label.partition('?')[0]}"
         self._session = session  # this process's session, to which the caller will send the outcome
         # The latest argument and result of `_seal`, because `explain_oversize` and `cast` usually seal the same vote.
@@ -299,11 +306,13 @@ class _AcceptedRequest:
         return bool(self.abort_advice)
 
     def join(self, is_async: bool) -> HttpCallee:
+        """Return the object that runs the `with` block as part of the caller's transaction, and decides the vote."""
         branches = self.node.component(Host).service_branches
         loop = asyncio.get_running_loop() if is_async else None
         return HttpCallee(self.node, branches, self.branch, self._session, self, loop)
 
     def explain_oversize(self, vote: ServiceReply) -> str:
+        """Return an error message if the response has no room for `vote`, or "" if it fits."""
         size = len(self._seal(vote))
         if size <= self.vote_bytes_max:
             return ""
@@ -316,11 +325,12 @@ class _AcceptedRequest:
     def cast(self, vote: ServiceReply, failure: str) -> None:
         """Seal the vote for the response. `failure` is the reason why the request failed, or "" if it succeeded."""
         if vote.status == Status.READ_ONLY and failure and self._is_failure_a_server_error:
-            vote = ServiceReply(Status.NO, failure)
+            vote = ServiceReply(Status.NO, failure)  # a read-only vote would let the caller commit despite the error
         self._log_negative_vote(vote)
         if isinstance(vote.payload, str):  # a negative vote, whose reason may have to be shortened to fit
             # `branch.veto` is a refusal by coordlib or by a further callee, whose text already says what to do.
-            advice = self.abort_advice if vote.status == Status.NO and not self.branch.veto else ""
+            needs_advice = vote.status == Status.NO and not self.branch.veto
+            advice = self.abort_advice if needs_advice else ""
             # The text may use half of the vote. The rest is for the other fields, the MACs and the overhead of base64.
             room_bytes = min(REASON_BYTES_MAX, self.vote_bytes_max // 2) - len(advice)
             vote = vote._replace(payload=_truncate(vote.payload, room_bytes) + advice)

@@ -39,7 +39,11 @@ _CANCEL_S: Final = 5.0  # how long the server has to react to a cancel request
 _SNAPSHOT_LEVELS: Final = (psycopg.IsolationLevel.REPEATABLE_READ, psycopg.IsolationLevel.SERIALIZABLE)
 _SUCCEEDED: Final = (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK)
 _GUARD: Final = (psycopg.Xid.from_string("coordlib"), False)
-"""The guard is the state that `tpc_begin()` would store: a transaction id, and whether it has been prepared."""
+"""
+What `tpc_begin()` would store in `Connection._tpc`: a transaction id, and whether it has been prepared.
+
+`catalogue.PSYCOPG_GUARD.apply` sets that attribute, to this value to add the guard, or to None to remove it.
+"""
 
 
 class PsycopgConnection(DriverConnection):
@@ -47,6 +51,7 @@ class PsycopgConnection(DriverConnection):
     An implementation of `DriverConnection` for a blocking or asynchronous psycopg connection.
 
     Args:
+        exposed: The connection that the application uses, which may be a tracing library's proxy for psycopg's own.
         is_guarded: Make the driver refuse `commit()` and `rollback()` during a branch, as it does after `tpc_begin()`.
     """
 
@@ -159,7 +164,7 @@ class PsycopgConnection(DriverConnection):
 
 
 def check_patches() -> None:
-    """Record any patch that does not fit this version of psycopg."""
+    """Try `fits` on the patches, which records those that do not fit this version of psycopg."""
     # The checks need a connection object, but no server. libpq rejects this connection string without any I/O.
     connection = psycopg.Connection(PGconn.connect_start(b"invalid"))
     if catalogue.PSYCOPG_GUARD.fits(connection):
@@ -184,9 +189,12 @@ def _receive(connection: psycopg.Connection[Any]) -> list[PGresult]:
     """
     Wait for the results of the statements that were sent.
 
-    An *interrupt* is an exception that is raised during the wait, such as `KeyboardInterrupt`. After the first one, we
-    ask the server to cancel the statements, and read its answer before raising the interrupt, so that the connection
-    stays usable. A second interrupt closes the connection, and so does a server that stays silent for `_CANCEL_S`.
+    An exception such as `KeyboardInterrupt` may interrupt the wait. Raising it at once would leave the server's answer
+    unread, and the connection unusable. So instead:
+
+    1. Keep the exception in `interrupt`, and ask the server to cancel the statements.
+    2. Read the server's answer as usual, and then raise `interrupt`.
+    3. If the wait is interrupted again, or the server is silent for `_CANCEL_S`, close the connection and raise.
     """
     pgconn = connection.pgconn
     interrupt: BaseException | None = None
@@ -202,15 +210,15 @@ def _receive(connection: psycopg.Connection[Any]) -> list[PGresult]:
                     try:
                         _wait(pgconn.socket, system.POLLIN, timeout_s)
                     except BaseException as error:
-                        if interrupt is not None:  # this is a second interrupt, or the timeout after the first
-                            raise interrupt from error
-                        interrupt = error
+                        if interrupt is not None:
+                            raise interrupt from error  # step 3: the outer `except` closes the connection
+                        interrupt = error  # step 1
                         with suppress(psycopg.Error):
                             connection.cancel_safe(timeout=_CANCEL_S)
                         continue
                     pgconn.consume_input()
                 result = pgconn.get_result()
-                if result is None:
+                if result is None:  # all results have been read
                     break
                 results.append(result)
         except psycopg.Error:

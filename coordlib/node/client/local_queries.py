@@ -92,10 +92,10 @@ class LocalClient:
         An `Interruption` is not sent. It completes the earlier request that it names, with an empty reply.
         """
         if isinstance(request, Interruption):
-            request = request.query
-            open_query = self._by_question.get((request.sequence, request.body))
-            if open_query is not None and request in open_query.requests:
-                self._finish(open_query, request, b"", None)
+            interrupted = request.query
+            open_query = self._by_question.get((interrupted.sequence, interrupted.body))
+            if open_query is not None and interrupted in open_query.requests:
+                self._finish(open_query, interrupted, b"", None)
             return
         if len(request.body) > BODY_SIZE_BYTES_MAX:
             request.error = too_large("the query", "entry_size_bytes_max", BODY_SIZE_BYTES_MAX, len(request.body))
@@ -130,7 +130,10 @@ class LocalClient:
                 self._finish(open_query, request, reply.body, error)
             return
         # An empty reply means that the member cannot answer now. Ask another one, or the same one if there is no other.
-        if member == self.member and not self._switch_member(now):
+        if member != self.member:
+            return  # the queries have already moved to another member
+        has_switched = self._switch_member(now)
+        if not has_switched:
             open_query.late_ms = now + SILENCE_MS
             self.outgoing.append(open_query.query)
 
@@ -156,25 +159,28 @@ class LocalClient:
             leader: The current leader, or "" if it is unknown.
             preferred: This host's member, or else a leader that has few clients, or else "".
         """
-        # Compare the arguments with those of the previous call, before storing them.
-        has_new_member = len(members) > len(self._members)
-        is_on_leader = self.member == leader and leader != preferred
-        chose_blindly = not self._leader and not preferred  # the current member was chosen before the leader was known
-        # Go to the preferred member only when it has just connected or become preferred. If this client has left it
-        # since then, that was because it did not answer.
-        is_preferred_new = preferred in members and (preferred not in self._members or preferred != self._preferred)
+        old_members = self._members
+        old_leader = self._leader
+        old_preferred = self._preferred
         self._members = list(members)
         self._leader = leader
         self._preferred = preferred
-        if is_preferred_new:
+
+        # Go to the preferred member only when it has just connected or become preferred. Otherwise, every call would
+        # send the queries back to a member that this client has left for not answering.
+        is_preferred_new = preferred not in old_members or preferred != old_preferred
+        if preferred in members and is_preferred_new:
             self.member = preferred
             self.ask_again(now)
         elif self.member not in members:
             self.member = None
             self._switch_member(now)
-        elif is_on_leader and (has_new_member or chose_blindly):
-            # Take the load off the leader, now that a follower has connected or the member has turned out to lead.
-            self._switch_member(now)
+        elif self.member == leader and leader != preferred:
+            # Take the load off the leader if a follower has just connected, or if the leader was picked unknowingly.
+            has_new_member = len(members) > len(old_members)
+            was_picked_unknowingly = not old_leader and not preferred
+            if has_new_member or was_picked_unknowingly:
+                self._switch_member(now)
 
     def _switch_member(self, now: int) -> bool:
         """Switch all queries to another member. Return False if there is no other member."""
@@ -214,8 +220,10 @@ class LocalClient:
             open_query.late_ms = max(open_query.late_ms, self._busy_until)
             if open_query.requests and now >= open_query.late_ms:
                 is_silent = True
-        if is_silent and not self._switch_member(now):
-            self.ask_again(now)
+        if is_silent:
+            has_switched = self._switch_member(now)
+            if not has_switched:
+                self.ask_again(now)
         for open_query in self._by_number.values():
             self.timer.no_later_than(open_query.late_ms)
 

@@ -6,7 +6,8 @@ assumes Raft and a disk. This subclass replaces its log with an `EtcdLog`, and o
 
 * The members are simply the processes that are registered in etcd, so no command can add or remove one.
 * The events of streams are kept in memory, so their size is limited.
-* A member that closes has no disk for its eventual maps, so it waits until etcd or the leader has them.
+* Eventually consistent (*eventual*) maps bypass the log, and `gossip` copies their changes between members. A member
+  that closes has no disk for them, so it waits until etcd or the leader has its changes.
 """
 
 from __future__ import annotations
@@ -97,13 +98,14 @@ class EtcdKernel(MemberKernel):
         """Create the log, an empty state machine, and the group that applies the log's entries to that machine."""
         machine = self._make_machine(())
         machine.admit_events = self._admit_events
-        peers = EtcdPeers(self.peers, self._keyring, self.out, self._met)
+        peers = EtcdPeers(self.peers, self._keyring, self.out, self._on_peer_ready)
         self.log = EtcdLog(
             self._settings, self._keyring, peers, self.gossip, self.out, machine, self._memory_events, self._now
         )
         self._consensus = self.log
         self.group = self._make_group(self.log, machine)
         self._quota = EventQuota(self.group, self._memory_events, self._tuning.etcd_events_limit)
+        # `service` handles the clients' requests. Give it our own check of their commands.
         self.group.service.check_known = self._check_command
         self.group.service.answer_operator = self._answer_operator
 
@@ -112,7 +114,7 @@ class EtcdKernel(MemberKernel):
         return self._keyring.cluster_uuid
 
     def _check_command(self, command: bytes) -> None:
-        """Refuse a command that changes the membership, or that some member does not know."""
+        """Raise if `command` changes the membership, or if some member is too old to apply it."""
         # A command is a list that normally begins with its number, which saves decoding the whole command here.
         number = cbor.read(command)[0]
         if type(number) is int:
@@ -130,12 +132,13 @@ class EtcdKernel(MemberKernel):
         """
         Reserve room for the events of an append, or raise if there is none.
 
-        Before the first append ever, also propose `Streams.introduce`. Members of version 0.1 would lose the events,
-        and this command stops them, because they do not know it.
+        A member of version 0.1 would leave the events out of its snapshots, and so lose them. The first append is
+        therefore preceded by `Streams.introduce`, a command that does nothing, but is unknown to that version. An old
+        member shuts down when it finds an unknown command in the log.
         """
         machine = self.group.machine
         if machine.kind(Streams).next == 1:  # the next event would be the first one
-            self.profiles.check_known(machine, Streams.introduce.encode())
+            self.profiles.check_known(machine, Streams.introduce.encode())  # raises if an old member is still in use
             if self.group.service.propose_internal(Streams.introduce.encode(), self._now) is None:
                 raise Overloaded("the log accepts no entries at the moment; back off and retry")
         self._quota.admit(size_bytes)
@@ -147,7 +150,7 @@ class EtcdKernel(MemberKernel):
         super()._every_second(now)
         self._quota.tick(now)
 
-    def _met(self, name: str) -> None:
+    def _on_peer_ready(self, name: str) -> None:
         """Treat the link to the member `name` as up, because it now accepts our messages."""
         self._start_using_link(name)
         if name == self.log.leader:
@@ -184,7 +187,7 @@ class EtcdKernel(MemberKernel):
             return True
         if not self._are_maps_kept:
             return False
-        is_handing_over = self._hand_over()
+        is_handing_over = self._hand_over()  # a leader first transfers its leadership
         if is_handing_over:
             return False
-        return self.log.leave()  # True once this member has given up its lease
+        return self.log.leave()  # True once this member has given up its lease in etcd
