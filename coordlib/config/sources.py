@@ -128,8 +128,8 @@ def make_client_settings(given: Mapping[str, Any], name: str) -> ClientSettings:
         ConfigError: A setting is invalid or conflicts with another setting.
     """
     values: dict[str, Any] = {**_CLIENT_DEFAULTS, **given}
-    # Without `endpoints`, a client connects to the endpoints in `members`.
-    endpoints = given.get("endpoints", given.get("members", {}).values())
+    member_endpoints = given.get("members", {}).values()
+    endpoints = given.get("endpoints", member_endpoints)
     if not endpoints and "log" in given:
         raise ConfigError(
             "a client does not look for members in etcd, so COORDLIB_LOG is not enough. Give the members a fixed port "
@@ -173,7 +173,11 @@ def _merge_and_expand(
     path: FilePath | None,
     environment: Mapping[str, str] | None,
 ) -> dict[str, Any]:
-    """Merge the settings of `role` from all sources, then expand `local_dir` and `secret_file`."""
+    """
+    Merge the settings of `role` from all sources, then expand `local_dir` and `secret_file`.
+
+    `role` is `MEMBER` or `CLIENT`. Each is a set of one role, and `Setting.roles` is a union of such sets.
+    """
     names = [name for name, setting in SETTINGS.items() if role.issubset(setting.roles)]
     values = _merge(names, alternatives, arguments, path, environment)
     for name in values.keys() & _DIRECTORIES:

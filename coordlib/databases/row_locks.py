@@ -170,7 +170,7 @@ class LockedTables:
             themselves.
 
     Attributes:
-        exist: Whether this process has any locked tables.
+        exist: A class attribute, which is True once this process has created any `LockedTables`.
     """
 
     exist = False
@@ -187,7 +187,7 @@ class LockedTables:
         self, block: LockingBlock, connection: OrmConnection, sql: str, parameters: Any, *, is_many: bool
     ) -> frozenset[str]:
         """Lock the rows that `sql` is about to read by key, and return their tables. `is_many` means `executemany`."""
-        if sql.endswith(OWN_QUERY_MARK):
+        if sql.endswith(OWN_QUERY_MARK):  # one of our own locking queries
             return frozenset()
         locked: frozenset[str] = frozenset()
         if block.is_locking:
@@ -208,7 +208,7 @@ class LockedTables:
         if statement.impact & Impact.LOCKS_ROWS and _has_wait_policy(sql, dialect):
             return _Plan()
         if statement.impact & Impact.MAY_WRITE and not statement.is_table_query:
-            return _Plan()  # it is probably run for its side effects, like a call of a stored function
+            return _Plan()  # a bare call such as `SELECT f()`, which is probably run for its side effects
         lookups = list(find_lookups(sql, dialect, self.keys))
         read = frozenset(lookup.source.table for lookup in lookups)
         return _Plan(self._in_locking_order(lookups, dialect), read_tables=read)
@@ -217,8 +217,8 @@ class LockedTables:
         """
         Find the locked table that a write changes, and the rows to lock first if it has a subquery or a join.
 
-        If such an UPDATE or DELETE waited for a row by itself, it would afterwards read the other rows as they were
-        before the wait.
+        Without our lock, such an UPDATE or DELETE might have to wait for its target row after it has started. It would
+        then combine the new version of that row with the versions that the other rows had before the wait.
         """
         first_query = split_queries(sql[:_TARGET_SEARCH_LENGTH], dialect)[0]
         targets = {source.table.lower() for source in find_sources(first_query)}
@@ -241,7 +241,8 @@ class LockedTables:
         """
         Yield the lookups of the rows that `child` inherits from, the remotest ancestor first, and then `child` itself.
 
-        A query need not mention the ancestors. Aliases are dropped, so that two lookups of the same rows compare equal.
+        The ancestors are included even if the query does not mention their tables. Table aliases are dropped, so that
+        two lookups of the same rows compare equal.
         """
         for parent in self._parents.get(child.source.table, ()):
             parent_key = {}
@@ -266,7 +267,8 @@ def _carry_out(plan: _Plan, block: LockingBlock, connection: OrmConnection, para
     if plan.written_table and block.unlocked_tables:
         _check_write_after_unlocked_read(plan.written_table, block, connection)
     if not plan.lookups or connection.transaction is None:
-        # Either there is nothing to lock, and `plan.read_tables` is empty, or a lock would not last.
+        # Without a transaction (in autocommit mode, or on a replica), a lock would not last, so record an unlocked
+        # read. Without lookups, `read_tables` is empty, and this merely resets `last_unlocked_tables`.
         block.unlocked_tables |= plan.read_tables
         block.last_unlocked_tables = plan.read_tables
         return frozenset()

@@ -51,14 +51,15 @@ def _wrap_dispatcher(dispatch: Function) -> Function:
     reason="Notices that building the response has failed, and records the application for the request's hooks.",
 )
 def _wrap_request(dispatch: Function) -> Function:
+    """Wrap like `_wrap_dispatcher`, and also record what the hooks of a joined request will need."""
     dispatch_and_report = _wrap_dispatcher(dispatch)
 
     def record_and_dispatch(app: Flask, /, *arguments: Any, **options: Any) -> Any:
-        scope = request_scope()
-        # Only a joined request has a scope. If the scope has a state already, a view is dispatching another request
-        # inside its own, and the outer request's state stays. The key is set by `WSGIMiddleware`.
+        scope = request_scope()  # our record of the transaction that this request has joined, if any
+        # A view may dispatch another request inside its own. The state of the outer request must then be kept.
         if scope is not None and scope.request_state is None and HOOK_NAMES_KEY in request.environ:
-            scope.request_state = _AppState(app, request.environ[HOOK_NAMES_KEY])
+            declared_names = request.environ[HOOK_NAMES_KEY]  # `WSGIMiddleware` has put its `flask_g` there
+            scope.request_state = _AppState(app, declared_names)
         return dispatch_and_report(app, *arguments, **options)
 
     return record_and_dispatch

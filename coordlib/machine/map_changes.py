@@ -13,7 +13,8 @@ the *topics* that it is interested in (`topics`), and each write is announced un
 * `(name, None)`: all keys of a map are gone. `Maps.clear` announces this if there are too many keys to list.
 * `"maps"`: some maps have changed, and the announcement lists their names.
 
-A range of keys is given as start <= key < stop, so `stop == start + b"\\0"` selects the single key `start`.
+The parameter `names` holds the names of a query's maps, joined by `NAME_SEPARATOR`. A range of keys is given as
+start <= key < stop, so `stop == start + b"\\0"` selects the single key `start`.
 """
 
 from collections import deque
@@ -96,8 +97,8 @@ class MapChanges:
     def find(self, names: bytes, since: int, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, ChangeFields]]:
         """Return the matching (map name, change) pairs in log order. See `Maps.changes` for the errors."""
         check_not_lost(self._histories.gaps, "revision", since)  # restoring a backup may have lost that revision
-        # If the query has been waiting, it is known to have no matches up to `quiet`. Starting there keeps it valid
-        # even if writes to other keys have pushed `since` out of the history in the meantime.
+        # While a query waits, writes to other keys may push `since` out of the history. To keep it from failing then,
+        # skip ahead to `quiet.revision`, up to which the member already knows that this query has no matches.
         since = max(since, self._context.quiet.revision)
         is_single_key = stop == start + b"\0"
         per_map: list[Iterator[tuple[bytes, ChangeFields]]] = []
@@ -105,14 +106,14 @@ class MapChanges:
         for name in sorted(self._changed_since(_split_names(names), since)):
             history = self._histories.readable(name)
             oldest = self._histories.oldest(name)
-            # If the history begins after `since`, changes may be missing. That does not matter to a query for a single
-            # key that is known not to have changed in the missing part.
+            # The changes between `since` and `oldest` have been dropped. That is an error, unless the query is for a
+            # single key that is known not to have changed in that interval.
             if since < oldest and not (is_single_key and self._was_unchanged(name, start, since)):
                 lost[name] = oldest
             elif history is not None:
                 per_map.append(zip(repeat(name), history.since(since, start, stop)))
         if lost:
-            oldest = max(lost.values())
+            oldest = max(lost.values())  # every history is complete from this revision on
             raise RevisionCompacted(
                 f"the changes after revision {since} are no longer known, only those after {oldest}: read "
                 "the map, and continue from there",
@@ -124,8 +125,8 @@ class MapChanges:
 
     def _changed_since(self, names: frozenset[bytes], since: int) -> frozenset[bytes]:
         """Return the subset of `names` that may have changed after `since`, usually without examining every map."""
-        # If `since` precedes `unreadable`, a discarded history may have had later changes. `find` must then examine
-        # every map, in order to report those whose changes are unknown.
+        # `unreadable` is the latest revision in any history that has been discarded. If `since` precedes it, no map may
+        # be skipped, or `find` would fail to report the maps whose changes are lost.
         if len(names) > 1 and self._histories.unreadable <= since:
             changed: set[bytes] = set()
             for revision, name in reversed(self._recent):

@@ -34,7 +34,7 @@ _SETTING_ALIASES: Final = {
 }
 
 UNKNOWN_SETTING: Final = ""
-"""The name in an `Assignment` whose statement does not reveal the setting, or how long the change lasts."""
+"""The `Assignment.name` that is used if we cannot tell which setting a statement changes, or for how long."""
 
 
 class Assignment(NamedTuple):
@@ -45,7 +45,11 @@ class Assignment(NamedTuple):
 
 
 def split_scope(tokens: list[str]) -> tuple[str, list[str]]:
-    """Split what follows SET into "local", "session" or "", and the remaining words."""
+    """
+    Split the tokens after SET into the scope ("local", "session" or "") and the remaining words, in lower case.
+
+    The first scope counts if there are two: `SET LOCAL SESSION AUTHORIZATION x` gives "local", ["authorization", "x"].
+    """
     words = [word.replace('"', "").lower() for word in join_names(tokens)]
     scopes = list(takewhile(lambda word: word in ("local", "session"), words))
     if not scopes:
@@ -65,7 +69,11 @@ def setting_name(assignment: list[str], dialect: Dialect) -> str:
 
 
 def safe_assignment(name: str, is_local: bool | None) -> Assignment:
-    """Return an `Assignment`, which is to `UNKNOWN_SETTING` if `name` is empty or unusual, or `is_local` is None."""
+    """
+    Return an `Assignment` to `name`, or to `UNKNOWN_SETTING` if the name is empty or would need quoting in SQL.
+
+    `is_local` is None if we cannot tell how long the change lasts. That also gives `UNKNOWN_SETTING`.
+    """
     # Callers put the name into SQL of their own, so a name that would need quoting must not reach them.
     is_safe = name.isascii() and all(character.isalnum() or character in "_.@$" for character in name)
     if name and is_safe and is_local is not None:
@@ -77,7 +85,7 @@ class SetConfigCall(NamedTuple):
     """
     The first and the third argument of a call of PostgreSQL's `set_config(name, value, is_local)`.
 
-    Each is a single token, such as a constant or a placeholder. Both are "" if either argument is more complex.
+    Each is a single token, such as a constant or a placeholder. If one is a longer expression, both fields are "".
     """
 
     name: str

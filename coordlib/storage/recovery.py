@@ -15,10 +15,9 @@ Four rules distinguish the two cases:
 1. A batch is written only after the previous one has been fsynced. Anything after a damaged batch (a later batch, a
    later segment with batches, a non-zero byte) proves that the batch was once durable, so recovery raises
    StorageCorrupt.
-2. A damaged batch with nothing after it is cut off. It was either never acknowledged or the last one to be
-   acknowledged, and the disk alone cannot show which. The other members cover the second case: they remember what this
-   member has acknowledged, and notice if it comes back with less. An orderly shutdown writes one extra batch, so that
-   rule 1 applies to the last real one.
+2. A damaged batch with nothing after it is cut off, because it looks exactly like a torn one. If it had in fact been
+   acknowledged, the other members notice the loss, because they remember what this member has acknowledged. An orderly
+   shutdown writes one extra batch, so that rule 1 applies to the last real one.
 3. Every segment begins with a *link*, which says where the previous segment ended, and a *checkpoint*, which gives each
    group's term, vote and last index at that point. They show what the earlier segments held even after those are gone,
    so any missing part of the log is detected.
@@ -146,7 +145,8 @@ class GroupLog:
                 group=group,
                 index=index + 1,
             )
-        # The log matches the snapshot if both have the same term at the snapshot's index.
+        # The log matches the snapshot if both have the same term at the snapshot's index. If the log's term there
+        # was lost with a removed segment (`_UNKNOWN_TERM`), it also counts as a match.
         position = index - self.base_index  # the list index of the first entry after the snapshot
         if position > len(self.entries):
             own_term = None  # the log ends before that index
@@ -227,18 +227,7 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
                 "it was never acknowledged, unless the disk has damaged the last write"
             )
 
-        if number == numbers[-1]:
-            if scan.batches:  # then a later segment once existed (rule 4)
-                raise StorageCorrupt(
-                    f"{directory} has lost the newest file of its log, {segment_name(number + 1)}; {CORRUPT_REMEDY}",
-                    path=directory,
-                )
-        elif not scan.batches and not is_active:
-            # Writing moves on only from a segment that has batches, so this segment has lost them.
-            raise StorageCorrupt(f"{path}: empty, but later segments have data; {CORRUPT_REMEDY}", path=path)
-        elif not scan.batches and not segments and number != 1:
-            # The active segment has no checkpoint yet that could stand in for the earlier segments (rule 3).
-            raise StorageCorrupt(f"{path}: the segments before it are missing; {CORRUPT_REMEDY}", path=path)
+        _check_segment_order(directory, numbers, number, has_batches=bool(scan.batches))
 
         previous = segments[-1] if segments else None
         highest: dict[int, int] = {}
@@ -255,8 +244,10 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
         if is_active:
             if scan.batches:
                 tail_offset = scan.batches[-1].offset
-            # Do this even without damage: an earlier start may have zeroed a torn write, but failed to fsync the zeros.
-            tail = data[tail_offset : scan.end].ljust(len(data) - tail_offset, b"\0")
+            # Pad with zeros even if no torn batch was found. An earlier start may have zeroed one without an fsync, and
+            # a power cut would then bring it back.
+            last_batch = data[tail_offset : scan.end]
+            tail = last_batch.ljust(len(data) - tail_offset, b"\0")
     # If the log has no batch yet, the first one gets the sequence number 1.
     return Replay(groups, segments, sequence or 1, tail, tail_offset, obsolete, notes)
 
@@ -275,6 +266,28 @@ def _find_segments(names: list[str]) -> tuple[list[int], list[str]]:
         start -= 1
     obsolete = [segment_name(number) for number in numbers[:start]]
     return numbers[start:], obsolete
+
+
+def _check_segment_order(directory: str, numbers: list[int], number: int, *, has_batches: bool) -> None:
+    """Raise StorageCorrupt unless the segment `number` is empty or filled as its place in `numbers` requires."""
+    if number == numbers[-1]:
+        if has_batches:  # then a later segment once existed (rule 4)
+            raise StorageCorrupt(
+                f"{directory} has lost the newest file of its log, {segment_name(number + 1)}; {CORRUPT_REMEDY}",
+                path=directory,
+            )
+        return
+    if has_batches:
+        return
+    path = f"{directory}/{segment_name(number)}"
+    is_active = number == numbers[-2]
+    if not is_active:
+        # Writing moves on only from a segment that has batches, so this segment has lost them.
+        raise StorageCorrupt(f"{path}: empty, but later segments have data; {CORRUPT_REMEDY}", path=path)
+    are_earlier_segments_gone = number == numbers[0] and number != 1  # a new log begins with segment 1
+    if are_earlier_segments_gone:
+        # An empty segment has no checkpoint that could stand in for them (rule 3).
+        raise StorageCorrupt(f"{path}: the segments before it are missing; {CORRUPT_REMEDY}", path=path)
 
 
 def _read_segment(fs: FileSystem, path: str, disk_id: bytes, number: int) -> tuple[bytes, int]:

@@ -3,6 +3,10 @@ The caller's side of a service that takes part in a transaction.
 
 A `RemoteParticipant` builds the requests for the service and interprets its replies, but does not send anything itself.
 `service` defines these messages.
+
+After its CALLs, the service is sent PREPARE. It replies with its *vote*, which lists the *branches* that it has
+prepared, one for each database. It is then sent COMMIT or ABORT. A transaction's only participant is instead sent a
+single COMMIT_1P, which commits in one phase. A *gtid* is the id of a transaction, and a *bqual* that of a branch.
 """
 
 from __future__ import annotations
@@ -43,9 +47,10 @@ class RemoteParticipant:
         Create a participant for the replica of `service` whose session is `target`.
 
         Args:
-            deadline_ms: The transaction's deadline in transaction time. In all other methods, `deadline_ms` is the time
-                on the local clock until which to wait for the reply.
-            is_first: True if the transaction has no other participants yet, so that the first call may queue.
+            deadline_ms: The transaction's deadline, on the clock of the replicated log. In all other methods,
+                `deadline_ms` is the time on the local clock until which to wait for the reply.
+            is_first: True if the transaction has no other participants yet. Its first call may then wait for a free
+                thread in the service.
         """
         self.label = f"service {service!r}"  # for errors
         self.target = target  # session of the replica
@@ -55,14 +60,15 @@ class RemoteParticipant:
         self._is_first = is_first
         self._seq = 0  # of the last CALL, PREPARE or COMMIT_1P
         self._early_commit: EarlyCall | None = None
-        self._was_asked_to_prepare = False
+        self._was_asked_to_prepare = False  # by PREPARE or COMMIT_1P
         self._is_uncertain = False  # a reply was lost, or did not say whether the branch has ended
 
     def __repr__(self) -> str:
         return f"<{self.label} at session {self.target}>"
 
     def _build_request(self, verb: Verb, deadline_ms: int, operation: str = "", payload: bytes = b"") -> Request:
-        # Before its very first call, a transaction holds nothing that other calls could be waiting for.
+        # Only a transaction's very first call may wait for a thread. A later one could deadlock, because the calls that
+        # occupy the service's threads may be waiting for rows that this transaction has locked.
         may_wait = self._is_first and verb is Verb.CALL and self._seq == 1
         call = self._shared_fields._replace(
             verb=verb, seq=self._seq, operation=operation, payload=payload, may_wait=may_wait
@@ -126,14 +132,17 @@ class RemoteParticipant:
                 self.prepared = tuple((resource, node, bqual) for resource, node, bqual in rows)
                 return PrepareResult(self.prepared)
         except DefiniteError as error:
-            # This message was certainly not delivered. After PREPARE, the service still has the work of its calls, so
-            # it must be sent ABORT. After COMMIT_1P, it can only have committed if an earlier attempt reached it.
-            return PrepareResult(error=error, is_uncertain=verb is Verb.PREPARE or self._is_uncertain)
+            # This message was certainly not delivered.
+            if verb is Verb.PREPARE:
+                # The service still has the work of its calls, so it must be sent ABORT.
+                return PrepareResult(error=error, is_uncertain=True)
+            # The service can only have committed if an earlier COMMIT_1P reached it.
+            return PrepareResult(error=error, is_uncertain=self._is_uncertain)
         except CoordError as error:
             self._is_uncertain = True
             return PrepareResult(error=error, is_uncertain=True, should_resend=isinstance(error, CallLost))
         if reply.status == Status.READ_ONLY or (reply.status == Status.ENDED and verb is Verb.COMMIT_1P):
-            return PrepareResult()
+            return PrepareResult()  # a success that leaves no branches to finish
         if reply.status == Status.CONFLICT:
             return PrepareResult(error=self.conflict(reply))
         if reply.status == Status.NO:
@@ -175,13 +184,16 @@ class RemoteParticipant:
             if type(finished) is not list or not all(type(bqual) is bytes for bqual in finished):
                 raise RemoteProtocolError("malformed reply of a service")
             rows = checked_rows(heuristic_rows, bytes, str)
-            # A value that this version does not know counts as HAZARD, which means that the outcome is unproven.
+            # A *heuristic* outcome is one that may differ from the decision, as after a rollback by hand. If this
+            # version does not know its name, it counts as HAZARD, which means that the outcome is unproven.
             heuristics = tuple((bqual, _FINISHES_BY_NAME.get(name, Finish.HAZARD)) for bqual, name in rows)
         except CallLost:
             return FinishResult(is_done=False)  # the connection broke, but the next attempt may take another route
         except CoordError:
-            # A service that has not prepared rolls back when the transaction times out.
-            return FinishResult(is_done=not commit and not self._was_asked_to_prepare)
+            # There is no need to repeat an ABORT to a service that has not prepared, because it rolls back anyway when
+            # the transaction times out.
+            will_roll_back = not commit and not self._was_asked_to_prepare
+            return FinishResult(is_done=will_roll_back)
         is_done = reply.status == Status.ENDED
         return FinishResult(is_done, heuristics, tuple(finished))
 

@@ -1,7 +1,10 @@
 """
-The feed of a map's changes, which watches and recipes read, and `Map.wait_for`, which is its simplest reader.
+The feed of a map's changes, on which watches are built, and `Map.wait_for`, which is its simplest reader.
 
 Changes are ordered by *revision*, which is the index of the log entry that made them.
+
+The query `Transactions.read` is used here outside any transaction, because it also reports the current revision. It
+takes a list of conditions and an optional query, and replies with (failed condition, revision, *results of the query).
 """
 
 from __future__ import annotations
@@ -72,8 +75,9 @@ class MapFeed(Feed):
     """
     A feed of the changes to a range of keys after a given revision. Each item has the fields of a `ChangeRow`.
 
-    The changes of one log entry may arrive in several pages. They are held back until the last one has arrived, so
-    `found` only ever contains complete entries.
+    As in every `Feed`, `found` holds the items that are ready to be returned, and the *cursor* `since` is the revision
+    after which to fetch more. The changes of one log entry may arrive in several pages. They are held back until the
+    last page has arrived, so `found` only ever contains complete entries.
     """
 
     def __init__(self, node: Node, name: bytes, span: Span, since: int) -> None:
@@ -88,6 +92,7 @@ class MapFeed(Feed):
         self.since, self.found, self._partial = revision, deque(rows), []
 
     def _next_question(self) -> bytes:
+        """Return the query for the next page, which skips the changes that are already being held back."""
         return changes_query(self.name, *self.span, self.since, len(self._partial))
 
     def _accept(self, up_to: int, rows: list[Any]) -> None:
@@ -119,11 +124,11 @@ def wait_for_gen(
     until_ms = deadline_of(node, timeout)
     query = Transactions.read.encode((), Maps.get.part(name, key))
     read_key_gen = partial(ask_gen, node, RequestKind.QUERY, query)
-    feed: MapFeed | None = None
+    feed: MapFeed | None = None  # None until the key has been read
     while True:
         encoded_values: list[bytes | None] = []  # oldest first, with None where the key did not exist
         try:
-            if feed is None:  # the key has yet to be read
+            if feed is None:
                 _failed_condition, revision, current = yield from retry_in_outage_gen(node, until_ms, read_key_gen)
                 feed = MapFeed(node, name, single_key_span(key), revision)
                 encoded_values = [current]

@@ -1,8 +1,9 @@
 """
 Finding and checking the methods of a service's *handler*, which is the object that the application hosts.
 
-Its public methods are the *operations* that other applications may call. The exceptions are `prepare`, `commit`,
-`abort` and `restore` in a handler that has `prepare`, which only its journal calls (see `journal_resource.Handler`).
+Its public methods are the *operations* that other applications may call. A service without a database takes part in a
+commit through the methods `prepare`, `commit`, `abort` and `restore` (see `journal_resource.Handler`), and its prepared
+work is stored in a *journal*. If a handler has `prepare`, only coordlib may call these four methods.
 """
 
 from __future__ import annotations
@@ -34,9 +35,11 @@ def operations_of(name: str, handler: Any, *, is_async: bool) -> dict[str, Opera
     instance_attributes = getattr(handler, "__dict__", ())
     methods = {}
     # Only the class's methods count: a callable in an attribute is usually a dependency, which callers must not reach.
-    for method_name, _ in inspect.getmembers_static(type(handler), partial(_is_method, kind=type(handler))):
+    for method_name, _ in inspect.getmembers_static(type(handler), partial(_is_method, handler_class=type(handler))):
+        is_private = method_name.startswith("_")
         is_for_journal = has_journal and method_name in _HANDLER_METHODS
-        if method_name.startswith("_") or is_for_journal or method_name in instance_attributes:
+        is_hidden_by_instance = method_name in instance_attributes
+        if is_private or is_for_journal or is_hidden_by_instance:
             continue
         methods[method_name] = getattr(handler, method_name)
     if not is_async:
@@ -46,19 +49,17 @@ def operations_of(name: str, handler: Any, *, is_async: bool) -> dict[str, Opera
     return {method_name: Operation(method_name, method) for method_name, method in methods.items()}
 
 
-def _is_method(attribute: object, kind: type) -> bool:
-    """Return True if `attribute` is a method defined with `def` in the class `kind` or one of its base classes."""
+def _is_method(attribute: object, handler_class: type) -> bool:
+    """Return True if `attribute` is a method defined with `def` in `handler_class` or one of its base classes."""
     function = attribute.__func__ if isinstance(attribute, staticmethod | classmethod) else attribute
     if isinstance(function, partialmethod | singledispatchmethod):
-        return _is_method(function.func, kind)
+        return _is_method(function.func, handler_class)
     if callable(function) and not inspect.isfunction(function):
         # A decorator has replaced the method with an object, as `functools.cache` does. Judge the original function if
-        # `__wrapped__` has it. Otherwise, accept a third party's object that binds `self` as a method would.
+        # the decorator has kept it.
         wrapped = inspect.getattr_static(function, "__wrapped__", None)
         if not inspect.isfunction(wrapped):
-            binds_self = attribute is function and inspect.ismethoddescriptor(function)
-            is_from_standard_library = type(function).__module__ in ("builtins", "functools")
-            return binds_self and not is_from_standard_library
+            return _is_third_party_method(attribute)
         function = wrapped
     if not inspect.isfunction(function) or function.__name__ == "<lambda>":
         return False
@@ -66,9 +67,19 @@ def _is_method(attribute: object, kind: type) -> bool:
     enclosing_path, _, _ = function.__qualname__.rpartition(".")
     _, _, defined_in = enclosing_path.rpartition(".")
     if defined_in == "<locals>":
-        # A decorator without `functools.wraps` hides where its method was defined. Such a wrapper still takes `self`.
+        # This may be the wrapper of a decorator without `functools.wraps`, which hides where the method was defined.
+        # Accept it if it takes `self` or `cls`.
         return not isinstance(attribute, staticmethod)
-    return any(defined_in == base.__name__ for base in kind.__mro__)
+    return any(defined_in == base.__name__ for base in handler_class.__mro__)
+
+
+def _is_third_party_method(attribute: object) -> bool:
+    """Return True if `attribute` is an object from outside the standard library that binds `self` as a method does."""
+    if isinstance(attribute, staticmethod | classmethod):
+        return False
+    binds_self = inspect.ismethoddescriptor(attribute)
+    is_from_standard_library = type(attribute).__module__ in ("builtins", "functools")
+    return binds_self and not is_from_standard_library
 
 
 def _check_none_is_async(methods: dict[str, Any]) -> None:

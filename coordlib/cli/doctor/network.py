@@ -1,7 +1,8 @@
 """
 The checks of a member's addresses: whether it can listen at its own, and reach those of the other members.
 
-`settings` holds the member's keyword arguments for `Cluster`. A `Survey` has the statuses of the members that answered.
+`settings` holds the member's keyword arguments for `Cluster`. A `Survey` has the statuses of the members that answered,
+and its `newest` is the most up-to-date status.
 """
 
 from __future__ import annotations
@@ -51,17 +52,17 @@ def check_loopback(settings: dict[str, Any], survey: Survey) -> list[Finding]:
     node = settings["node"]
     members = settings["members"]
     endpoint = listening_endpoint(settings)
-    address = _loopback_address(endpoint)
-    if not address:
+    loopback_address = _loopback_address(endpoint)
+    if not loopback_address:
         return []
-    peer_endpoints = [peer_endpoint for name, peer_endpoint in members.items() if name != node]
-    has_remote_peers = any(host_of(peer) and not _loopback_address(peer) for peer in peer_endpoints)
-    if not has_remote_peers and is_loopback(host_of(members[node])):
-        return []  # the whole cluster is meant to run on this machine
+    has_remote_peers = any(_is_remote(peer_endpoint) for name, peer_endpoint in members.items() if name != node)
+    is_single_machine_cluster = not has_remote_peers and is_loopback(host_of(members[node]))
+    if is_single_machine_cluster:
+        return []
     # If the member knows a leader, it is in contact with its peers after all, for example through a proxy.
     has_leader = survey.statuses.get(node, {}).get("leader")
     level = FAIL if has_remote_peers and not has_leader else WARN
-    return [Finding(level, f"members: {loopback_problem(endpoint, address)}")]
+    return [Finding(level, f"members: {loopback_problem(endpoint, loopback_address)}")]
 
 
 def check_port(endpoint: str) -> list[Finding]:
@@ -125,6 +126,11 @@ def _tcp_address(endpoint: str) -> _Address | None:
         return None
     _, _, port = endpoint.rpartition(":")
     return _Address(host, int(port))
+
+
+def _is_remote(endpoint: str) -> bool:
+    """Return True if `endpoint` is a TCP endpoint that does not resolve to a loopback address."""
+    return bool(host_of(endpoint)) and not _loopback_address(endpoint)
 
 
 def _loopback_address(endpoint: str) -> str:

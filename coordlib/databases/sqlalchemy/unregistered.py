@@ -58,10 +58,12 @@ def guard_engines(find_transaction: Callable[[], CurrentTransaction | None]) -> 
 
     def is_guarded(pooled: Any) -> bool:
         """Return True if the caller is in a transaction or in one of its jobs, and the engine is not exempt."""
-        is_plain = find_transaction() is None and current_job.get() is None
-        return not is_plain and pooled._pool._dialect not in independent_dialects
+        if find_transaction() is None and current_job.get() is None:
+            return False
+        return pooled._pool._dialect not in independent_dialects
 
     def running(pooled: Any, statement: Statement) -> AbstractContextManager[None]:
+        """Return a context manager in which `statement` may run, or raise `UsageError` if it is refused."""
         return _describe(pooled).running(statement, find_transaction())
 
     def wrap_cursor(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -77,9 +79,10 @@ def guard_engines(find_transaction: Callable[[], CurrentTransaction | None]) -> 
         def get(pooled: Any, name: str) -> Any:
             attribute = original(pooled, name)
             if name == "commit" and is_guarded(pooled):
+                # This version of `commit` first checks for writes that have bypassed the wrappers.
                 return partial(_describe(pooled).commit, find_transaction())
             if name in STATEMENT_METHODS and is_guarded(pooled):
-                return getattr(pooled.cursor(), name)
+                return getattr(pooled.cursor(), name)  # the method of a guarded cursor, from `wrap_cursor`
             return attribute
 
         return get
@@ -110,4 +113,7 @@ def _describe(pooled: Any) -> OutsideConnection:
     if _REGISTERED in vars(dialect):
         problem = "this connection was opened before its engine was registered"
         remedy = "Close it"
-    return OutsideConnection(pooled.dbapi_connection, Dialect.named(name), dialect, problem, remedy)
+    # `Dialect` is coordlib's name for the flavour of SQL. SQLAlchemy's `dialect` object only identifies the engine.
+    return OutsideConnection(
+        pooled.dbapi_connection, dialect=Dialect.named(name), database=dialect, problem=problem, remedy=remedy
+    )

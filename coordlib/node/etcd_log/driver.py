@@ -40,7 +40,12 @@ _ANY_HOST: Final = re.compile(r"(?<=^tcp://)(0\.0\.0\.0|\[::\]|\*)(?=:)")
 
 
 class EtcdDriver(ServerDriver):
-    """Runs a member whose log is in etcd, choosing a name and an endpoint for it if the settings omit them."""
+    """
+    Runs a member whose log is in etcd, choosing a name and an endpoint for it if the settings omit them.
+
+    Args:
+        also_bind: The address of an additional local socket, for the applications on this host.
+    """
 
     def __init__(self, settings: MemberSettings, also_bind: str | None = None) -> None:
         gevent = sys.modules.get("gevent.monkey")
@@ -56,6 +61,7 @@ class EtcdDriver(ServerDriver):
         self._replies: deque[tuple[int, EtcdReply]] = deque()  # (request number, reply), added by the client's thread
 
     def _open(self) -> None:
+        """Bind the member's port, create its etcd client and its kernel, and start accepting connections."""
         transport = self._open_transport()
         endpoint = self._listen(transport)
         settings = replace(self._settings, node=self.name, members={self.name: endpoint})
@@ -95,13 +101,15 @@ class EtcdDriver(ServerDriver):
             # For example, two containers with the same settings share the network of their host.
             without_port = bind_endpoint.rpartition(":")[0]
             bound = transport.bind(f"{without_port}:0")
-            advertised = None
+            advertised = None  # it leads to the other process
             if self._settings.node:
                 self.name = _new_name(self._settings.node)
             text = f"another process listens at {bind_endpoint}, so this one is a further member, at {bound}"
             self._log([LogEvent(logging.WARNING, "node.port-taken", text, {})])
+        if advertised:
+            return advertised
         # If the socket listens on all interfaces, replace the wildcard, such as "0.0.0.0", with a real address.
-        return advertised or _ANY_HOST.sub(lambda _: own_host(self._address), bound)
+        return _ANY_HOST.sub(lambda _: own_host(self._address), bound)
 
     def _check_version(self, version: str) -> None:
         """Warn once about each version of etcd that has known bugs. This is called on the etcd client's thread."""
@@ -110,6 +118,7 @@ class EtcdDriver(ServerDriver):
         text = release_warning(version)
         if text:
             self._warned_versions.add(version)
+            # Only the node thread may use the kernel, so queue the call for that thread.
             self._ask_later(lambda kernel, now: kernel.out.log(logging.WARNING, "etcd.known-bugs", text))
 
     def _replied(self, number: int, reply: EtcdReply) -> None:
@@ -134,14 +143,17 @@ class EtcdDriver(ServerDriver):
             client.send(request, partial(self._replied, number))
 
     def _wire_status(self) -> dict[str, Any]:
+        """Return the part of the member's status that only the driver knows: its connections, including to etcd."""
         assert self._client is not None
         return {**super()._wire_status(), "etcd": self._client.status()}
 
     def _why_no_quorum(self) -> list[str]:
+        """Return the reasons why this member has no leader, for an error message."""
         assert isinstance(self._kernel, EtcdKernel) and self._links is not None
         return [f"no leader for the log {self._address}", *self._kernel.log.problems(), *self._links.problems.values()]
 
     def _resources(self) -> list[Any]:
+        """Return the objects to close when the node stops."""
         return [*super()._resources(), self._client]
 
 

@@ -108,11 +108,11 @@ def move_in(
     reason = b"the move of cluster %s has not ended. Run `coordlib move` at its other members, or again" % uuid_hex
     votes_prefix = VOTES + uuid_hex + b"/"
 
-    # 1. Reserve the target, and disable this directory.
+    # 1. Reserve the target, and disable this directory by writing another cluster's name to it. If another member has
+    # already completed the move, disabling the directory is all that is left to do.
     is_complete = _is_move_complete(etcd, votes_prefix)
     if not is_complete:
         _reserve(etcd, reason)
-    # No member starts in a directory that has the name of another cluster.
     write_identity(PosixFileSystem(), directory, identity._replace(cluster_name=etcd.moved_name))
     if is_complete:
         return []
@@ -196,6 +196,7 @@ def _write_cluster(
 
     Anything that an earlier attempt wrote is replaced, and further writes from that attempt are refused.
     """
+    # Create the new cluster's encryption keys, and load them for the writes below.
     keyring = etcd.keyring
     cluster_uuid = successor_of(original_uuid, machine.date_ms, os.urandom(2))
     encoded_keyring = keyring.generate(cluster_uuid)
@@ -203,7 +204,7 @@ def _write_cluster(
     log_start = Position()
     etcd.write_if(
         [Compare(CLOSED, reason)],
-        # The keys sort as RECORDS < REPLICA < STATE < TAIL, so this deletes the log, the maps and the snapshot.
+        # Delete the range of keys that holds the log (RECORDS), the eventual maps (REPLICA) and the snapshot (STATE).
         DeleteOp(RECORDS, TAIL),
         PutOp(CLUSTER, keyring.value),
         PutOp(TAIL, log_start.encode()),
@@ -212,19 +213,20 @@ def _write_cluster(
     # Each further write is conditional on our keyring, so it fails if a later attempt has stored its own.
     guard = Compare(CLUSTER, keyring.value)
 
-    # Write the eventual maps and then the snapshot, each as an `Archive` with the *notes* that describe it. The last
-    # transaction of the snapshot also deletes `closed`.
+    # Write the eventually consistent maps, and then the snapshot. Each is an `Archive`, which is a value that is spread
+    # over many keys, and has a few *notes* that describe it.
     horizon_ms = 0  # the time before which deletions from eventual maps may have been forgotten
     maps_notes = [horizon_ms]
-    state_notes = SnapshotNotes(
+    snapshot_notes = SnapshotNotes(
         last_index=machine.applied_index, term=0, record_number=log_start.number, record_tag=log_start.tag
     )
-    with closing(machine.begin_snapshot()) as state:
-        blocks = snapshot_blocks(machine, state, events, PIECE_SIZE_BYTES)
+    open_to_members = DeleteOp(CLOSED)  # this becomes part of the snapshot's last transaction
+    with closing(machine.begin_snapshot()) as snapshot:
+        blocks = snapshot_blocks(machine, snapshot, events, PIECE_SIZE_BYTES)
         write_maps = Archive(REPLICA, keyring).write_gen(guard, _eventual_blocks(eventual_states), maps_notes)
-        write_state = Archive(STATE, keyring).write_gen(guard, blocks, state_notes, [DeleteOp(CLOSED)])
+        write_snapshot = Archive(STATE, keyring).write_gen(guard, blocks, snapshot_notes, [open_to_members])
         etcd.run_archive_steps(write_maps)
-        etcd.run_archive_steps(write_state)
+        etcd.run_archive_steps(write_snapshot)
 
 
 def _get_prefix_op(prefix: bytes) -> GetOp:
@@ -249,12 +251,12 @@ def _check_events(machine: Machine, events: EventSource, limit_bytes: int) -> No
 
 
 def _eventual_blocks(eventual_states: Iterable[SavedState]) -> Iterator[bytes]:
-    """Encode the keys of the eventual maps as blocks for their archive, which does not store change numbers."""
+    """Encode the entries of the eventual maps as blocks of (map id, key, state) rows, for their archive."""
     rows = []
     size_bytes = 0
-    for id, key, _number, state in eventual_states:
-        rows.append((id, key, state))
-        size_bytes += len(id) + len(key) + len(state)
+    for map_id, key, _change_number, state in eventual_states:
+        rows.append((map_id, key, state))
+        size_bytes += len(map_id) + len(key) + len(state)
         if size_bytes > PIECE_SIZE_BYTES // 2:
             yield cbor.encode(rows)
             rows = []

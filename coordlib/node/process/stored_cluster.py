@@ -44,7 +44,7 @@ class StoredCluster:
     def __init__(self, url: str, cluster: str, secret: object) -> None:
         self.address = EtcdAddress.parse(url, cluster)
         self.moved_name = f"{cluster} (moved to {self.address})"
-        """The cluster name written to a directory after a move, which prevents any member from starting there."""
+        """The name that `move_in` writes to an old data directory, so that no member of `cluster` can start there."""
         self.cluster = cluster
         self.keyring = Keyring(ClusterKeys.from_secrets(check_secrets(secret), cluster), os.urandom)
         self.client = EtcdClient(self.address, timeout_seconds=REQUEST_SECONDS)
@@ -59,11 +59,15 @@ class StoredCluster:
     def write_if(self, conditions: Sequence[Compare], *operations: PutOp | DeleteOp) -> None:
         """Perform `operations` in one transaction, or raise UsageError if one of the `conditions` does not hold."""
         reply = self.client.ask(Txn(tuple(conditions), operations))
-        if not reply.is_done:
+        if not reply.is_done:  # a condition did not hold
             raise UsageError(_CHANGED)
 
     def run_archive_steps(self, steps: EtcdGen[bool]) -> None:
-        """Read or write an archive, and raise UsageError if another process interferes."""
+        """
+        Run the requests that read or write an `Archive`, which is a value too large for one key, such as a snapshot.
+
+        Raise UsageError if another process has changed the cluster in the meantime.
+        """
         if not self.client.run(steps):
             raise UsageError(_CHANGED)
 
