@@ -24,6 +24,8 @@ __all__ = [
 
 EVENT_ID_BYTES = 16  # the size of the id of an event or an append
 
+# The arguments of a command are validated according to their annotations (see `check_of`). `Annotated` adds either the
+# name of a size limit in `Limits`, or a validator. An `Identity` is a 16-byte id, and a `Word` is a non-empty name.
 Content: TypeAlias = Annotated[bytes, "value_size_bytes_max"]
 EventFields: TypeAlias = tuple[Identity, Word, Content, Content]
 """An event to append: (id, type, data, metadata). It is a plain tuple, because an append can have thousands."""
@@ -33,6 +35,7 @@ _check_each_event = check_of(Annotated[Sequence[EventFields], "append_events_max
 
 def _check_events(value: Any, limits: Limits) -> None:
     """Validate a list of events, using a fast path for typical ones and `_check_each_event` for the rest."""
+    # The fast path never rejects anything. At the first doubtful event, it breaks out to the full check at the end.
     if type(value) is list and len(value) <= limits.append_events_max:
         type_length_max = limits.name_size_bytes_max // 4  # a character takes at most 4 bytes in UTF-8
         size_max = limits.value_size_bytes_max
@@ -48,7 +51,7 @@ def _check_events(value: Any, limits: Limits) -> None:
                 or len(data) + len(metadata) > size_max
             ):
                 break
-        else:  # all events are typical
+        else:  # no `break`, so all events are valid
             return
     _check_each_event(value, limits)
 
@@ -62,20 +65,22 @@ def id_of(event: EventFields) -> bytes:
 
 # --- stored events ----------------------------------------------------------------------------------------
 
-# A stored event begins with its position, version, date in ms and id, the sizes of its stream's name, its type and its
-# metadata, and the number of levels in its trail. The header is followed by the trail (8 bytes per level, see
-# `stream_trails`), the stream's name, the type, the metadata and the data.
+# A stored event consists of a header, a trail, the stream's name, the type, the metadata and the data. The *trail* has
+# the positions of some earlier events of the stream, one of 8 bytes for each of its *levels* (see `stream_trails`).
+# The header has these fields:
+#   Q position, Q version, Q time in ms, 16s id,
+#   H size of the stream's name, H size of the type, I size of the metadata, B number of levels
 EVENT_HEADER = struct.Struct(">QQQ16sHHIB")
-# Reads only the version, the size of the stream name and the length of the trail from an `EVENT_HEADER`.
+# The same header, skipping (x) all but the version, the size of the stream's name and the number of levels.
 VERSION_AND_SIZES = struct.Struct(">8xQ24xH6xB")
 
 
 class StoredEvent(NamedTuple):
     """A stored event, decoded from the form in which queries return it."""
 
-    position: int
-    version: int
-    time_ms: int  # the date
+    position: int  # among the events of all streams
+    version: int  # within its own stream
+    time_ms: int
     id: bytes
     stream: bytes
     type: str

@@ -64,7 +64,7 @@ _POSITION_MAPS: Final[dict[bytes, Callable[[str], str]]] = {
 """The maps that hold the positions of consumers, each with a function that returns the consumer's name for a key."""
 
 _NOWHERE: Final = Place(0, 0)
-"""The sender that we name to `Replica.merge`, which needs one, when we insert changes directly."""
+"""A dummy sender for `Replica.merge`, which records the peer that each change came from."""
 
 
 class CleanSlate:
@@ -86,8 +86,8 @@ class CleanSlate:
             node.stored_names.reset(self._imported_names.get(node, ()))
         if not self._client.is_in_use():
             return
-        # Let the handlers finish with the last test's data first, because they may write more. Deleting the streams
-        # beforehand spares the consumers any events that they have not fetched yet.
+        # Let the handlers finish with the last test's data first, because they may write more. Delete the streams even
+        # before that, so that we need not wait for the consumers to handle events that they have not fetched yet.
         self._delete_streams()
         self._wait_for_handlers()
         # A watch may react to the removals with new writes, so repeat until a round finds nothing to remove.
@@ -147,24 +147,24 @@ class CleanSlate:
 
         # Load the keys into the plugin's replica, and remove them there.
         plugin_node = self._client.connect()._node
-        replica = plugin_node.driver.replica
-        # A removed key still has a state. The map's merge strategy, which the first byte of the map's id identifies,
-        # can tell whether a state is that of an existing (live) key.
-        live = [row for row in self._eventual_rows() if STRATEGIES[row.map[0]].is_live(row.state)]
-        replica.merge(live, _NOWHERE)
+        plugin_replica = plugin_node.driver.replica
+        # A removed key still has a state, its tombstone. Only the map's merge strategy can tell that from the state of
+        # a live key. The first byte of the map's id identifies the strategy.
+        live_rows = [row for row in self._eventual_rows() if STRATEGIES[row.map[0]].is_live(row.state)]
+        plugin_replica.merge(live_rows, _NOWHERE)
         deletions = []
-        for map_id, key, _state in live:
-            contents = replica.maps[map_id]
-            replica.write(contents, key, contents.strategy.remove)
-            removed_state, _ = contents.entries[key]
-            deletions.append(KeyChange(map_id, key, removed_state))
+        for map_id, key, _state in live_rows:
+            eventual_map = plugin_replica.maps[map_id]
+            plugin_replica.write(eventual_map, key, eventual_map.strategy.remove)
+            tombstone, _ = eventual_map.entries[key]
+            deletions.append(KeyChange(map_id, key, tombstone))
         plugin_node.run(_flush_gen(plugin_node))
 
         # The application's replicas would receive the removals anyway, but possibly after the next test has started.
         for node in nodes:
-            copy = node.driver.replica
-            copy.merge([row for row in deletions if row.map in copy.maps], _NOWHERE)
-        return len(live)
+            replica = node.driver.replica
+            replica.merge([row for row in deletions if row.map in replica.maps], _NOWHERE)
+        return len(live_rows)
 
     def _eventual_rows(self) -> Iterator[KeyChange]:
         """
@@ -207,7 +207,7 @@ class CleanSlate:
     def _running_nodes(self) -> list[ClusterNode]:
         """Return the nodes of this process's running cluster objects that use the same cluster."""
         uuid = self._client.connect()._node.cluster_uuid
-        return [node for node in existing_nodes() if node.is_open and node.is_launched() and _uses(node, uuid)]
+        return [node for node in existing_nodes() if node.is_open and node.is_launched() and _works_in(node, uuid)]
 
     def _busy_handlers(self) -> list[str]:
         busy: list[str] = []
@@ -227,7 +227,7 @@ class CleanSlate:
             time.sleep(POLL_SECONDS)
 
 
-def _uses(node: ClusterNode, cluster_uuid: bytes) -> bool:
+def _works_in(node: ClusterNode, cluster_uuid: bytes) -> bool:
     """Return True if `node` belongs to the given cluster and has not failed."""
     return node.driver.cluster_uuid == cluster_uuid and node.driver.fatal is None
 
@@ -245,17 +245,18 @@ def _workers_of(node: ClusterNode) -> list[WorkerActivity]:
 def _update_sequential_maps(node: ClusterNode) -> None:
     """Wait until the node's copies of sequential maps have reached the cluster's current revision."""
     for shard in node.shards:
-        if copied := list(shard.maps.wanted):
+        if copied_maps := list(shard.maps.wanted):
             revision = shard.run(revision_gen(shard))
-            shard.run(wait_for_own_write_gen(shard, copied, revision))
+            # Wait as if the node had just written at that revision itself.
+            shard.run(wait_for_own_write_gen(shard, copied_maps, revision))
 
 
 def _unfinished_work(node: ClusterNode) -> Iterator[str]:
     """
     Bring the node's sequential maps up to date, and yield the names of the handlers that we must wait for.
 
-    We skip a handler that cannot finish while we wait: one that has failed or is overdue, or one that needs the very
-    thread that is waiting, so that its `runs_in_parallel` is False.
+    Skip a handler that has failed or is overdue. Also skip a handler that needs the current thread, and so cannot
+    finish while we wait. Its `runs_in_parallel` is False.
     """
     _update_sequential_maps(node)
     yield from (repr(watch) for watch in list(node.background) if watch._has_backlog())

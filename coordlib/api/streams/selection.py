@@ -43,7 +43,7 @@ def _categories_of(kind: type[object]) -> Iterator[str]:
 
 class Selection(Generic[T]):
     """
-    A mapping from the selected event types to their decoders or handlers.
+    A mapping from each selected event type (a `kind`) to its `value`, which is a decoder or a handler.
 
     Args:
         stored_names: The cluster object's record of which class uses each stored name. Each selected type is added to
@@ -91,13 +91,15 @@ class Selection(Generic[T]):
         replaced = {}
         names, _ = names_and_decoder_of(kind)
         for name in names:
-            if isinstance(kind, EventMethod) and kind.is_shared(name):
-                self._stored_names.add([category_use(kind.reached_through)])
-                category = category_of(kind.reached_through)
+            if isinstance(kind, EventMethod) and kind.is_shared(name):  # other classes store events under this name too
+                selected_class = kind.reached_through  # `Order` for `Order.cancelled`
+                self._stored_names.add([category_use(selected_class)])
+                category = category_of(selected_class)
                 by_category = self._inherited.setdefault(name, {})
                 if category in by_category:
-                    _, replaced[name] = by_category[category]
-                by_category[category] = (kind.reached_through, value)
+                    _, old_value = by_category[category]
+                    replaced[name] = old_value
+                by_category[category] = (selected_class, value)
             else:
                 if name in self._in_any_stream:
                     replaced[name] = self._in_any_stream[name]
@@ -116,30 +118,33 @@ class Selection(Generic[T]):
         is_method = isinstance(kind, EventMethod)
         event_type = kind.type if is_method else type_of(kind)
         for use in event_type.uses:
-            is_inherited = is_method and kind.is_shared(use.name)
-            # If this selection already has the name, the two types clash even if it covers only a single stream.
-            is_name_new = use.name not in self._in_any_stream
-            yield use._replace(is_confined=is_inherited or (self._is_confined and is_name_new))
+            if is_method and kind.is_shared(use.name):
+                is_confined = True  # an inherited method applies only to the streams of its class
+            elif use.name in self._in_any_stream:
+                is_confined = False  # two types with this name would meet in this selection, even in a single stream
+            else:
+                is_confined = self._is_confined
+            yield use._replace(is_confined=is_confined)
 
     def find(self, name: str, stream: str) -> T | None:
         """Return the value for an event of type `name` in `stream`, or None if that event is not selected."""
-        if name in self._inherited:
-            by_category = self._inherited[name]
-            stream_classes = classes_of_stream(stream)
-            if self._is_confined and not stream_classes and len(by_category) == 1:
-                # The reader has chosen this stream or category itself, and no known aggregate claims it.
-                ((_, value),) = by_category.values()
-                return self._in_any_stream.get(name, value)
-            for stream_class in stream_classes:
-                for base in stream_class.__mro__:  # nearest first
-                    selected = by_category.get(category_of(base))
-                    if selected is None:
-                        continue
-                    selected_class, value = selected
-                    # A stream of the selected category itself always matches. A match through a base class must be
-                    # with the selected class, and not with an unrelated class that happens to have the same category.
-                    if base is stream_class or is_same_class(base, selected_class):
-                        return value
+        if name not in self._inherited:
+            return self._in_any_stream.get(name)
+        by_category = self._inherited[name]
+        stream_classes = classes_of_stream(stream)  # the aggregate classes with the stream's category, newest first
+        if self._is_confined and not stream_classes and len(by_category) == 1:
+            # We cannot tell the stream's class, but the reader has chosen this stream or category itself.
+            ((_, only_value),) = by_category.values()
+            return self._in_any_stream.get(name, only_value)
+        for stream_class in stream_classes:
+            for base in stream_class.__mro__:  # the class itself, and then its bases, nearest first
+                selected = by_category.get(category_of(base))
+                if selected is None:
+                    continue
+                selected_class, value = selected
+                # A base class may have the same category as the selected class by coincidence, so compare the classes.
+                if base is stream_class or is_same_class(base, selected_class):
+                    return value
         return self._in_any_stream.get(name)
 
 

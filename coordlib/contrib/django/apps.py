@@ -44,9 +44,9 @@ class CoordlibConfig(AppConfig):  # type: ignore[misc]  # Django has no type hin
 
 def _before_migrate(using: str, **_: object) -> None:
     """Finish the abandoned branches that could block a migration of the database `using`."""
-    configured = [Django(alias=alias, **options) for alias, options in _databases().items()]
-    # A resource that the application has already registered takes precedence over one from the settings.
-    by_alias = {resource.alias: resource for resource in (*configured, *attached_resources())}
+    from_settings = [Django(alias=alias, **options) for alias, options in _databases().items()]
+    # A resource that the application has already registered comes later, and so replaces the one from the settings.
+    by_alias = {resource.alias: resource for resource in (*from_settings, *attached_resources())}
     resources = {resource.name: resource for resource in by_alias.values() if _may_block(resource, using)}
     vendor = connections[using].vendor
 
@@ -63,15 +63,13 @@ def _before_migrate(using: str, **_: object) -> None:
 
 
 def _may_block(resource: Django, alias: str) -> bool:
-    """
-    Return True if a branch of `resource` could block a migration of `alias`, given that `alias` lists that branch.
-    """
+    """Return False if the branches of `resource` must be ignored when `_before_migrate` lists those of `alias`."""
     connection = connections[alias]
     if connection.vendor != "mysql":
-        return True  # PostgreSQL's list is limited to the database of `alias`, and other vendors have no branches
-    # MySQL lists the branches of the whole server, so compare the names of the databases. A test database is never
-    # blocked: it shares its resource name with the real database, whose branches would be mistaken for its own.
+        return True  # PostgreSQL lists only the branches in the database of `alias`, and other vendors have none
+    # MySQL lists the branches of all databases on the server, including those that the migration does not touch.
     is_same_database = connections.settings[resource.alias]["NAME"] == connection.settings_dict["NAME"]
+    # A test database has the same resource name as the real one, so its migration would wait for the real branches.
     return is_same_database and not resource.is_test_database
 
 
@@ -87,6 +85,6 @@ def _register(resource: Django) -> Node:
     finder = resource.find_transaction
     if isinstance(finder, AutoEnlisterFinder):  # so it is registered already
         return finder.node
-    cluster = _cluster()
+    cluster = _cluster()  # the one that the setting COORDLIB_HANDLE names
     cluster.resource(resource)
     return cluster._node

@@ -1,12 +1,19 @@
 """
 The client's side of the gossip protocol, which keeps the eventual maps that it has opened up to date.
 
-The client has its own copy of those maps, called its *replica*, and exchanges changes with one member at a time, as
-`exchange` describes. This module adds three things:
+The client has its own copy of those maps, called its *replica*, which numbers its changes 1, 2, 3 and so on. It polls
+one member for changes, and that member polls it back. A *cursor* is the position in a member's changes at which a query
+starts. Each reply has the next cursor in its field `since`.
 
-* It chooses that member, and switches to another if the member falls silent or is cut off from the other members.
-* It *downloads* each newly opened map, and resumes polling when all maps are loaded.
-* It serves *flushes*, which are requests to wait until the client's writes are on a member's disk or in etcd.
+The base class `Gossip` runs this exchange, and calls the methods that are overridden here. They add three things:
+
+* The client chooses its member, and switches to another if the member falls silent or is cut off from the others.
+* It *downloads* each newly opened map from the beginning, with a separate cursor in `peer.downloads`. When all maps are
+  loaded, it polls them together again, with the single cursor `peer.cursor`.
+* It serves *flushes*, which wait until the client's writes are *safe*: on a member's disk or in etcd.
+
+A member was *in sync* at a given time if it has every change that a majority of the members had at that time. A
+replica's *horizon* is the time before which it may have forgotten that keys were deleted (see `horizon`).
 """
 
 from __future__ import annotations
@@ -92,6 +99,7 @@ class ClientGossip(Gossip):
         super().receive(source, message, now)
 
     def _ask_members(self, now: int) -> None:
+        """Choose the member to use, and send it a query unless we are already waiting for its reply."""
         if not self._is_in_use:
             return
         reachable = list(self._node.reachable_members())
@@ -114,8 +122,8 @@ class ClientGossip(Gossip):
         if usable:
             # `run` is a number that differs between processes, so the clients spread over the members.
             return usable[self.replica.run % len(usable)]
-        # Take the member whose avoidance ends first. Of those that are still silent, `min` takes the one that failed
-        # first.
+        # Take the member whose avoidance ends first. If all the times are NEVER, `min` takes the first member in
+        # `_avoided`, which failed the longest ago.
         avoided = [name for name in self._avoided if name in reachable]
         return min(avoided, key=lambda name: self._avoided[name])
 
@@ -167,22 +175,21 @@ class ClientGossip(Gossip):
         return peer.active_ms + SILENT_MS
 
     def _switch_if_cut_off(self, peer: GossipPeer, reply: GossipReply, now: int) -> None:
-        """
-        Switch to another member if the time at which this one was last in sync has stood still for `CUT_OFF_MS`.
-
-        A member was *in sync* at a given time if it has every change that a majority of the members had at that time.
-        One that has only just been chosen gets `SILENT_MS` to advance that time, because our record of it may date from
-        an earlier use.
-        """
+        """Switch to another member if this one's `synced_ms`, the time when it was last in sync, stops advancing."""
         if reply.synced_ms != peer.synced_ms:
             peer.synced_ms = reply.synced_ms
             peer.synced_changed_ms = now
-        elif now >= max(peer.synced_changed_ms + CUT_OFF_MS, self._chosen_ms + SILENT_MS):
+            return
+        is_stalled = now >= peer.synced_changed_ms + CUT_OFF_MS
+        # If we have just switched back to this member, `synced_changed_ms` is old only because we were not polling it.
+        is_newly_chosen = now < self._chosen_ms + SILENT_MS
+        if is_stalled and not is_newly_chosen:
             self._avoid_current_member(now)
 
     # -- polling and answering the member ----------------------------------------------------------------
 
     def _ask_peer(self, source: Source, now: int) -> None:
+        """If `source` is the member in use, ask it for the next part of a download, or else poll all open maps."""
         if source != self._member:
             return
         peer = self._get_or_add_peer(source, now)
@@ -199,35 +206,43 @@ class ClientGossip(Gossip):
         self.horizon.shift_clock(error_ms)
 
     def _may_revive_deleted_keys(self, reply: GossipReply) -> bool:
-        # Our *horizon* is the time before which we may have forgotten deletions.
-        # A member with a lower horizon has missed no forgotten deletion if it was in sync at least halfway from our
-        # horizon to the present, as in `Horizon.has_deletions_before`. For example, if our horizon is three days old,
-        # the member must have been in sync within the last day and a half. `abs` is needed because the clock may have
-        # been set back to before the horizon. The member's lag can then be negative, too.
+        """
+        Return True if `reply` may contain a key whose deletion this client has already forgotten.
+
+        The base class refuses every member whose horizon is earlier than ours. If the member that gave us our horizon
+        died before the others adopted it, we would refuse all of them. We therefore also accept a member that has been
+        in sync since our horizon, because it has received the deletions that we have forgotten.
+        """
         lag_ms = reply.time_ms - reply.synced_ms
-        is_in_sync = 2 * lag_ms < abs(reply.time_ms - self.replica.horizon_ms)
-        return super()._may_revive_deleted_keys(reply) and not is_in_sync
+        horizon_age_ms = abs(reply.time_ms - self.replica.horizon_ms)  # `abs` in case the clock has been set back
+        # The factor 2 is a margin for clock skew: with a horizon three days ago, the lag must be under 1.5 days.
+        has_all_deletions = 2 * lag_ms < horizon_age_ms
+        return super()._may_revive_deleted_keys(reply) and not has_all_deletions
 
     def _refuse_reply(self, now: int) -> None:
+        """Discard a reply that may revive deleted keys, and switch to another member if there is one."""
         super()._refuse_reply(now)
         if self._has_alternative(now):
             self._avoid_current_member(now)
 
     def _accept_reply(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
+        """Merge the member's changes, complete the flushes that were waiting for this reply, and ask again."""
         self._merge(source, reply)
-        self._saved_by_member_up_to = max(self._saved_by_member_up_to, self.replica.number_of(reply.safe))
+        reported_safe_up_to = self.replica.number_of(reply.safe)
+        self._saved_by_member_up_to = max(self._saved_by_member_up_to, reported_safe_up_to)
         if self._downloading_maps:
             self._advance_download(peer, reply, now)
         else:
-            self.replica.elsewhere = reply.elsewhere
+            self.replica.elsewhere = reply.elsewhere  # the memory of the maps that we have not opened
             peer.cursor = reply.since
             self._record_progress(self._member, reply)
         self._flushes.complete(self._own_safe_up_to, self._loaded_maps)
         self._pass_on_and_ask_again(source, reply, now)
-        if source == self._member:
+        if source == self._member:  # `_advance_download` may have switched to another member
             self._switch_if_cut_off(peer, reply, now)
 
     def _handle_local_changes(self, now: int) -> None:
+        """Start an exchange with the member, because the application has written to a map or opened one."""
         if self._member and len(self._queried_maps) != len(self.replica.maps):
             # A map was opened since our last query. Abandon that query, so that the download need not wait for it.
             self._peers[self._member].awaited_number = NO_QUERY
@@ -239,6 +254,7 @@ class ClientGossip(Gossip):
         super()._receive_query(source, query, now)
 
     def _answer_peer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
+        """If `source` is the member in use, answer its waiting query with our new changes."""
         peer = self._peers[source]
         if source != self._member:
             return
@@ -249,16 +265,14 @@ class ClientGossip(Gossip):
             # A read-only client must not send any changes, so treat the member as if it had them all.
             peer.received_up_to = self.replica.log.last
         is_urgent = is_overdue or self._has_unreported_flush(peer)
+        # `coming` lists changes that the member will get from elsewhere. Only replies between members use it.
         self._send_changes(source, query, now, even_if_empty=is_urgent, coming={})
 
     # -- downloading newly opened maps -------------------------------------------------------------------
 
     def _next_download(self, peer: GossipPeer) -> tuple[bytes, ...]:
         """
-        Return the maps to download with the next query, which share a cursor, or nothing if all maps are loaded.
-
-        A download has its own cursor, and its queries do not wait for changes. The member skips the rows of other maps
-        in bulk, so a download hardly depends on their size.
+        Return the maps that the next query should download, all from the same cursor, or () if all maps are loaded.
 
         New maps come first, and are requested together because most are small. After that, the maps that the
         application is waiting for take turns, so that none of them has to wait for the whole of a larger one.
@@ -273,7 +287,7 @@ class ClientGossip(Gossip):
         if awaited:
             turn = self.replica.download_replies % len(awaited)
             return (awaited[turn],)
-        # Continue with the map that was opened last, and with any others that have reached the same point.
+        # Continue with the map that was opened last, and with any others that have the same download cursor.
         cursor = peer.downloads[missing[-1]]
         return tuple(id for id in missing if peer.downloads[id] == cursor)
 
@@ -306,10 +320,9 @@ class ClientGossip(Gossip):
         return reply.time_ms - reply.synced_ms > CUT_OFF_MS and used_bytes >= REPLY_SIZE_BYTES
 
     def _finish_download(self, peer: GossipPeer, reply: GossipReply) -> None:
-        """Mark the downloaded maps as loaded, so that they are polled with the common cursor from now on."""
-        # A cursor means that we have a member's changes up to there for all loaded maps. For the current member, that
-        # is true of the new maps too, because the download went at least as far. The other members never sent us the
-        # new maps, so their cursors must start over.
+        """Mark the downloaded maps as loaded, so that they are polled with `peer.cursor` from now on."""
+        # The other members have never sent us the new maps. If we switched to one of them and resumed at its cursor, we
+        # would miss its earlier changes to those maps. Reset their cursors, and the copies kept for a reconnection.
         self._cursors.clear()
         for other in self._peers.values():
             if other is not peer:
@@ -324,9 +337,10 @@ class ClientGossip(Gossip):
 
     def flush(self, request: Request, now: int) -> None:
         """
-        Queue a flush request, which waits until this client's writes are durable, and until a map is loaded.
+        Queue a request that waits until this client's writes are safe, and until a map is loaded.
 
-        See `flushes` for the request's fields. A `sequence` of 0 waits only for the map, as a map's first use does.
+        `request.sequence` is the number of the last write to wait for, and `request.body` is the id of the map, if any.
+        The first use of a map waits only for the map, and so has a `sequence` of 0.
         """
         is_for_a_read = request.sequence == 0
         if is_for_a_read and self._flushes.has_any_timed_out and not any(self._node.reachable_members()):
@@ -343,15 +357,19 @@ class ClientGossip(Gossip):
 
     @property
     def _own_safe_up_to(self) -> int:
+        """The number of our last safe change. A client saves nothing itself, so it relies on a member's report."""
         return self._saved_by_member_up_to
 
     @property
     def is_delivered(self) -> bool:
         """True if a member has everything that this client has written, even if only in memory."""
-        # If our changes take several replies, a member counts only once it has acknowledged the last reply. Until then
-        # it may lack even an early write, because overwriting a key moves that key to the end of the changes.
-        complete = [number for name, number in self._acknowledged.items() if number > self._peers[name].partial_up_to]
-        return self.replica.written <= max([self._own_safe_up_to, *complete])
+        delivered_up_to = self._own_safe_up_to
+        for name, acknowledged_up_to in self._acknowledged.items():
+            # Acknowledging a partial reply proves nothing. If change 90 overwrites the key of change 1, we keep only
+            # change 90, so a reply that ends at change 50 has neither value.
+            if acknowledged_up_to > self._peers[name].partial_up_to:
+                delivered_up_to = max(delivered_up_to, acknowledged_up_to)
+        return self.replica.written <= delivered_up_to
 
     def fail_all(self, error: CoordError) -> None:
         """Fail all waiting flushes, because the node is stopping."""
@@ -370,13 +388,15 @@ class ClientGossip(Gossip):
         super().tick(now)
         if now >= self._flushes.deadline:
             self._flushes.expire(now)
-        # Forget old deletions. A client never raises its horizon itself, but adopts that of its member.
+        # Forget old deletions. A *checkpoint* records which of our changes the member has by now. Once the horizon,
+        # which a client adopts from its member, has passed a checkpoint, the deletions among those changes can go.
         horizon = self.horizon
         if now >= horizon.next_checkpoint_ms and horizon.add_checkpoint(now, self._acknowledged.values()):
             horizon.release_checkpoints()
         horizon.forget()
 
     def _end_round(self, source: Source, now: int) -> None:
+        """Handle the periodic timer of the peer `source`, which answers overdue queries and resends lost ones."""
         super()._end_round(source, now)
         if source == self._member and self._member != self.preferred:
             self._ask_members(now)  # the preferred member may be usable by now

@@ -1,21 +1,22 @@
 """
 The member's side of the gossip protocol, by which the nodes exchange their changes to eventual maps.
 
-A member has a copy of all eventual maps, called its *replica*. It polls the other members and its own clients for their
-changes, and answers their queries for its own. It also saves its replica, and decides when deletions may be forgotten.
-The member's kernel owns the `MemberGossip`.
+A member has a copy of all eventual maps, called its *replica*, which numbers its changes 1, 2, 3 and so on. It polls
+the other members and its own clients for their changes, and answers their queries for its own. The base class `Gossip`
+runs this exchange, and calls the methods that are overridden here. A member also saves its replica, and advances the
+*horizon*, which is the time before which deletions may be forgotten.
 
 A peer is identified by a `Source`: a member by its name, which is a `str`, and a client by the *route* of its
-connection, which is `bytes`. Our *cursor* for a peer is the position up to which we have that peer's changes. A *run*
-is one lifetime of a process. The *horizon* is the time before which deletions may have been forgotten.
+connection, which is `bytes`. A `Place` is a position in a peer's changes: the *run*, which identifies one lifetime of
+its process, and the number of a change. Our *cursor* for a peer is the place up to which we have its changes. Each
+reply has the next cursor in its field `since`. The cursors and the horizon are saved with the maps, as *notes*.
 
-A change is *safe* once it is on a member's disk or in etcd, and a *flush* is a client's wait for its changes to be
-safe. While it waits, the client sets `is_flushing` in its replies, and its member then does the same in its replies to
-the other members. Each of them saves immediately, and reports back which of the sender's changes are safe, so the
-fastest disk completes the flush.
+A change is *safe* once it is on a member's disk or in etcd. A *flush* is a client's wait for its changes to be safe:
 
-If the changes take several replies, the flush only begins with the last reply. Until then even an early write may be
-missing, because overwriting a key moves that key to the end of the changes.
+1. The client sets `is_flushing` in its replies to its member.
+2. That member sets `is_flushing` in its replies to the other members.
+3. Each member saves immediately, and reports back which of the sender's changes are safe. The fastest disk therefore
+   completes the flush.
 """
 
 from __future__ import annotations
@@ -40,9 +41,9 @@ __all__ = ["MemberGossip"]
 
 CLIENT_MS: Final = 5
 """
-How much a member lengthens its clients' polling interval for each connected peer.
+The time that each connected peer adds to the interval at which a member and its idle clients poll each other.
 
-This keeps the load low even with 20,000 clients.
+With 20,000 clients, the interval is about 100 s, which keeps the load low.
 """
 
 
@@ -76,10 +77,9 @@ class MemberGossip(Gossip):
         self._saving = SaveProgress(replica, self.horizon, has_disk=saved is not None)
         self._are_maps_in_etcd = False  # True if this member keeps its maps in etcd rather than on a disk
         self._is_sealed = False  # this member is shutting down, and accepts no more changes; see `seal`
-        self._last_from_client = 0  # the number of our last change after the latest reply from a client
+        self._last_from_client = 0  # our last change number, as of the latest reply from a client
         self._clock_errors: dict[str, int] = {}  # by member: how many ms its clock is ahead of ours
-        # Each peer's pending flushes, as (our change number, the peer's position). The peer's changes up to that
-        # position are durable once ours are durable up to that number.
+        # Each peer's pending flushes, oldest first, as the `number` and `place` that were passed to `_add_flush`.
         self._peer_flushes: dict[Source, list[tuple[int, Place]]] = {}
         if saved is not None and saved.notes:
             self._cursors = self._saving.restore(saved)
@@ -121,16 +121,19 @@ class MemberGossip(Gossip):
     # -- polling -------------------------------------------------------------------------------------------
 
     def _ask_members(self, now: int) -> None:
+        """Send a query to each reachable member, unless we are already waiting for its reply."""
         if self._is_in_use:
             for name in list(self._node.reachable_members()):
                 if self._get_or_add_peer(name, now).awaited_number == NO_QUERY:
                     self._ask_peer(name, now)
 
     def _ask_peer(self, source: Source, now: int) -> None:
-        # Ask the peer to omit what we already have: the changes that it got from earlier runs of this member, if we
-        # saved them, and, if the peer is a member, those that it got from members that we have read ourselves.
+        """Ask the peer for its new changes, except those that we already have from their original sender."""
+        # The peer may have changes that came from us before a restart, and that we have loaded from our disk.
+        own_saved = self._saving.past_runs
+        # A member also passes on the changes of the other members, which we poll ourselves.
         from_members = self._cursors.values() if isinstance(source, str) else ()
-        self._send_query(source, now, seen=(*self._saving.past_runs, *from_members))
+        self._send_query(source, now, seen=(*own_saved, *from_members))
 
     def _receive_reply(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
         if self._is_sealed and reply.changes:
@@ -147,15 +150,18 @@ class MemberGossip(Gossip):
         self.horizon.shift_clock(median_ms)
 
     def _accept_reply(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
+        """Merge a peer's changes, record any flush that it is waiting for, and ask it again."""
         if reply.since != peer.cursor:
             self._saving.mark_notes_stale()  # save the new cursor, so that we resume there after a restart
         self._merge(source, reply)
         peer.cursor = reply.since
-        last = self.replica.log.last
+        last_change = self.replica.log.last
+        # A flush begins only with a complete reply. If the peer's change 90 overwrites the key of its change 1, it
+        # keeps only change 90, so a partial reply that ends at change 50 has neither value.
         if reply.is_flushing and reply.is_complete:
-            self._add_flush(source, last, reply.since)
-        if isinstance(source, bytes):
-            self._last_from_client = last
+            self._add_flush(source, last_change, reply.since)
+        if isinstance(source, bytes):  # a client
+            self._last_from_client = last_change
         else:
             self._note_member_progress(source, reply)
         self._pass_on_and_ask_again(source, reply, now)
@@ -172,7 +178,7 @@ class MemberGossip(Gossip):
         del flushes[1:]
         flushes.append((number, place))
         if isinstance(source, bytes):
-            self._flush_target = number  # ask the other members to save a client's changes too
+            self._flush_target = number  # this sets `is_flushing` in our replies to the other members
         self._complete_flushes()
 
     def _note_member_progress(self, member: str, reply: GossipReply) -> None:
@@ -195,6 +201,7 @@ class MemberGossip(Gossip):
         super()._receive_query(source, query, now)
 
     def _answer_peer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
+        """Answer the peer's waiting query if there is news for it, or if the query has timed out (`is_overdue`)."""
         peer = self._peers[source]
         query = self._answerable_query(peer, is_overdue)
         if query is None:
@@ -207,29 +214,33 @@ class MemberGossip(Gossip):
             self._defer_answer(source, peer, is_overdue)
 
     def _answer_member(self, member: str, peer: GossipPeer, query: GossipQuery, is_overdue: bool, now: int) -> None:
-        """Reply to another member's query, while avoiding changes that it also receives from a third member."""
-        has_flush_news = peer.its_safe_place != peer.its_safe_place_sent or self._has_unreported_flush(peer)
+        """
+        Reply to another member's query, without sending changes that it receives from a third member anyway.
+
+        A third member sends each of its changes to both of us. The peer's query lists what the peer has received from
+        the others, so that we can omit it, but only up to the time when the query was sent.
+        """
+        has_completed_flush = peer.its_safe_place != peer.its_safe_place_sent  # more of its changes have become safe
+        has_flush_news = has_completed_flush or self._has_unreported_flush(peer)
         # A member that is shutting down must learn whether the peer has all of its changes. Only the peer's next query
         # can say so, and the peer sends that query when it gets this reply.
         needs_acknowledgement = self._is_sealed and not self.is_kept_by(member)
         is_urgent = is_overdue or has_flush_news or needs_acknowledgement
 
-        # Suppose that a third member has sent us a change since the query arrived. The peer gets that change directly
-        # too, but its query is too old to say so. Hold the reply back, unless the peer lacks changes from our own
-        # clients, which it does not receive directly.
-        is_query_outdated = self.replica.log.last > peer.last_change_at_query
-        has_our_clients_changes = peer.received_up_to >= self._last_from_client
-        if is_query_outdated and has_our_clients_changes and not is_urgent:
+        # The peer receives the changes of our own clients only through us. Any other change can wait.
+        has_changed_since_query = self.replica.log.last > peer.last_change_at_query
+        lacks_our_clients_changes = peer.received_up_to < self._last_from_client
+        if has_changed_since_query and not lacks_our_clients_changes and not is_urgent:
             return
-        # For the same reason, end the reply before any change that a member has sent us since the query arrived.
-        coming = {other.run: peer.last_change_at_query for name, other in self._peers.items() if isinstance(name, str)}
-        self._send_changes(member, query, now, even_if_empty=is_urgent, coming=coming)
+        # End the reply before the first change that another member has sent us since the query arrived.
+        cutoffs = {other.run: peer.last_change_at_query for name, other in self._peers.items() if isinstance(name, str)}
+        self._send_changes(member, query, now, even_if_empty=is_urgent, coming=cutoffs)
 
     def _defer_answer(self, route: bytes, peer: GossipPeer, is_overdue: bool) -> None:
         """Queue the reply to a client in the scheduler, which has no room for more work at the moment."""
 
         def try_later(error: Overloaded) -> None:
-            peer.is_deferred = False  # the query is still pending, so the end of its round brings it up again
+            peer.is_deferred = False  # the query is still pending, so `_end_round` will try to answer it
 
         peer.is_deferred = True
         answer = partial(self._answer_client, route, peer, is_overdue)
@@ -243,7 +254,8 @@ class MemberGossip(Gossip):
         # While a client loads its maps, its application is blocked until the last reply, so even an empty reply must be
         # sent at once. The client is loading if its query does not wait, is its first, or continues a partial reply.
         is_loading = not query.wait_ms or query.since == BEGINNING or peer.was_reply_partial
-        is_urgent = is_loading or is_overdue or peer.its_safe_place != peer.its_safe_place_sent
+        has_completed_flush = peer.its_safe_place != peer.its_safe_place_sent
+        is_urgent = is_loading or is_overdue or has_completed_flush
         size_bytes = self._send_changes(route, query, now, even_if_empty=is_urgent, coming={})
         self._scheduler.charge(route, size_bytes)
 
@@ -270,6 +282,7 @@ class MemberGossip(Gossip):
 
     @property
     def _own_safe_up_to(self) -> int:
+        """The number of our last safe change, whether this member or another one has saved it."""
         return max(self._saving.safe, self._saved_by_member_up_to)
 
     def _complete_flushes(self) -> None:
@@ -297,8 +310,10 @@ class MemberGossip(Gossip):
         return self._saving.deadline(is_urgent=bool(self._peer_flushes))
 
     def tick(self, now: int) -> None:
+        """Serve the peers, forget old deletions, and start a save if one is due."""
         super().tick(now)
-        # A checkpoint records which of our changes a majority has by now. It is saved with the cursors, in the notes.
+        # A *checkpoint* records which of our changes a majority has by now. A few days later, the horizon is raised to
+        # the checkpoint's time, and the deletions among those changes are forgotten.
         if now >= self.horizon.next_checkpoint_ms:
             self._saving.mark_notes_stale()
             if self.horizon.add_checkpoint(now, self._acknowledged.values()):
@@ -321,6 +336,7 @@ class MemberGossip(Gossip):
         self.horizon.release_checkpoints()
 
     def _end_round(self, source: Source, now: int) -> None:
+        """Handle the peer's periodic timer, and adapt a client's interval to the number of peers."""
         if isinstance(source, bytes):
             self._peers[source].round_ms = ROUND_MS + CLIENT_MS * len(self._peers)
         super()._end_round(source, now)

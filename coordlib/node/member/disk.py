@@ -38,12 +38,12 @@ EVENTS_MAX: Final = 4096
 
 
 class DiskAgent:
-    """Carries out the kernel's `DiskAction`s, and keeps the snapshot files that are being written or sent open."""
+    """Carries out the kernel's `DiskAction`s, and holds the open files of the snapshots in progress."""
 
     def __init__(self, storage: LogStorage, group: int) -> None:
         self._storage = storage
         self._group = group  # the number of the Raft group that the files and messages belong to
-        # By origin, because a member may write its own snapshot and one that it is receiving at the same time.
+        # By *origin*: OWN for this member's snapshot, or RECEIVED for the leader's. Both may be in progress at once.
         self._writers: dict[str, SnapshotWriter] = {}
         self._readers: dict[str, SnapshotReader] = {}  # by the peer that is being sent the snapshot
         # A histogram of log writes that took less than 1, 2, 4, ... 2048 ms, with a final bucket for longer writes.
@@ -122,9 +122,10 @@ class DiskAgent:
         log.chunk_failed(action.peer, now)
 
     def _send_events(self, action: SendEvents, log: ReplicatedLog, links: Links, now: int) -> None:
-        """Read one chunk of events and send it to a peer. Tell `log` only if that fails."""
+        """Read one chunk of events and send it to a peer. Tell `log` only about a failure."""
         events = self._storage.events(self._group)
-        if action.position < events.first:  # the events that the peer needs have been dropped since the transfer began
+        if action.position < events.first:
+            # The events that the peer needs have been dropped. Abort the transfer; the next one uses a newer snapshot.
             log.transfer_outdated(action.peer)
             return
         try:

@@ -3,6 +3,9 @@ The member processes of a simulated cluster.
 
 `MemberProcess` is followed by what it needs from its simulated machine: storage whose writes take simulated time, and a
 way to notice that the machine's application has exited. See `processes` for how a process runs in simulated time.
+
+The *world* is the simulation, whose base class is `Network`. A slow step does not sleep, but adds its duration to the
+process's `lag_ms`. The *observer*, which only coordlib's own tests set, is notified of each step and checks invariants.
 """
 
 from __future__ import annotations
@@ -38,7 +41,10 @@ class MemberProcess(SimulatedProcess, MemberDriver):
     """
     A simulated member process, which uses the real driver's code for disk and network I/O.
 
-    Its disk survives restarts. See `World.start_member` for `is_damaged` and `is_impostor`.
+    Args:
+        fs: The member's disk, which survives restarts.
+        is_damaged: True if a fault has lost or changed durable data, so that the observer relaxes its disk checks.
+        is_impostor: True if a fault has wiped or swapped the disk. The observer checks that the process has no effect.
     """
 
     def __init__(
@@ -56,7 +62,7 @@ class MemberProcess(SimulatedProcess, MemberDriver):
             self.observer = self.observer.of_impostor()
         self.fs = fs
         fs.on_sync = self._wait_for_sync
-        chance = self.chance
+        chance = self.chance  # this process's own random numbers
         storage = _SlowStorage(
             fs,
             "/data",
@@ -94,10 +100,10 @@ class MemberProcess(SimulatedProcess, MemberDriver):
             on_applied=self._applied,
             core_type=RawNode if self.observer is None else self.observer.make_core,
         )
-        self.kernel: MemberKernel = self._kernel
+        self.kernel: MemberKernel = self._kernel  # the driver uses `_kernel`; this name is public and typed
         self.transport.bind(world.members[name])
         self._links = self._make_links(self.kernel, CLUSTER, recovered.identity.disk_id)
-        self._redirect(self.kernel, self._links)
+        self._redirect(self.kernel, self._links)  # open the connections to the other members
         if self.observer is not None:
             self.observer.started(self, recovered.groups.get(world.group), is_damaged=is_damaged)
             if not is_impostor:
@@ -107,11 +113,13 @@ class MemberProcess(SimulatedProcess, MemberDriver):
     def _init_process(self, world: Network, name: str) -> None:
         super()._init_process(world, name)
         self.has_lost_power = False
+        # The attributes that the constructor of `MemberDriver` would set.
         self._processes: Any = _ProcessWatcher(world, name)
         self._watch_timer = Timer()
         self._log_lines = deque()
 
     def _wait_for_sync(self) -> None:
+        """Add the time that an fsync takes while a fault slows the disk down."""
         self.lag_ms += self.write_slow_ms
 
     def _draw_election_timeout(self, low: int, high: int) -> int:
