@@ -201,7 +201,7 @@ class Minter:
         self._sequence_bits = layout.sequence_bits
         self._borrows = layout.on_overflow == "borrow"
         self._ahead_units_max = max_ahead_ms // layout.unit_ms if self._borrows else 0
-        # The largest count that `mint_many` accepts: the ids of as many units as may be borrowed, or else of one unit.
+        # The largest count that `mint_many` accepts: the number of ids in `_ahead_units_max` units, or at least in one.
         self.block_max = max(1, self._ahead_units_max) << self._sequence_bits
 
         # Reentrant, so that _run_locked can detect a signal handler that interrupts a call in the same thread.
@@ -234,6 +234,7 @@ class Minter:
         if lock_every_call is None:
             lock_every_call = _interpreter_needs_lock()
         make_mint = _make_locked_mint if lock_every_call else _make_unlocked_mint
+        # `mint` keeps its own reference to the chunk, with a deadline. `_publish(chunk, deadline_ns)` replaces both.
         self.mint, self._publish = make_mint(self)
         fork.register(self, is_kept=False)
 
@@ -315,7 +316,7 @@ class Minter:
 
     def _note_window_change(self, now_unit: int) -> None:
         """Schedule the next renewal, and make the next mint check its chunk against the time."""
-        self._latest_clock_ns = _LONG_AGO
+        self._latest_clock_ns = _LONG_AGO  # the next reading of the clock does not count as a step back
         remaining_units = max(0, self._until_unit - now_unit)
         self._renew_at_unit = now_unit + remaining_units // _RENEWAL_DIVISOR
         self._publish(self._chunk, _LONG_AGO)
@@ -584,15 +585,16 @@ class Minter:
         """
         Replace the current chunk with an empty one, without giving its unused ids back.
 
-        `mint` gets the empty chunk before `_chunk` changes. In the other order, an interruption could leave `mint` with
-        ids that the minter no longer knows about, and so would not take away.
+        Publish first. If `_chunk` were emptied first and an exception such as KeyboardInterrupt followed, `mint` would
+        keep the old chunk. `mint_many` would not know of it, so `mint` could return smaller ids after a block.
         """
         self._publish(_EMPTY, _LONG_AGO)
         self._chunk = _EMPTY
 
     def _first_unused_unit(self) -> int:
         """Return the first unit in which no tick has been reserved."""
-        return -(-self._next_tick >> self._sequence_bits)  # a shift that rounds up
+        ticks_per_unit = 1 << self._sequence_bits
+        return (self._next_tick + ticks_per_unit - 1) // ticks_per_unit  # rounded up
 
     # -- id time, always under the lock --------------------------------------------------------------------
 

@@ -70,7 +70,11 @@ def wall_ms() -> int:
 
 
 class Kernel(PeerListener, Protocol):
-    """The interface through which the node loop drives the I/O-free logic of a member or a client."""
+    """
+    The interface through which the node loop drives the I/O-free logic of a member or a client.
+
+    `PeerListener` adds the kernel's `timers`, and the methods that `Links` calls.
+    """
 
     @property
     def has_usable_leader(self) -> bool:
@@ -118,7 +122,7 @@ class BaseDriver(Generic[K]):
     wall_clock: Callable[[], int] = staticmethod(wall_ms)
     _reconnect_ms_max: int  # the longest pause between two attempts to connect; set by each subclass
     _ping_ms = 1000  # the interval at which the transport probes its connections
-    _postponed_until_ms = NEVER  # while a flood of input postpones the timers, the time at which they must run anyway
+    _postponed_until_ms = NEVER  # during a flood, the time at which the timers must run anyway; otherwise NEVER
     _stall_cause: str  # the likely cause, as a phrase for messages; set by each subclass
 
     def __init__(self, name: str, settings: MemberSettings | ClientSettings) -> None:
@@ -350,12 +354,14 @@ class BaseDriver(Generic[K]):
             links.receive(events, now)
         self._take_input(kernel, now)
         if len(events) >= FLOOD_EVENTS_MIN and now < self._postponed_until_ms:
-            # Postpone the timers until the flood has been read. Its first turn sets the limit, and later ones keep it.
+            # This is a flood, so skip the timers and read more input first.
+            # `min` replaces NEVER in the first turn of the flood, and keeps that limit in the following turns.
             self._postponed_until_ms = min(self._postponed_until_ms, now + POSTPONED_MS_MAX)
         else:
             self._postponed_until_ms = NEVER
-            # Read the clock again, after taking the input. A leader answers reads on its own while its lease lasts.
-            # With a time from before those reads arrived, it could rely on a lease that had already expired by then.
+            # Read the clock again, because a read request may have arrived after `now` was taken. A leader answers
+            # reads without asking the other members until its lease expires. With the older time, it could take an
+            # expired lease for a valid one, and answer with stale data.
             now = self.clock()
             if late_ms > 0:
                 kernel.was_late(late_ms, now)

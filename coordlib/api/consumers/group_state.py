@@ -1,7 +1,10 @@
 """
 The state that a consumer group stores in the cluster.
 
-Each stream belongs to one of 32 *partitions*. A group has three kinds of keys in replicated maps:
+The workers of a group share the work of handling events. Each stream belongs to one of 32 *partitions*, and each
+partition is processed by one worker at a time. A *position* is an integer that marks a place in the cluster's events.
+
+A group has three kinds of keys in replicated maps:
 
 * "<partition>", under `GroupSpec.claims`, is a `Claim`: the partition's owner, and how far it has been processed.
 * "worker/<name>", also under `GroupSpec.claims`, is a worker's ephemeral key. It is deleted when the session of the
@@ -75,11 +78,12 @@ class Claim(NamedTuple):
         if stored is None:
             return cls()
         owner, position, attempted_up_to, attempts = decode_value(stored)
-        attempt_counts = tuple((int(event), number) for event, number in attempts)
+        attempt_counts = tuple((int(event_position), count) for event_position, count in attempts)
         return cls(owner, int(position), int(attempted_up_to), attempt_counts)
 
     def encode(self) -> bytes:
-        attempts = [[storable(event), number] for event, number in self.attempts]
+        # `storable` turns a position that exceeds 64 bits into a string, which `of` converts back with `int`.
+        attempts = [[storable(event_position), count] for event_position, count in self.attempts]
         return encode_value([self.owner, storable(self.position), storable(self.attempted_up_to), attempts])
 
 

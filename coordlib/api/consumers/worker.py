@@ -1,8 +1,9 @@
 """
 The interface between a runner and the worker that it supervises.
 
-A worker calls the application's handlers for the cluster's events. It works in *rounds*: one round processes some
-events, or waits briefly for them. `projections` and `consumer_groups` each implement a worker.
+A *worker* calls the application's handlers for the cluster's events. It works in *rounds*: one round processes some
+events, or waits briefly for them. A *runner* executes the rounds in a loop, on a thread or in a task (see `runner`).
+`projection_worker` and `group_worker` each implement a worker.
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ class Worker(Protocol):
     The interface of the worker that a runner supervises.
 
     Attributes:
-        current: The event that the application's code is processing, a description of another call of that code, or
-            None between calls. The monitor compares it by identity, and shows it in the error for a hung handler.
+        current: What the application's code is working on: usually an event, or else a label such as "on_live". It is
+            None between calls of that code. If it stays the same object for too long, the runner reports a hung call.
         failure: The error raised for an event that the worker is going to retry, or None.
-        is_busy: True from before a handler is called until its event has been acknowledged. The worker sets it before
-            its last check of `is_stopped`, so that `Cluster.close` cannot miss a handler.
+        is_busy: True from before a handler is called until its event has been acknowledged. `Cluster.close` calls
+            `stop`, and then waits while this is True. So the worker must set it first, and then check `is_stopped`.
+            In the other order, a handler could start after `Cluster.close` had found the worker idle.
     """
 
     current: object
@@ -33,7 +35,8 @@ class Worker(Protocol):
     is_busy: bool
 
     @property
-    def is_stopped(self) -> bool: ...
+    def is_stopped(self) -> bool:
+        """True once `stop` has been called."""
 
     @property
     def subscription(self) -> BatchSubscription | None:

@@ -100,7 +100,7 @@ class Scope:
         is_async: True if the transaction belongs to an `AsyncCluster`, whose hooks may be coroutines.
         blocks_event_loop: True if the transaction was started by a plain `with` inside a coroutine.
         has_blocked_loop: True if the application has used a blocking database on the thread of an event loop.
-        loop: The event loop that has to run before the block can end, if there is one.
+        loop: The event loop in which the transaction's block runs, or None if it does not run in one.
         inner_blocks: The nested blocks that have joined the transaction and are still running.
         is_serving: True during `serving_request`.
         enlisting: A lock held while a database is added, because several threads may add the same one at once.
@@ -266,7 +266,7 @@ class Scope:
 
     @property
     def is_current_request(self) -> bool:
-        """True if the transaction has ended, but the caller is still inside its `serving_request` block."""
+        """True if the scope has closed but the caller is still serving its request, as a streamed body does."""
         return self.is_serving and not self.is_open and current_context.get().request is self
 
     # -- jobs that the transaction has submitted to thread pools
@@ -306,9 +306,9 @@ class Scope:
         """
         Record the caller's context variables and settings, for a hook that runs after the outcome.
 
-        Frameworks also keep per-request values in other places, such as Flask's `g`, each of which is a `HookState`. A
-        typical value is the *tenant*, the customer whose data the request works on. Only the values that the
-        application has declared are copied from there, so a hook on another thread would not find the others.
+        Frameworks also keep per-request values outside context variables, for example in Flask's `g`. Each such place
+        is a `HookState`, from which only the values that the application has declared are copied. A hook on another
+        thread would run without an undeclared value, such as the customer whose data the request works on.
 
         Args:
             is_self_contained: Whether the hook runs none of the application's code, and so needs no such values.
@@ -379,12 +379,11 @@ class Scope:
 
         This repeats until nothing is left to do, because a hook or a flush may add more hooks or changes.
         """
-        hooks: list[PendingHook] = []
-        while True:
-            if not hooks:
-                hooks = self.hooks.take("before_commit")
-            if hooks:
-                yield from self._new_hook_runner().call_gen(hooks.pop(0))
+        hooks_to_call: list[PendingHook] = []
+        while True:  # each pass calls one hook or, if there is none left, flushes once
+            hooks_to_call = hooks_to_call or self.hooks.take("before_commit")
+            if hooks_to_call:
+                yield from self._new_hook_runner().call_gen(hooks_to_call.pop(0))
             elif step := next_flush(self.work.participants):
                 # After the timeout, the database has closed the connection. Report the timeout, not the flush's error.
                 self.buffer.check_open()
@@ -467,8 +466,8 @@ class _RefusingIfCallee:
 
 def _note_change(savepoints: Savepoints) -> None:
     """Report a change of the transaction to `savepoints`, which detects changes by tasks outside a savepoint."""
-    # A new thread can write through `tx.map` without inheriting the context, so it has no block and no record of
-    # savepoints. Its changes count as made inside every savepoint.
+    # A new thread can write through `tx.map`, but has an empty context, which does not show whether the thread was
+    # started inside a savepoint. Assume that it was, and do not report its changes.
     if current_context.get().block is not None:
         savepoints.note_change()
 
@@ -544,12 +543,14 @@ class TransactionBlock:
             )
         if self._state is _BlockState.RUNNING or self._enter_token is None:
             return False
-        # The block has been left, but is still on this stack. If this context entered it, it was exited from another
-        # one, and is stale. The token tells the difference, because it is only valid in the context that created it.
+        # The block has been left, but is still on this context's stack. There are two possible reasons:
+        # * This context entered the block, and another context exited it. The block is stale, so pop it.
+        # * This context is a copy, as in a task that has outlived the block. The task must stay in the closed scope.
+        # `_undo_update` succeeds only in the first case, because a token is only valid in the context that created it.
         try:
             _undo_update(self._enter_token, block=self.outer)
         except (ValueError, RuntimeError):
-            return False  # this is a copy of that context, such as a task that has outlived the block
+            return False
         return True
 
     def _is_inherited_by_thread(self) -> bool:
@@ -560,7 +561,7 @@ class TransactionBlock:
         initial_context = thread._context  # type: ignore[attr-defined]
         if initial_context is None:
             return False
-        # The only way to identify the current context is to set a variable, and see whether that context has it.
+        # Python does not expose the current context. So set a variable in it, and look for that in `initial_context`.
         mark = object()
         _context_probe.set(mark)
         return initial_context.get(_context_probe) is mark

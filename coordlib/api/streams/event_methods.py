@@ -6,7 +6,8 @@ The methods of aggregates that are declared as events::
         def deposited(self, amount: int) -> None: ...
 
 The decorator replaces `deposited` with an `EventMethod`, which generates an event class with the field `amount`. By
-default, these events are stored under the name "Account.deposited": the aggregate's category, and the method's name.
+default, these events are stored under the name "Account.deposited": the aggregate's *category*, which is normally the
+name of its class, followed by the method's name.
 """
 
 from __future__ import annotations
@@ -100,10 +101,10 @@ class EventMethod(Generic[P]):
 
     def is_shared(self, name: str) -> bool:
         """
-        Return True if the stored name `name` is not enough to tell that an event belongs to this method's class.
+        Return True if several aggregate classes may store events under `name` through this method or one it overrides.
 
-        That is the case if another class has borrowed the method, if the method overrides one with the same stored
-        name, or if it is inherited (see `_InheritedMethod`).
+        A reader must then use the category of an event's stream to tell whose event it is. That happens if the method
+        appears in the bodies of several classes, overrides one with the same stored name, or is inherited.
         """
         if len(self._owners) > 1:
             return True
@@ -171,6 +172,7 @@ class EventMethod(Generic[P]):
         owner = self._owners[-1]
         default_name = f"{category_of(owner)}.{self.__name__}"
         stored_name = self._declared.name or default_name
+        # The category is used to detect two aggregates that use one name by accident. A shared name is no accident.
         category = "" if self.is_shared(stored_name) else category_of(owner)
         declared = self._declared._replace(owner=owner, category=category)
         event_class = make_dataclass(default_name, self._fields, frozen=True)
@@ -188,7 +190,7 @@ class _InheritedMethod(EventMethod[P]):
     """
     An event method as seen through a class that inherits it.
 
-    It has the same events as the original, but is a separate key in a dict of handlers. See `selection`.
+    It has the same events as the original, but is a separate key in a dict of handlers.
     """
 
     def __init__(self, original: EventMethod[P], reached_through: type) -> None:

@@ -26,7 +26,7 @@ _MARKERS_KEPT_MS: Final = 7 * 24 * 3600 * 1000
 """
 How long marker rows are kept, which is longer than the cluster's log keeps the outcomes of transactions.
 
-If an older branch has vanished, nothing proves how it ended, so it is a HAZARD.
+If an older branch has vanished from the server, nothing proves whether it has committed or rolled back.
 """
 
 _PRUNED_MAX: Final = 10_000
@@ -99,7 +99,8 @@ class MarkerTable:
         horizon_sql = f"X'{horizon.hex()}'"
         session.execute(f"INSERT IGNORE INTO {MARKER_TABLE} VALUES ('', {horizon_sql})")
         session.execute(f"DELETE FROM {MARKER_TABLE} WHERE gtid = '' AND bqual < {horizon_sql}")  # earlier horizons
-        # Without an exact limit, InnoDB would also lock the next row, which may belong to a prepared branch.
+        # Count the rows first, so that the DELETE can stop at the last one. Otherwise InnoDB would also lock the row
+        # after the range, and would have to wait if that row belongs to a prepared branch.
         old_rows = f"FROM {MARKER_TABLE} WHERE gtid > '' AND gtid < {horizon_sql} ORDER BY gtid"
         count = len(session.execute(f"SELECT 1 {old_rows} LIMIT {_PRUNED_MAX}"))
         session.execute(f"DELETE {old_rows} LIMIT {count}")
@@ -118,7 +119,8 @@ def ensure_marker_table(session: ServerSession, resource_name: str, database: st
         session.row(f"SELECT 1 FROM {MARKER_TABLE} LIMIT 1")
     except session.Error as exc:
         # A user without privileges on the table is denied access whether or not it exists.
-        if code_of(exc) != error_codes.NO_SUCH_TABLE and code_of(exc) not in error_codes.DENIED:
+        may_be_missing = code_of(exc) == error_codes.NO_SUCH_TABLE or code_of(exc) in error_codes.DENIED
+        if not may_be_missing:
             raise
         _create_table(session, resource_name, database, table)
     _check_privileges(session, resource_name, table)

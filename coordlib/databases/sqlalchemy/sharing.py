@@ -10,12 +10,19 @@ A borrower's commit is *provisional*: it only moves a savepoint forward, and a r
 `savepoints`). The real commit follows the branch's *vote*, which is the first phase of two-phase commit.
 
 Invariant: everything after the savepoint belongs to one borrower, the *holder*, whose *turn* it is. So a commit or a
-rollback affects only that borrower's work. Another borrower can begin a turn only while the others have done nothing
-but plain reads. Even a lock rules that out, because the database does not enforce a lock against its own connection. So
-does a call of a stored function, which may have changed the connection's settings.
+rollback affects only that borrower's work.
+
+A borrower is refused a turn while another has unfinished work other than plain reads. A lock counts as such work: the
+database sees only one connection, so it would let both borrowers have the lock. A call of a stored function counts too,
+because it may have changed the connection's settings.
 
 The *enlisted session* is the one that `Transaction.enlist` returns. coordlib commits it on the application's behalf.
-The module `borrowers` has the record that is kept of each borrower, including the `impact` of its statements.
+
+These fields of a `Borrower` (see `borrowers`) are used throughout:
+
+* `impact` has flags for what its statements have done since its last commit or rollback, and `history` for all of them.
+  `WRITES` means that a statement has written, whereas `CHANGES` also covers statements that only may have.
+* `apparent` is the database transaction that it believes it has, from its first statement to its commit or rollback.
 """
 
 from __future__ import annotations
@@ -122,10 +129,10 @@ class _Committed(Enum):
     """
     What the borrowers have committed so far, which decides how a rollback is done.
 
-    The last state concerns advisory locks. When the application releases one, the branch *keeps* it until the real
-    commit, because the lock's next holder would otherwise not see the changes that were made under it. The branch does
-    so by taking the same lock at transaction level. That happens after the savepoint, so a rollback would free the lock
-    again.
+    The last state concerns advisory locks. Suppose that a session takes one, writes, commits provisionally and unlocks.
+    If another process got the lock now, it would not see the write. So the branch *keeps* the lock until the real
+    commit, by taking it again at transaction level. But a rollback to the savepoint frees the locks that were taken
+    after it, so no such rollback may happen until the savepoint has moved forward.
 
     ::
 
@@ -354,6 +361,7 @@ class SharedConnection:
     # -- statements
 
     def is_held_by(self, borrower: Borrower) -> bool:
+        """Return True if it is the borrower's turn and the branch has begun. A lender is the holder before that."""
         return self._holder is borrower and self._branch is not None
 
     def before_statement(self, borrower: Borrower, statement: Statement) -> None:
@@ -377,13 +385,13 @@ class SharedConnection:
                 self._begin_turn(borrower, statement)
             self._check_not_overtaken(borrower, statement)
             self._track_transaction(borrower, statement)
-            if statement.impact == Impact.READS | Impact.LOCKS_TABLE:
-                # This is a LOCK TABLE on its own. Check before the savepoint is set, because PostgreSQL's test for a
-                # snapshot always reports one inside a savepoint.
+            is_bare_lock_table = statement.impact == Impact.READS | Impact.LOCKS_TABLE
+            if is_bare_lock_table:
+                # Check before the savepoint is set, because PostgreSQL always reports a snapshot inside a savepoint.
                 self._check_no_snapshot()
                 self._savepoint.before(statement)
             else:
-                # Preparing for any other statement can run a query, which takes the snapshot. So check afterwards.
+                # For any other statement, `before` can run a query, which takes the snapshot. So check afterwards.
                 self._savepoint.before(statement)
                 if statement.impact & Impact.LOCKS_TABLE:
                     self._check_no_snapshot()
@@ -432,18 +440,24 @@ class SharedConnection:
             )
 
     def _track_transaction(self, holder: Borrower, statement: Statement) -> None:
-        """Begin the holder's `ApparentTransaction` if it has none, or else advance its `DriverCommit`."""
+        """
+        Begin the holder's apparent transaction, and track whether it may believe that the driver has committed for it.
+
+        On an idle connection, the driver's own `transaction()` block commits when it ends. On the shared connection it
+        is only a savepoint, so a later rollback would silently undo it. `rollback` fails the branch in that case.
+        """
         apparent = holder.apparent
         if apparent is None:
             has_blocks = self._engine.dialect.driver in _DRIVERS_WITH_BLOCKS
-            if has_blocks and statement is DRIVER_ACCESS:
+            if has_blocks and statement is DRIVER_ACCESS:  # the holder begins by obtaining the driver's connection
                 holder.apparent = ApparentTransaction(DriverCommit.POSSIBLE)
             else:
                 holder.apparent = ApparentTransaction(DriverCommit.RULED_OUT)
         elif apparent.driver_commit is DriverCommit.POSSIBLE:
             if statement is DRIVER_ACCESS or self._savepoint.is_in_driver_block:
                 return
-            # On a connection of its own, this statement would begin a transaction that only `commit()` can commit.
+            # This is the holder's first statement through SQLAlchemy. From here on, even a connection of its own would
+            # not be idle, so only the writes so far can count as committed by the driver.
             apparent.driver_commit = DriverCommit.ASSUMED if self._may_lose_commit(holder) else DriverCommit.RULED_OUT
 
     def note_implicit_lock(self, borrower: Borrower, table: str) -> None:
@@ -469,7 +483,7 @@ class SharedConnection:
             return
         # A query that applies an unknown function to a table could write, but rarely does, so it counts as a read.
         is_write = statement.impact & Impact.CHANGES and not statement.is_table_query
-        if is_write and apparent.freshness is ReadFreshness.LOST_LOCK:
+        if is_write and apparent.freshness is ReadFreshness.LOST_LOCK:  # both have locked rows of the same table
             raise TransactionRefused(_OVERTAKEN.format("if both write after locking a row"), reason="connection-in-use")
         if self._savepoint.has_repeatable_reads():
             raise TransactionRefused(_OVERTAKEN.format("at REPEATABLE READ or SERIALIZABLE"), reason="isolation-level")
@@ -564,15 +578,16 @@ class SharedConnection:
             return
         try:
             if borrower.is_enlisted:
+                # The application never commits this session, so it would not notice that the work is lost.
                 refusal = self.refuse("discarded-work", DISCARDED)
                 refusal.__cause__ = self._statement_error
             elif self._may_lose_commit(borrower):
-                # If the application has really committed, the savepoint is gone and this raises. That error then
-                # becomes the branch's failure, instead of a refusal that claims that the work was discarded.
+                # Roll back before refusing. If the driver has sent a real COMMIT, the savepoint is gone and the
+                # rollback raises, so the branch fails with that error and not with the false claim of discarded work.
                 self._savepoint.rollback(is_urgent=True)
                 self.refuse("discarded-work", _LOST_BLOCK)
             elif self._committed is _Committed.NO_CHANGES:
-                self._savepoint.rollback(is_urgent=True)
+                self._savepoint.rollback(is_urgent=True)  # an urgent rollback is sent at once
             elif self._committed is _Committed.CHANGES:
                 # A read after a commit, such as `refresh()`, is usually the last statement and leaves nothing to undo.
                 # Sending its rollback together with the vote saves a round trip.
@@ -660,8 +675,8 @@ class SharedConnection:
         self._holder = None
         if pooled is None or not pooled.is_valid:
             return
-        # These borrowers would notice if they continued on another connection. The first gets this one, provided that
-        # it is configured with that borrower's options.
+        # A dependant has state on this connection, such as settings or advisory locks, or has brought the connection.
+        # The first dependant keeps the connection, provided that it is configured with that borrower's options.
         dependants = [
             borrower
             for borrower in self._others(None)

@@ -102,7 +102,8 @@ class HostSupervisor(Supervisor):
         self._process: SpawnedMember | None = None  # a member running in a separate process
         self._exit_error: CoordError | None = None  # why it stopped, until `_restart_if_stopped` handles that
 
-        # Private substitutes for the shared `Run` record, which cannot be written on a failing disk, for example.
+        # The `Run` record normally holds the backoff and the last logged problem. These two take its place when it
+        # cannot be used, for example because the disk is failing.
         self._no_start_before_ms = 0  # the end of a backoff that only this supervisor observes
         self._logged_problem = ""  # a problem that this supervisor has logged, and must not log again
 
@@ -112,8 +113,8 @@ class HostSupervisor(Supervisor):
         """
         Attach to the directory if necessary, and start the member if it is not running and a start is due.
 
-        Return False if a member that answers cannot be relied on yet, because this supervisor is backing off after an
-        error, or because the member does not run with the wanted version yet.
+        Return False while this supervisor is backing off after an error, or is waiting for a member with the wanted
+        version. The base class then treats the member as down, even if the client is connected to it.
         """
         try:
             if self._attachment is None and self._try_settle_as_guest():
@@ -192,7 +193,7 @@ class HostSupervisor(Supervisor):
 
     def _check_member_exit(self) -> None:
         """Check whether the member that this supervisor started has exited, and record its error if so."""
-        is_recorded = True  # whether the member has written its error into the `Run` record
+        is_recorded = True  # False if the member has exited without writing its error into the `Run` record
         if self._process is not None and self._process.has_ended():
             self._exit_error = self._process.error
             is_recorded = self._process.is_recorded
@@ -204,7 +205,7 @@ class HostSupervisor(Supervisor):
                 self._no_start_before_ms = NEVER
                 self._report_once(f'{self._exit_error}. With isolation="thread", restart this process', is_final=True)
                 self._fail_start(self._exit_error)
-        if self._exit_error is not None and not is_recorded:
+        if self._exit_error is not None and not is_recorded:  # no other process can know of the error, so log it here
             self._report_once(str(self._exit_error))
 
     def _stop_server(self, server: Server) -> tuple[CoordError | None, bool]:
@@ -296,9 +297,10 @@ class HostSupervisor(Supervisor):
 
     def _is_start_due(self, run: Run, now: int) -> bool:
         """Return True if this supervisor should start a member now, given the record of the last `run`."""
-        # Ignore a `next_ms` that is further ahead than the longest backoff. It was measured on another monotonic clock,
+        backoff_left_ms = run.next_ms - now
+        # Ignore a wait that exceeds the longest backoff. It means that `next_ms` comes from another monotonic clock,
         # such as the one before a reboot.
-        is_backing_off = run.problem and run.next_ms - BACKOFF_MS_MAX <= now < run.next_ms
+        is_backing_off = bool(run.problem) and 0 < backoff_left_ms <= BACKOFF_MS_MAX
         if (run.is_final or is_backing_off) and not self._is_newcomer:
             return False
         return choose_version(self._directory.attached()) == self._version
@@ -328,7 +330,8 @@ class HostSupervisor(Supervisor):
         is_failing = bool(last.problem) and not self._is_newcomer and now < last.next_ms + STABLE_MS
         failures = last.failures + 1 if is_failing else 0
         backoff_ms = backoff(failures, BACKOFF_MS_MIN, BACKOFF_MS_MAX)
-        # Every kill is logged. Any other problem is logged only once, however long it persists.
+        # Carry the logged problem over to the new run, so that it is not logged again if this run fails in the same
+        # way. A kill is not carried over, because every kill should be logged.
         reported = last.reported if is_failing and last.reported != KILLED else ""
         return Run(self._version, is_running=True, reported=reported, next_ms=now + backoff_ms, failures=failures)
 
@@ -355,10 +358,9 @@ class HostSupervisor(Supervisor):
 
     def _resolve_version(self) -> bool:
         """
-        Return True once it is known which version this cluster object will use, and False if the caller must ask again.
+        Return True if the member runs with this cluster object's version, or if another version takes precedence.
 
-        It is known when the member runs with this cluster object's version, or when another version takes precedence.
-        In the latter case, any differences are logged as a warning.
+        In the latter case, log any differences as a warning. Return False if the caller must ask again later.
         """
         if self._attachment is None:
             return False
@@ -368,9 +370,12 @@ class HostSupervisor(Supervisor):
             self._is_newcomer = False
             self._warn_of_differences(chosen)
             self.settled.set()
-        elif not running.is_running or running.version != self._version:
+            self._is_version_resolved = True
+            return True
+        # Our version is the chosen one, so wait until a member runs with it.
+        if not running.is_running or running.version != self._version:
             return False
-        elif self._settings.data_dir is not None and not self._directory.has_identity():
+        if self._settings.data_dir is not None and not self._directory.has_identity():
             # Our member has not opened its directory yet. A member that answers on its port must be a different one.
             return False
         self._is_version_resolved = True

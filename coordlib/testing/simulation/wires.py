@@ -59,9 +59,9 @@ class Wire:
         listener_name = listener.process.name
         self.is_remote = link.dialer.process.host != listener.process.host  # frames within a host have no delay
         self.pairs = ((dialer_name, listener_name), (listener_name, dialer_name))  # (sender, receiver)
-        self.last_arrival_ms = [0, 0]
+        self.last_arrival_ms = [0, 0]  # when the latest frame is due, so that the next one does not overtake it
         self.in_transit = [0, 0]  # frames sent and not yet received
-        # The frames that are due, but have to wait because of a cut, a hold or a full inbox.
+        # The frames that are due, but have to wait because a fault blocks the way or the receiver's inbox is full.
         self.waiting: tuple[list[FrameReceived], list[FrameReceived]] = ([], [])
 
 
@@ -69,14 +69,20 @@ class WireEnd(Protocol):
     """The transport at one end of a wire, as the network and the other end use it. See `SimulatedTransport`."""
 
     process: NetworkHost
-    routes: dict[bytes, Wire]
+    routes: dict[bytes, Wire]  # the connections that it has accepted, by `Wire.route`
 
     @property
-    def is_full(self) -> bool: ...
+    def is_full(self) -> bool:
+        """True if the process is paused and its inbox cannot accept any more frames."""
 
-    def reset(self, link: Link) -> None: ...
-    def arrive(self, wire: Wire, direction: int, event: FrameReceived) -> None: ...
-    def deliver_waiting_frames(self, wire: Wire, direction: int) -> None: ...
+    def reset(self, link: Link) -> None:
+        """Break the wire of a link that this transport has dialed, and schedule a reconnection."""
+
+    def arrive(self, wire: Wire, direction: int, event: FrameReceived) -> None:
+        """Handle a frame whose delay has passed, by delivering it, adding it to `wire.waiting` or losing it."""
+
+    def deliver_waiting_frames(self, wire: Wire, direction: int) -> None:
+        """Move all the frames in `wire.waiting[direction]` to the inbox, in order."""
 
 
 class NetworkHost(Protocol):

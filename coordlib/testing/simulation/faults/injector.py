@@ -83,18 +83,18 @@ class FaultInjector:
         False, and is counted in `applied` at that time.
 
         Args:
-            target: The member to hit. It may be given only for `MINORITY_KINDS`. A kind that ends in "_leader" hits
-                the current leader, and any other kind chooses its own target by default.
+            target: The member to hit, for the kinds that can be aimed at one (`kinds.MINORITY_KINDS`). By default, a
+                fault chooses its own target. A kind that ends in "_leader" always hits the current leader.
         """
         chance = RandomStream(fault.pick, fault.kind)
-        begin = self._method_for(fault.kind)
+        inject = self._method_for(fault.kind)
         if fault.kind.endswith("_leader"):
             target = self.world.leader
             if target is None or target.is_paused:
                 return False
         if target is None:
-            return begin(fault, chance)
-        return begin(fault, chance, target)
+            return inject(fault, chance)
+        return inject(fault, chance, target)
 
     def _method_for(self, kind: str) -> Callable[..., bool]:
         """Return the method named after `kind`. A kind such as "kill_leader" may share the method of "kill"."""
@@ -105,13 +105,13 @@ class FaultInjector:
                     return method
         raise ValueError(f"unknown kind of fault: {kind!r}")
 
-    def _begin(self, fault: Fault, attempts: int = LEADER_ATTEMPTS) -> None:
+    def _begin(self, fault: Fault, retries_left: int = LEADER_ATTEMPTS) -> None:
         """Apply a scheduled fault, and count it if it took effect."""
         if self.apply(fault):
             self.applied[fault.kind] += 1
-        elif fault.kind in LEADER_KINDS and attempts:
-            # There is no target during an election, which is common after other faults, so try again shortly.
-            self._timeline.later(LEADER_ATTEMPT_MS, self._begin, fault, attempts - 1)
+        elif fault.kind in LEADER_KINDS and retries_left:
+            # The fault is aimed at the leader, and there may be none because an earlier fault has caused an election.
+            self._timeline.later(LEADER_ATTEMPT_MS, self._begin, fault, retries_left - 1)
 
     def ended(self, process: Process) -> None:
         """Record that a process has stopped, and schedule its restart. Called by the world."""
