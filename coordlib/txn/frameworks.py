@@ -72,9 +72,10 @@ class HookState(Protocol):
 
     def explain_undeclared(self) -> str:
         """
-        Return an error message if nothing is declared, but version 0.3 would have copied one of the caller's values.
+        Return an error message if the store holds values but the application has declared none, and otherwise "".
 
-        Otherwise return "". This keeps an upgrade from losing a tenant silently, and can be removed after version 0.4.
+        Version 0.3 copied values without a declaration, so after an upgrade a hook would silently run without its
+        tenant. This check can be removed after version 0.4.
         """
 
 
@@ -110,7 +111,7 @@ class OrmSessions(Protocol):
     """The ORM sessions that one transaction has used, which hold objects in memory and may outlive the transaction."""
 
     def owned(self) -> list[Any]:
-        """Return the sessions that have neither been closed nor passed to another user."""
+        """Return the sessions that have neither been closed nor taken over by code outside the transaction."""
 
     def has_pending_changes(self) -> bool:
         """Return True if a session has changes that it has not sent to its database."""
@@ -127,9 +128,10 @@ class OrmSessions(Protocol):
 
     def note_outcome(self) -> None:
         """
-        Expire the objects of the sessions that have passed to another user, now that this transaction has an outcome.
+        Expire the objects of the sessions that other code has taken over, now that this transaction has an outcome.
 
-        What such a session has loaded in the meantime may not match the outcome. This does no I/O.
+        For example, a later request may have reused a session, and loaded a row before this transaction's change to
+        that row was committed. The object would keep the old value. This does no I/O.
         """
 
     def reset_steps(self) -> list[Do]:
@@ -152,15 +154,23 @@ class CurrentTransaction(Protocol):
 
     @property
     def has_committed(self) -> bool | None:
-        """Whether the transaction is known to have committed, or None until this process has finished its share."""
+        """None while this process still works on the transaction. Then True if it is known to have committed."""
 
     @property
     def written_databases(self) -> dict[object, object]:
-        """The SQLAlchemy engines and Django aliases that may have written, each with its address if known."""
+        """
+        The databases to which an ORM may have written in this transaction. The adapters add to this dict.
+
+        A key stands for a SQLAlchemy engine or a Django alias. Its value is the database's address, if that is known.
+        """
 
     @property
     def is_current_request(self) -> bool:
-        """Whether the transaction has ended here, but the caller still serves its request, as a streamed body does."""
+        """
+        Whether the transaction accepts no more work, but the caller is still serving the HTTP request that joined it.
+
+        This is the case in code that streams the body of the response.
+        """
 
     @property
     def has_independent_calls(self) -> bool:
@@ -208,7 +218,13 @@ class CurrentTransaction(Protocol):
         """Record the caller's context, for a hook that is passed to `on_commit` later."""
 
     def on_commit(self, hook: Callable[[], object], in_thread: InThread, origin: Origin | None) -> None:
-        """Register `hook` to be called after the commit. A coroutine awaits `in_thread(hook)` instead."""
+        """
+        Register `hook` to be called after the commit.
+
+        Args:
+            in_thread: Used to call the hook if a coroutine runs the hooks, because the hook may block.
+            origin: The context to restore for the hook. None means the caller's current context.
+        """
 
 
 class TransactionFinder(Protocol):
@@ -242,7 +258,8 @@ class FrameworkResource(Resource[C]):
         """
         Return True if this resource can still be used, now that `successor` has been registered under its name.
 
-        Recovery will look for prepared branches only through `successor`, so both must certainly reach one database.
+        After a crash, recovery looks for prepared branches only through `successor`, and would never find those in
+        another database. So return True only if both resources certainly connect to the same database.
         """
         return False
 
@@ -256,8 +273,9 @@ class FrameworkBranch(Branch[Any]):
 
     Attributes:
         is_callee: Whether another application will decide the outcome.
-        has_request_failed: Whether the web request has failed. A branch that has only locked rows may then roll back
-            and vote READ_ONLY, instead of preparing in order to keep those locks.
+        has_request_failed: Whether the web request has failed. A branch that has locked rows without changing any
+            normally prepares, to keep the locks until the outcome. After a failure, it may roll back and vote READ_ONLY
+            instead.
     """
 
     is_callee = False

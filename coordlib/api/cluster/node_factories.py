@@ -5,7 +5,8 @@ Creating the `ClusterNode` of a cluster object from its settings. There are two 
 * The result of `member_node` also keeps this host's member running, through a `Supervisor`.
 
 Nothing is started here. A node only gets a function `make_driver`, which creates the loop that talks to the cluster.
-The node calls it on first use, and again after a fork, a restart or a failed start.
+The node calls it on first use, and again after a fork, a restart or a failed start. Its argument
+`is_inherited` is True in a forked child that continues with its parent's cluster object, and matters only to a member.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ def member_node(
     if member_settings.log and shard_count > 1:  # `log` is the address of an etcd cluster that stores the log, or ""
         raise ConfigError("a member with its log in etcd has no shards: remove that setting")
     settings = member_settings.for_shard(shard_index, shard_count)
-    # A member in a separate process is reached through a Unix socket in its directory. Without one, it needs a thread.
+    # A member can only run in a separate process if it has a Unix socket through which this process can reach it.
     if isolation == "process" and settings.local_socket is None:
         raise ConfigError("isolation='process' needs transport='zmq', and a data_dir or the log in etcd")
     in_thread = isolation == "thread" or not settings.local_socket
@@ -94,7 +95,7 @@ def member_node(
     def make_driver(is_inherited: bool) -> NodeDriver:
         nonlocal last_supervisor
         current = settings.with_directory()  # creates the temporary directory of a member whose log is in etcd
-        # Tell the new supervisor whether an earlier one has already seen this member in a cluster.
+        # If the member has been seen in a cluster before, the new supervisor must not let it form another cluster.
         has_run = last_supervisor is not None and last_supervisor.has_run
         supervisor = make_supervisor(current, has_run=has_run, is_inherited=is_inherited)
         last_supervisor = supervisor
@@ -132,22 +133,23 @@ def _supervisor_maker(settings: MemberSettings, *, in_thread: bool) -> Callable[
     """
     Return a factory for the member's supervisor, and import the modules that the supervisor's thread will need.
 
-    These imports are lazy because clients do not need them. A member in a separate process does not need the server
-    code here either. If its log is in etcd, that code is imported anyway, so that a missing optional dependency is
-    reported now.
+    These imports are lazy because clients do not need them.
     """
     with fork.importing:
-        if settings.directory is None:
+        if settings.directory is None:  # the member keeps its data in memory, and only this process can use it
             from coordlib.node.process.memory_supervisor import MemoryDisk, MemorySupervisor
 
             return partial(MemorySupervisor, disk=MemoryDisk(settings))
         from coordlib.node.process.host_supervisor import HostSupervisor
 
-        make_server = None
+        make_server = None  # None makes the supervisor start the member in a separate process
         if in_thread or settings.log:
             from coordlib.node.process.server import Server, driver_maker
 
-            make_server = partial(Server, make=driver_maker(settings))  # raises if a dependency is missing
-    if not in_thread:
-        make_server = None  # the member's own process creates the server
+            # This raises if the optional dependency for etcd is missing. Call it even for a member in a separate
+            # process, so that the application gets that error now.
+            make_member_driver = driver_maker(settings)
+            if in_thread:
+                make_server = partial(Server, make=make_member_driver)
+    # If the cluster objects on a host have different settings, `made_ms` lets the member use those of the newest.
     return partial(HostSupervisor, made_ms=system.monotonic_ms(), make_server=make_server)

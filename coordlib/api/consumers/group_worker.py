@@ -1,6 +1,10 @@
 """
 The worker of a consumer group.
 
+A group divides the streams into *partitions*. Each partition has a *claim*, which is a key in the cluster that records
+its owner and how far it has been processed. Each worker has an *ephemeral key*, which disappears when its session ends.
+An event that has failed too often is *parked*: it is recorded and skipped.
+
 In each *round*, a worker reads the group's keys (see `group_state`), releases and claims partitions, processes events,
 and *acknowledges* them by advancing the positions in its claims. Each shard numbers its own events, so positions are
 compared with functions such as `reaches` and `latest`.
@@ -161,6 +165,7 @@ class GroupWorker:
             return []
         # Every worker computes the same assignment from the names of the workers, so no coordinator is needed.
         roster = Roster({item: None for item in self._stored if item.startswith(WORKER_PREFIX)})
+        # Each worker's key lists the events that it handles. Log a warning if they differ from ours.
         self._interest.compare({self._stored[worker] for worker in roster})
         assigned = roster.share(ALL_PARTITIONS)[self._name]
         owners = {}  # the new owner of each partition that this worker keeps, claims or releases
@@ -245,23 +250,22 @@ class GroupWorker:
     def _work_gen(self, owned: list[str]) -> OpGen[None]:
         """Wait for events in the `owned` partitions, and process them until the round is over."""
         end_ms = FOREVER_MS  # the round's time starts to run after the first fetch
-        was_cut_short = False
+        is_page_complete = True
         while True:
             now_ms = self._clock()
-            if was_cut_short or now_ms >= end_ms or self.is_stopped:
+            if not is_page_complete or now_ms >= end_ms or self.is_stopped:
                 return
             blocked = {partition: retry.due_ms for partition, retry in self._retries.items() if retry.due_ms > now_ms}
             ready = [partition for partition in owned if partition not in blocked]
             if not ready:
-                # The subscription may be holding back an event until its transaction has committed everywhere. With no
-                # partition to work on, that is not what delays this worker, so clear the wait that `waiting_for` shows.
+                # Seeking to the current position drops any event that the subscription is holding back until its
+                # transaction has finished. Otherwise `waiting_for` would blame that transaction for this idle worker.
                 self._subscription.seek(self._subscription.position)
                 yield Pause(ROUND_MS / 1000)
                 return
             events = yield from self._fetch_gen(ready, until_ms=min([end_ms, *blocked.values()]))
             end_ms = min(end_ms, self._clock() + ROUND_MS)
-            is_complete = yield from self._process_page_gen(events, owned, ready, end_ms)
-            was_cut_short = not is_complete
+            is_page_complete = yield from self._process_page_gen(events, owned, ready, end_ms)
 
     def _process_page_gen(self, events: list[Event], owned: list[str], ready: list[str], end_ms: int) -> OpGen[bool]:
         """
@@ -288,7 +292,7 @@ class GroupWorker:
             self.is_busy = True
             can_continue = not self.is_stopped and self._has_ephemeral_key and self._clock() < end_ms
 
-            # Record the attempt.
+            # Record the attempt. If that write is refused, this worker may have lost its partitions, and must stop too.
             if can_continue and is_suspect:
                 self._attempts[partition][event.position] = attempts + 1
                 can_continue = yield from self._store_claims_gen(owners)
@@ -320,13 +324,13 @@ class GroupWorker:
         try:
             return (yield from self._subscription.batch_gen(until_ms))
         except RevisionCompacted as error:
-            # The worker can only recover if a restore has lost the events at the group's own stored position. If the
-            # events were dropped as too old, or the lost position is the argument `after`, the application must act.
             resumed = error.oldest - 1  # the position from which reading can continue
-            shard = index_of(resumed - since)  # the two positions differ only in the shard that has the problem
-            is_given_by_application = part_of(since, shard) == part_of(self._group.after, shard)
-            if not error.is_lost or is_given_by_application:
-                raise
+            if not error.is_lost:
+                raise  # the events were dropped as too old, and not lost in a restore, so the application must act
+            # A position has one part per shard. The difference is non-zero only in the part of the failing shard.
+            shard = index_of(resumed - since)
+            if part_of(since, shard) == part_of(self._group.after, shard):
+                raise  # the lost position is the application's own argument `after`, so the application must correct it
             # The backup copied the shard with the claims later than the shard with the events, so the claims cover
             # events that the backup lacks. Those events have already been handled, so the group can continue.
             self._warn("has handled events that were lost in a restore, and continues with the new ones", error)

@@ -1,6 +1,9 @@
 """
 Watches of eventual maps, which follow this process's replica and not the cluster.
 
+The *replica* is this process's copy of the eventual maps. For each key it stores a *state*, which is *live* if it holds
+a value, and otherwise records that the key was deleted.
+
 A watch registers a `Watcher` with the replica, which records each changed key and its previous state in
 `watcher.pending`. `Replica.collect_changes` moves these pairs to `watcher.ready`, from which the inherited iteration
 reads them.
@@ -33,8 +36,8 @@ class _ReplicaWatchBase(WatchBase[K, V]):
     """
     The base class of `EventualWatch` and `AsyncEventualWatch`.
 
-    Such a watch has no feed, so this class does not call the constructor of `WatchBase`, and overrides the methods that
-    would use the feed.
+    `WatchBase` fetches changes from the cluster through a `MapFeed`. These watches need none, so this class does not
+    call the constructor of `WatchBase`, and overrides the methods that would use the feed.
 
     Args:
         decode: Takes a key and its live state, and returns the value.
@@ -60,7 +63,7 @@ class _ReplicaWatchBase(WatchBase[K, V]):
             span = single_key_span(encode_key(key))
         elif prefix is not None:
             span = key_range(prefix)
-        self._has_start = True
+        self._has_start = True  # there is no starting revision to fetch
         self._is_closed = False
         self._span = span
         if has_callback:
@@ -72,20 +75,22 @@ class _ReplicaWatchBase(WatchBase[K, V]):
         """
         Attach a watch that has a callback to the replica.
 
-        Normally, wait for the map's initial contents first, so that they are not reported as changes. If they do not
-        arrive in time, the rest will be reported as they arrive. In that case also report the keys that are already
-        here, so that the callback receives every key and not an arbitrary part of them.
+        First wait for the map to be downloaded, so that its existing keys are not reported as changes. If the download
+        is late, the callback would receive only the keys that happen to arrive later. So in that case, report the keys
+        that have already arrived too.
         """
         replica, contents = self._loader.open(wait=False)
-        # If one map has waited in vain for the cluster, the others do not wait, so that the waits do not add up. The
-        # cluster's id is empty until this process has reached a member.
-        has_waited = any(other.was_awaited for other in list(replica.maps.values()))
-        is_cut_off = has_waited and not self._node.driver.cluster_uuid
-        reports_all_keys = is_cut_off or not self._loader.wait_on_first_use(contents)
+        has_waited_for_any_map = any(other.was_awaited for other in list(replica.maps.values()))
+        # The cluster's id is empty until this process has reached a member.
+        is_cut_off = has_waited_for_any_map and not self._node.driver.cluster_uuid
+        if is_cut_off:
+            is_downloaded = False  # do not wait in vain again, or the waits of several watches would add up
+        else:
+            is_downloaded = self._loader.wait_on_first_use(contents)
         replica.check_strategy(contents)
         with replica.lock:
             self._attach(replica, contents)
-            if reports_all_keys:
+            if not is_downloaded:
                 for key in filter(contents.live, contents.entries):
                     self._watcher.changed(key, b"")  # as if the key had just been created
 
@@ -123,6 +128,7 @@ class _ReplicaWatchBase(WatchBase[K, V]):
 
     @property
     def _found(self) -> deque[Any]:
+        """The undelivered changes, as (encoded key, previous state). `_to_item` looks up the key's current state."""
         return self._watcher.ready
 
     def _has_unfetched_changes(self) -> bool:

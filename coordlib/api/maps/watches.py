@@ -8,6 +8,9 @@ A watch *begins* once it has its start, a revision that the cluster has confirme
 * It passes a callback, which the watch calls from its own thread or task. There is no caller to receive an error, so
   such a watch waits for the end of an outage, and *reloads* if it may have missed changes. A reload reads the watched
   keys, and reports each of them to the callback as if it had just been written.
+
+During an outage, `watch()` may return before a watch with a callback has begun. The watch would then miss the writes
+that are made before it does begin, so it starts with an *initial reload*.
 """
 
 from __future__ import annotations
@@ -114,8 +117,10 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     """
     The base class of `Watch` and `AsyncWatch`.
 
-    `FeedIteratorBase` provides the iteration. This class adds the starting revision, the decoding of changes, and the
-    loop that runs a callback (`_run_callbacks_gen`). The subclasses provide the thread or task for that loop.
+    `FeedIteratorBase` provides the iteration: `_has_start` is True once the watch has begun, `_wait_gen` fetches
+    changes into the queue `_found`, and `_take` returns the next one. This class adds the starting revision, the
+    decoding of changes, and the loop that runs a callback (`_run_callbacks_gen`). The subclasses provide the thread or
+    task for that loop.
 
     Args:
         span: The range of encoded keys to watch, as (start, stop).
@@ -130,8 +135,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     _on_change: Callable[[Change[K, V]], object]
     _on_reload: Callable[[], object] | None = None
     _reported_keys: set[K]  # the keys that exist as far as the callback knows, so that a reload can report removals
-    # The application assumes that the watch has begun by this time. If it begins later, it may miss writes that the
-    # application expects to see, so it needs an initial reload.
+    # The time at which the application stops waiting for the watch to begin. A later beginning needs an initial reload.
     _begin_by_ms = FOREVER_MS
     _needs_initial_reload = False
     _revision_before_reload = 0  # what `revision` returns until the callback has received all the keys of a reload
@@ -183,6 +187,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         # This process's later writes wait for the reply to an `OrderedQuery`, so the watch cannot miss them.
         reply = yield OrderedQuery(RequestKind.QUERY, Transactions.read.encode(), deadline_ms)
         self._overdue_watches.discard(self)
+        # The query is a transaction's read with nothing to read or check, so only its revision is of interest.
         _failed_condition, present, *_ = commands.decode_reply(reply)
         since = self._requested_since
         if since is None:
@@ -195,8 +200,10 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         return since
 
     def _set_start(self, since: int) -> None:
+        """Begin the watch after the revision `since`, and decide whether it is so late that it needs a reload."""
         # A watch with a requested starting revision misses nothing, however long it takes to begin.
-        self._needs_initial_reload = self._requested_since is None and self._node.clock() >= self._begin_by_ms
+        starts_at_present = self._requested_since is None
+        self._needs_initial_reload = starts_at_present and self._node.clock() >= self._begin_by_ms
         super()._set_start(since)
 
     def _wait_in_application_gen(self) -> OpGen[None]:
@@ -216,7 +223,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             self._begin_by_ms = node.clock() + min(node.request_timeout_ms, START_WAIT_MS_MAX)
             with suppress(NoQuorum, Overloaded):
                 yield from self._fetch_start_gen(self._begin_by_ms)
-        # The application continues now, which is earlier than planned if the wait was skipped or cut short.
+        # The application stops waiting now, so if the watch has not begun yet, it will need an initial reload.
         self._begin_by_ms = node.clock()
         # Add the watch before checking `_has_start`, because the node thread may receive the answer at any time.
         self._overdue_watches.add(self)
@@ -366,7 +373,12 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     # -- reloading
 
     def _reload_gen(self, at: int | None) -> OpGen[None]:
-        """Read the watched keys as of the revision `at`, or of the present, and queue a change for each of them."""
+        """
+        Read the watched keys, queue a change for each of them, and make the feed continue after what was read.
+
+        Args:
+            at: The revision as of which to read the keys, or None for the present.
+        """
         feed = self._feed
         revision = at
         if revision is None:
@@ -415,6 +427,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
 
     @property
     def _was_cancelled(self) -> bool:
+        """True if the callbacks' task has ended with its event loop. This never happens to a thread."""
         return False
 
     @property

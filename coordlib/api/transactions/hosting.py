@@ -13,6 +13,9 @@ The hosting side of services: objects whose methods are called by other applicat
 plain call goes straight to the `HostedService`. A call within the caller's transaction goes through `ServiceBranches`,
 which records the service's work in that transaction as a *branch*. So do the later messages of the two-phase commit,
 which ask that branch to prepare, and then to commit or abort.
+
+A service without a database can take part in the commit through its own `prepare` method. What that method returns is
+kept in a *journal* until the outcome, so that the service can finish after a crash (see `txn.journal_resource`).
 """
 
 from __future__ import annotations
@@ -94,7 +97,7 @@ class Host:
         self._driver = node.driver
         coordinator = node.component(Coordinator)
         self._coordinator = coordinator
-        self._agent = coordinator.agent
+        self._agent = coordinator.agent  # the `RecoveryAgent`, which finishes interrupted commits in the background
         self._process_name = self._agent.process_name
         self.service_branches = ServiceBranches(
             self._process_name,
@@ -142,9 +145,11 @@ class Host:
             if hosted is None:
                 hosted = self._load_service(name, handler, directory, is_async)
                 self._hosted[name] = hosted
-            elif hosted.handler is not handler or hosted.is_registered:  # otherwise this retries a failed registration
-                raise UsageError(f"service {name!r} is already hosted by this process")
-        if hosted.resource is not None:
+            else:
+                is_retry_of_registration = hosted.handler is handler and not hosted.is_registered
+                if not is_retry_of_registration:
+                    raise UsageError(f"service {name!r} is already hosted by this process")
+        if hosted.resource is not None:  # the service has a journal, which recovery must search for prepared branches
             self._agent.register(hosted.resource)
         triggers.MAY_BE_CALLEE.fire()  # install the integrations with web servers that such a process needs
         self._agent.start()
@@ -244,10 +249,10 @@ class Host:
                 # lasting overload every call would start just before its deadline, and none would finish in time.
                 self._answer_overloaded(inbound, "the call has waited too long for a thread of the service")
                 return
-            activity.enter()
+            activity.enter()  # make this thread the owner of the activity that `_dispatch` has added
             hosted = self._hosted.get(call.service)
             if hosted is not None and hosted.runs_in_loop(call.operation):
-                activity.loop = self._node.loop
+                activity.loop = self._node.loop  # so that `close` knows that the call needs this loop to keep running
             with like_a_request():  # lets frameworks such as Django manage their connections as they do for a view
                 body = self._execute(inbound, call)
         except CoordError as error:
@@ -277,22 +282,29 @@ class Host:
         if remaining_ms <= 0:
             return ServiceReply(Status.REFUSED, "too late").encode()
         hosted = self._hosted.get(call.service)
-        is_outcome_for_http_callee = not call.service and call.verb in (Verb.COMMIT, Verb.ABORT)
-        if hosted is None and not is_outcome_for_http_callee:
+        if hosted is None:
+            # The branch of an HTTP request has no service name, and only receives its outcome here.
+            is_outcome_for_http_request = not call.service and call.verb in (Verb.COMMIT, Verb.ABORT)
+            if is_outcome_for_http_request:
+                return self._execute_in_branch(inbound, call, remaining_ms)
             return ServiceReply(Status.REFUSED, f"service {call.service!r} is not hosted here").encode()
-        if hosted is None or call.gtid:  # an HTTP request's outcome, or a service's message within a transaction
-            session = self._driver.view.session_id
-            handling = self.service_branches.handle_gen(
-                call, remaining_ms, self._call_in_transaction_step, inbound.caller, session
-            )
-            answer: ServiceReply = self._node.run(handling)
-            return answer.encode()
+        if call.gtid:  # the id of the caller's transaction
+            return self._execute_in_branch(inbound, call, remaining_ms)
         # This is a plain call, outside any transaction.
         try:
             result = hosted.call(call.operation, call.payload)
         except Exception as error:
             return self._report_error(call, error).as_reply().encode()
         return ServiceReply(Status.RETURNED, result).encode()
+
+    def _execute_in_branch(self, inbound: InboundCall, call: ServiceCall, remaining_ms: int) -> bytes:
+        """Have `ServiceBranches` handle a message that belongs to a transaction, and return the encoded reply."""
+        session = self._driver.view.session_id
+        handling = self.service_branches.handle_gen(
+            call, remaining_ms, self._call_in_transaction_step, inbound.caller, session
+        )
+        answer: ServiceReply = self._node.run(handling)
+        return answer.encode()
 
     def _report_error(self, call: ServiceCall, error: Exception) -> ErrorReport:
         """Describe `error` for the caller, which can only raise the same class if the operation has declared it."""
@@ -337,6 +349,7 @@ class _BranchActivity(Activity):
         self._branch = branch
 
     def is_overdue(self, now_ms: int) -> bool:
+        """Return True if the branch still has no outcome, well after the transaction's timeout."""
         return self._branch.has_committed is None and now_ms >= self._branch.expires_ms + GRACE_MS
 
     def warn_of_lost_hooks(self) -> None:

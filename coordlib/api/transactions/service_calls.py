@@ -72,8 +72,9 @@ class ServiceCaller:
     2. `_choose_host_and_call_gen` uses the host of the earlier calls, or tries each with `_enlist_and_call_gen`.
     3. `_send_until_answered_gen` repeats the call until there is a reply, which `_check_answer` examines.
 
-    `work` is the commit protocol's record of the transaction. `work.doom` makes the commit fail later.
-    `work.abort_later` does the same, and also returns an error to raise now.
+    `work` is the commit protocol's record of the transaction. `work.doom` makes the commit fail later, even if the
+    application catches the call's error. `work.abort_later` does the same, and also returns an error to raise now.
+    `work.note_veto`, `work.note_fault` and `work.note_wait` only record causes for the message of a later abort.
     """
 
     def __init__(self, node: Node, name: str, within: Scope | None) -> None:
@@ -107,6 +108,7 @@ class ServiceCaller:
             if scope is not None:
                 self._note_exception(scope.work, operation, report)
             raise error_for_caller(report, method.declared_errors, f"{self._name}.{operation}", gtid)
+        # With any other status, the payload is the host's reason, such as "too late".
         raise ServiceUnreachable(f"service {self._name!r} refused the call: {answer.payload}")
 
     def _try_hosts_gen(
@@ -155,7 +157,7 @@ class ServiceCaller:
         calls = scope.work.calls_in_progress
         this_call = object()
         try:
-            scope.buffer.check_open()
+            scope.buffer.check_open()  # raises if the transaction has ended
             # `setdefault` takes the service's entry if it is free, and otherwise returns the other call's marker.
             while calls.setdefault(self._name, this_call) is not this_call:
                 yield Pause(POLL_SECONDS)
@@ -181,21 +183,25 @@ class ServiceCaller:
                 raise
         if len(work.services) >= SERVICES_MAX:
             raise UsageError(f"a transaction can call at most {SERVICES_MAX} services")
-        check_all_can_prepare(work.participants)  # with a further participant, they need two-phase commit
-        # This number identifies the service's part of the transaction in every message to its host. Only the process
-        # that began the transaction can count the services, so a process that has joined it draws a random number.
-        number = work.number_service(self._name) if isinstance(work, TransactionRecord) else new_execution()
-        attempt_gen = partial(self._enlist_and_call_gen, work, number, operation, payload)
+        # Adding the host to other participants requires two-phase commit. This raises if any of them lacks it.
+        check_all_can_prepare(work.participants)
+        # `branch_number` identifies the service's part of the transaction in every message to its host.
+        if isinstance(work, TransactionRecord):  # this process began the transaction, and numbers its services
+            branch_number = work.number_service(self._name)
+        else:  # this process has joined it, and does not know which numbers are taken
+            branch_number = new_execution()
+        attempt_gen = partial(self._enlist_and_call_gen, work, branch_number, operation, payload)
         return (yield from self._try_hosts_gen(attempt_gen, work.expires_ms))
 
     def _enlist_and_call_gen(
-        self, work: Work, number: int, operation: str, payload: bytes, host: int
+        self, work: Work, branch_number: int, operation: str, payload: bytes, host: int
     ) -> OpGen[ServiceReply]:
         """Add `host` to the transaction and call it. Remove the host again if it was unreachable."""
         is_initiator = isinstance(work, TransactionRecord)  # whether this process began the transaction
-        # The call of the very first participant may queue at the host, because no other participant holds anything yet.
+        # Only a transaction's very first call may queue for a thread of the host. Later, the transaction may hold a row
+        # lock for which all those threads are waiting, so queueing could deadlock.
         is_first = is_initiator and not work.participants
-        participant = RemoteParticipant(self._name, host, work.gtid, number, work.deadline_ms, is_first=is_first)
+        participant = RemoteParticipant(self._name, host, work.gtid, branch_number, work.deadline_ms, is_first=is_first)
         work.services[self._name] = participant
         work.participants.append(participant)
         try:
@@ -281,7 +287,7 @@ class ServiceCaller:
         why = f"{self._name}.{operation} raised {report.type_name}: {report.message}"
         work.note_veto(why)
         if report.class_names:  # the service has declared this exception
-            work.is_declined = True
+            work.is_declined = True  # so that its vote against the commit is not reported as a failure
             return
         if self._is_out_of_time(work):
             raise work.abort_later("deadline", why, self._node.clock())

@@ -3,8 +3,12 @@
 
 A *branch* is a distributed transaction's work in one database. Django must neither commit it nor run a statement that
 coordlib has not seen. So `Connection` makes Django behave as in an `atomic()` block while the branch lasts, and passes
-each statement to a *guard*, which is a function that may refuse it. `lookup` decides what the guard allows, and when a
-branch begins.
+each statement to a *guard*, which is a function that may refuse it. The module `lookup` decides what the guard
+allows, and when a branch begins.
+
+The constants in `catalogue` are *patches*, each of which names a method of Django. A patch's `apply` or `wrap` replaces
+that method on a single object, and `remove` restores it. If the installed Django's method is not as expected, `fits`
+records the problem and returns False, and the method is not replaced.
 
 Three objects could be called a connection here. `Connection` is ours, `wrapper` is Django's `DatabaseWrapper`, and the
 *driver's connection* is the one that Django has opened, such as that of psycopg.
@@ -36,6 +40,9 @@ __all__ = ["AtomicState", "Connection", "Guard"]
 T = TypeVar("T")
 Guard = Callable[["Connection", object], AbstractContextManager[None]]
 """A function that is given a connection and a statement's SQL, and returns a context manager to run it in."""
+
+_TimeLimit = Callable[[Any], AbstractContextManager[None]]
+"""A function that is given a driver's connection, and returns a context manager that puts a timeout on its I/O."""
 
 
 class AtomicState(NamedTuple):
@@ -95,7 +102,7 @@ class Connection:
 
     @classmethod
     def of(cls, wrapper: BaseDatabaseWrapper) -> Connection:
-        """Return the object that watches the statements of `wrapper`, creating it if necessary."""
+        """Return the `Connection` of `wrapper`. On first use, create it and route its statements through the guard."""
         return vars(wrapper).get("coordlib") or cls(wrapper)._install_guard()
 
     @classmethod
@@ -148,8 +155,8 @@ class Connection:
 
     def _prepare_cursor(self, wrap: Callable[..., T], driver_cursor: object, *arguments: Any, **options: Any) -> T:
         """Wrap a driver's cursor as Django does, and also guard the methods that bypass `execute_wrappers`."""
-        # The guarded methods are stored on `cursor`. If they also referred to `cursor`, that cycle would delay freeing
-        # it, so they call a second wrapper of the same driver's cursor.
+        # The guarded methods are stored on `cursor`, and call `unguarded`. Calling methods of `cursor` itself would
+        # create a reference cycle, which would keep the cursor alive until the next garbage collection.
         cursor = wrap(driver_cursor, *arguments, **options)
         unguarded = wrap(driver_cursor, *arguments, **options)
         vars(cursor)["callproc"] = partial(self._call_procedure, unguarded)
@@ -321,7 +328,8 @@ class Connection:
         """
         Create a savepoint, and return a function that ends it.
 
-        Call the function, from any thread, with True to keep the changes or with False to roll them back.
+        Call the function from any thread. False rolls the changes back. True sends nothing, and so leaves the changes
+        in the enclosing database transaction.
         """
         wrapper = self.wrapper
         hook_count = len(self.wrapper.run_on_commit)
@@ -342,40 +350,37 @@ class Connection:
 
     # -- opening and closing
 
-    def open_without_autocommit(
-        self, connect: Callable[..., Any], watch: Callable[[Any], AbstractContextManager[None]]
-    ) -> None:
+    def open_without_autocommit(self, connect: Callable[..., Any], watch: _TimeLimit) -> None:
         """
-        Open the connection if necessary, and turn autocommit off.
+        Open the connection if necessary, and turn autocommit off, without hanging on a frozen server.
+
+        Django's `set_autocommit` does both jobs. The rest of this method puts a timeout on each step that could hang.
 
         Args:
-            connect: Called with a function that opens a connection, and with the keyword arguments for it.
-            watch: Returns a context manager that puts a timeout on the health check or the set-up of a driver's
-                connection.
+            connect: Calls the given function with the given keyword arguments, under a timeout for connecting.
+            watch: Adds the timeout for the pool's health check, and for the statements that set a connection up.
         """
         wrapper = self.wrapper
-        watches = ExitStack()  # keeps the timeout on a newly opened connection until this method returns
+        set_up_timeouts = ExitStack()  # keeps the timeout on a newly opened connection until this method returns
 
         def get_new_connection(conn_params: dict[str, Any], *arguments: Any, **options: Any) -> Any:
             def open_connection(**parameters: Any) -> Any:
                 opened = type(wrapper).get_new_connection(wrapper, parameters, *arguments, **options)
-                watches.enter_context(watch(opened))  # Django runs statements of its own before the branch begins
+                set_up_timeouts.enter_context(watch(opened))  # Django is about to run its own set-up statements
                 return opened
 
             return connect(open_connection, **conn_params)
 
-        def watch_check(check: Callable[[Any], None] | None) -> _WatchedCheck | None:
-            if check is None or isinstance(check, _WatchedCheck):
+        def add_timeout(check: Callable[[Any], None] | None) -> _CheckWithTimeout | None:
+            if check is None or isinstance(check, _CheckWithTimeout):  # the pool keeps the wrapper of an earlier call
                 return check
-            return _WatchedCheck(check, watch)
+            return _CheckWithTimeout(check, watch)
 
-        # `set_autocommit` below connects if necessary. First put a timeout on each step of that which could hang: the
-        # health check of a pooled connection, connecting, and the statements that set a connection up.
         if (pool := getattr(wrapper, "pool", None)) is not None:
-            catalogue.DJANGO_POOL_CHECK.wrap(pool, watch_check)
+            catalogue.DJANGO_POOL_CHECK.wrap(pool, add_timeout)
         catalogue.DJANGO_NEW_CONNECTION.apply(wrapper, get_new_connection)
         try:
-            with watches, watch(wrapper.connection):
+            with set_up_timeouts, watch(wrapper.connection):
                 wrapper.set_autocommit(False)
         finally:
             catalogue.DJANGO_NEW_CONNECTION.remove(wrapper)
@@ -394,13 +399,13 @@ class Connection:
         wrapper.connection = None
 
 
-class _WatchedCheck:
+class _CheckWithTimeout:
     """A wrapper that adds a timeout to Django's pool health check, which would otherwise hang on a frozen server."""
 
-    def __init__(self, check: Callable[[Any], None], watch: Callable[[Any], AbstractContextManager[None]]) -> None:
+    def __init__(self, check: Callable[[Any], None], time_limit: _TimeLimit) -> None:
         self._check = check
-        self._watch = watch
+        self._time_limit = time_limit
 
     def __call__(self, connection: Any) -> None:
-        with self._watch(connection):
+        with self._time_limit(connection):
             self._check(connection)

@@ -7,6 +7,9 @@ one savepoint separates the work that the application has committed from the wor
 savepoint forward, and a rollback returns to it. `SharedConnection` decides when to do either, and passes in the
 *impact* of the statements, which is a set of flags for what they do or may do.
 
+A provisional commit must also imitate the effect of a real one on the connection's *settings*, such as PostgreSQL's
+search path and role. A real commit ends the *local* settings, which are made with SET LOCAL.
+
 This module has the interface, which `postgresql_savepoint` and `mariadb_savepoint` implement.
 """
 
@@ -33,8 +36,8 @@ class Savepoint(Protocol):
     last.
 
     Attributes:
-        EXCLUSIVE: The kinds of work that make it unsafe for another session to use a connection to this database, in
-            addition to those that do so in every database.
+        EXCLUSIVE: The impact flags with which a session keeps other sessions off the connection, for reasons specific
+            to this kind of database. In MariaDB, for example, a second statement would cut a streamed result short.
     """
 
     EXCLUSIVE: ClassVar[Impact]
@@ -53,7 +56,11 @@ class Savepoint(Protocol):
         """Return a value that identifies the connection's database, schema and role."""
 
     def inspect(self, impact: Impact) -> Impact:
-        """Return the real impact of the connection's earlier use, given the one that its statements' text suggests."""
+        """
+        Return the real impact of the statements that ran on the connection before the transaction.
+
+        `impact` is the estimate from their text. This may query the server to correct it.
+        """
 
     def adopt(self, impact: Impact) -> None:
         """Prepare to take over a database transaction whose statements had `impact`, which includes no writes."""
@@ -71,7 +78,12 @@ class Savepoint(Protocol):
         """
 
     def before(self, statement: Statement) -> None:
-        """Prepare for one of the application's statements. Raise `UsageError` if its settings could be wrong."""
+        """
+        Prepare for one of the application's statements, for example by setting the savepoint.
+
+        Raises:
+            UsageError: coordlib cannot tell which settings the statement would have had after real commits.
+        """
 
     def has_new_writes(self) -> bool:
         """Return False if it is certain that nothing has been written since the savepoint."""
@@ -90,7 +102,12 @@ class Savepoint(Protocol):
         """Return to the savepoint. Unless `is_urgent`, this may be put off until the next statement or the vote."""
 
     def before_vote(self) -> None:
-        """Raise `UsageError` if the real commit could differ in effect from what the provisional commits promised."""
+        """
+        Prepare for the vote, which must not include work whose rollback has been put off.
+
+        Raises:
+            UsageError: The real commit could run deferred triggers under other settings than the provisional one had.
+        """
 
     def is_reusable(self, *, is_rolled_back: bool) -> bool:
         """Return True if the connection has the settings the application expects, now that the branch has ended."""
