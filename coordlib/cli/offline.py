@@ -2,8 +2,8 @@
 The steps that `restore`, `repair` and `move` share. These commands work on the data of a stopped cluster.
 
 Each of them creates a new cluster from the data of the *original* one. If both ran, they would grant the same locks, so
-the commands look for a running leader first. `--not-before` helps the new cluster to avoid the original's ids, which
-contain a time, if that time may be ahead of this machine's clock.
+the commands look for a running leader first. The new cluster must not repeat the original's ids either. An id contains
+a time. If the newest id may be ahead of this machine's clock, the operator passes its time as `--not-before`.
 
 Throughout, `values` holds the member's settings as keyword arguments for `Cluster`. In it, "node" is the name of this
 host's member, and "log" is the URL of etcd, if the Raft log is kept there instead of in "data_dir".
@@ -116,8 +116,9 @@ def load_settings(arguments: argparse.Namespace) -> tuple[dict[str, Any], int]:
     check_name(values["cluster"], "cluster")
     not_before_ms = time_ms(arguments.not_before or "0")
     if values.get("log"):
-        # Only `restore` accepts the settings of a member whose log is in etcd, and then there is no directory to check.
-        if arguments.command != "restore" or values.get("data_dir"):
+        # The log is in etcd. Only `restore` supports that, and only without a directory.
+        is_restore_to_etcd = arguments.command == "restore" and not values.get("data_dir")
+        if not is_restore_to_etcd:
             raise ConfigError(
                 "this needs the settings of a member with a disk: give node, members and data_dir, but no log"
             )

@@ -55,7 +55,7 @@ def _request_stop(_signal: int, _frame: FrameType | None) -> None:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = ENVIRONMENT_HELP
-    # Offer every setting that has an option, which its help text shows, and whose set of roles includes members.
+    # Only the settings with a help text can be options. `roles` and `MEMBER` are sets, so `>=` means "includes".
     member_settings = [name for name, setting in SETTINGS.items() if setting.help and setting.roles >= MEMBER]
     add_setting_options(parser, *member_settings)
     parser.add_argument(
@@ -96,7 +96,7 @@ def run(arguments: argparse.Namespace) -> int:
                 application = cluster.asgi(read_only=not arguments.http_writable)
                 url = stack.enter_context(serving(application, arguments.http))
                 show(f"coordlib: probes, metrics and the status page are at {url}", flush=True)
-                cluster.start(wait=False)
+                cluster.start(wait=False)  # the web server answers from the cluster object
             if driver is None:
                 _watch_cluster(cluster, settings)
             else:
@@ -135,10 +135,10 @@ def _wait_for_lock(directory: MemberDirectory) -> PosixLock:
     """Wait until the member that runs in `directory` has stopped, and return the directory's lock."""
     deadline = time.monotonic() + 2 * STOP_SECONDS  # a member may take `STOP_SECONDS` to stop once it has noticed us
     while (lock := directory.try_lock()) is None:
-        holder = directory.read_run()
-        # Another `coordlib serve` is pinned too, and will not make way.
-        is_pinned = holder.is_running and holder.version and holder.version.is_pinned
-        if is_pinned or time.monotonic() > deadline:
+        current_run = directory.read_run()
+        # A pinned member belongs to another `coordlib serve`, which will not stop for this one.
+        is_another_serve = current_run.is_running and current_run.version and current_run.version.is_pinned
+        if is_another_serve or time.monotonic() > deadline:
             raise StartError(f"{directory.path} is in use: {directory.describe_holder()}")
         time.sleep(POLL_SECONDS)
     return lock

@@ -1,8 +1,11 @@
 """
-A resource's own connections.
+The connections that coordlib opens itself for a *resource*, which is a database that can take part in transactions.
 
 `IdleConnections` keeps connections for reuse. `PooledResource` builds on it for a database server: it opens the
 connections, limits their number, and replaces those that are broken.
+
+A *branch* is one transaction's work in one resource. It is identified by the transaction's id, `gtid`, and its own
+name, `bqual`. Once it is *prepared*, it keeps its rows locked until it is *finished*, by a commit or a rollback.
 """
 
 from __future__ import annotations
@@ -101,9 +104,9 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
 
     Work gets a connection in one of three ways:
 
-    * `begin` starts a branch on a pooled connection, within the first limit.
+    * `begin` starts a branch on a pooled connection, within `connections_max`.
     * `enlist` starts a branch on the application's own connection, to which no limit applies.
-    * `_with_connection` lends a pooled connection for work outside a transaction, within the second limit.
+    * `_with_connection` lends a pooled connection for work outside a transaction, within `_FINISHING_MAX`.
 
     Args:
         lost: The exception class that the driver raises when a connection is lost or cannot be opened.
@@ -132,7 +135,8 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
     def _close(self, connection: C) -> None: ...
 
     @abstractmethod
-    def fileno(self, connection: C) -> int: ...
+    def fileno(self, connection: C) -> int:
+        """Return the file descriptor of the connection's socket."""
 
     def _begin_on(self, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
         """Begin a branch that returns the connection to `_idle` when it ends."""
@@ -147,9 +151,11 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         self._idle.clear()
 
     def capacity(self) -> int:
+        """Return the number of connections that transactions can use at the same time."""
         return self._connections_max
 
     def extend_pool(self) -> Release:
+        """Allow one connection beyond `capacity`, and return a function that undoes this."""
         return self._branch_limit.get().extend()
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
@@ -173,7 +179,7 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         except BaseException:
             release()
             raise
-        branch.hold_permit(release)
+        branch.hold_permit(release)  # the branch calls `release` when it ends
         return branch
 
     def _with_connection(self, work: Callable[[C], T]) -> T:
@@ -215,7 +221,7 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
                 # The connection was not really idle, because the application used it after its transaction had ended.
                 # `_hand_over` has closed it, so continue with a new one.
                 pass
-        with fork.connecting():
+        with fork.connecting():  # delays any fork, because the child would inherit the locks that the driver holds
             connection = self._connect()
         return self._hand_over(connection, use)
 

@@ -112,7 +112,7 @@ class Machine:
             disk id may be empty.
         scan_items_max: The maximum number of items in one page of a paginated query.
         scans_max: The maximum number of cursors, which keep a map as it was for a scan that is in progress.
-        contacts: Returns the address of each member, and whether it responds. By default, it returns no members.
+        contacts: Returns the address of each member, and whether it responds. The default, `dict`, returns no members.
         events: The storage from which queries read the events reported by `EventsAppended`.
 
     Attributes:
@@ -138,7 +138,8 @@ class Machine:
         self.applied_commands: set[int] = set()
         self.admit_events: Callable[[int], None] | None = None
         self._reclaimer = Reclaimer()  # frees discarded data gradually, see `free_slice`
-        # A cache of recently checked commands, so that a leader decodes each distinct command only once.
+        # A cache of recently checked commands, so that a leader decodes each distinct command only once. A decoded
+        # command is `(declared, args, guard)`: the `Command` that a kind has declared, its arguments, and its guard.
         self._decoded_commands: dict[bytes, tuple[Command[...], list[Any], Guard]] = {}
         # Statistics for `counters`.
         self._duplicate_count = 0  # repeated requests that were answered with a stored reply
@@ -294,6 +295,7 @@ class Machine:
             context.now_ms = entry_ms
         context.session = session
         context.sequence = sequence
+        # `check` has set these two from the leader's own state, which must not influence the result of an entry.
         context.pending_bytes = 0
         context.admit_events = None
         context.consequences = []
@@ -359,8 +361,8 @@ class Machine:
 
         Args:
             leader_clock: Returns the elapsed time that the leader would log now. It is None on other members.
-            quiet: The log index and event position up to which the query is known to have no relevant changes. The
-                query can start from there, even if older changes have been dropped.
+            quiet: The machine's `progress` when the query was last known to have nothing to report. The query need
+                only look at later changes, so it does not fail if earlier ones have been dropped.
         """
         self._context.leader_clock = leader_clock
         self._context.quiet = quiet
@@ -419,7 +421,7 @@ class Machine:
         """
         declared, args = decode_query(query, self.limits)
         if declared.topics is None:
-            return {None: None}  # any log entry can wake the query
+            return {None: None}  # {topic: keys}, with None for "any": every log entry can wake the query
         return declared.topics(self._context.kinds[declared.kind], *args)
 
     @property

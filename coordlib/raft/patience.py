@@ -53,7 +53,7 @@ class Patience:
     def __init__(self, config: RaftConfig) -> None:
         self._config = config
         # The stalls of each member, oldest first. Only the longest recent stall matters, so a stall is dropped once a
-        # later one is at least as long. Each list is therefore strictly decreasing in length, which bounds its size.
+        # later one is at least as long. The durations in each list therefore decrease, which bounds its size.
         self._stalls: defaultdict[str, list[_Stall]] = defaultdict(list)
         self._disconnected: set[str] = set()
         self._quick_writes = 0  # the number of quick writes since this node's last stall
@@ -104,15 +104,16 @@ class Patience:
         """
         Return how long after a message from `leader` a follower refuses pre-votes.
 
-        A follower with a slow disk assumes that the leader may be slow too, and is still writing. Such a leader keeps
-        adding entries while a candidate waits for the slow follower's vote. The candidate would depose the leader, and
-        then lose the election because its log has fallen behind.
+        A follower with a slow disk waits longer, because a silent leader may only be slow too. If it granted the
+        pre-vote, the candidate would start an election, and wait for this follower's slow vote. In the meantime, the
+        leader would add entries that the candidate lacks. The candidate would then lose, having deposed the leader for
+        nothing.
         """
         return self._time_for_leader(SYNCS_PER_ROUND, leader, now)
 
     def for_election(self, now: int) -> int:
         """Return how long to wait for the outcome of an election or a transfer, which may need any member's disk."""
-        return self._time_for(SYNCS_PER_ELECTION, self._stalls, now)
+        return self._time_for(SYNCS_PER_ELECTION, members=self._stalls, now=now)
 
     def for_follower(self, follower: str, now: int, *, has_work: bool) -> int:
         """
@@ -123,8 +124,9 @@ class Patience:
         """
         if follower in self._disconnected:
             return 0
-        first_stall = TIMEOUTS_PER_FIRST_STALL * self._config.election_ticks_max if has_work else 0
-        return max(first_stall, self._time_for(SYNCS_IN_A_ROW, self._stalls, now))
+        ticks_for_first_stall = TIMEOUTS_PER_FIRST_STALL * self._config.election_ticks_max if has_work else 0
+        ticks_for_known_stalls = self._time_for(SYNCS_IN_A_ROW, members=self._stalls, now=now)
+        return max(ticks_for_first_stall, ticks_for_known_stalls)
 
     def _time_for_leader(self, syncs: int, leader: str, now: int) -> int:
         if leader in self._disconnected:

@@ -11,8 +11,8 @@ The `ALL_*` constants at the end of this module are the destinations of such req
 a function that merges the shards' replies into one.
 
 Invariant: a transaction has exactly one outcome, because DECIDE is sent to only one shard. The transaction counts as
-committed if any shard has committed it. It counts as aborted only if DECIDE itself has ended in an abort, or if every
-shard has aborted it, because the deciding shard is then among them.
+committed if any shard has committed it. It counts as aborted if DECIDE itself has ended in an abort. Any other abort
+counts only once every shard reports it, because until then DECIDE may still commit on one of the remaining shards.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ def is_presumed_abort(status: int, revision: int) -> bool:
     """
     Return True if the log calls a transaction aborted only because it has no record of it.
 
-    `revision` is the log index of the record, or 0 if there is none. Presuming an abort is right for a transaction with
-    a prepared database branch, which cannot commit without a record. It proves nothing about other transactions,
-    because a commit in one phase leaves no record either.
+    `revision` is the log index of the record, or 0 if there is none. A transaction that has prepared a database branch
+    needs a record to commit, so it has really aborted. Any other transaction may have committed in one phase, which
+    leaves no record.
     """
     return status == TxStatus.ABORTED and not revision
 
@@ -73,7 +73,11 @@ def _reports_commit(reply: list[Any]) -> bool:
 
 
 def _merge_outcomes(replies: Replies) -> list[Any]:
-    """Merge the replies to `state`, which are `TxReport`s, or those to `resolve`, which are only `TxVerdict`s."""
+    """
+    Return the reply with the highest precedence.
+
+    `Transactions.resolve` replies with a `TxVerdict`, and `Transactions.state` with a `TxReport`, which appends fields.
+    """
     merged = max(replies, key=lambda reply: _precedence(TxVerdict.from_fields(reply)))
     is_report = len(merged) > len(TxVerdict._fields)
     if is_report:

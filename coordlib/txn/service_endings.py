@@ -1,8 +1,12 @@
 """
 The memory of service branches that have ended, with which a service answers late and repeated messages.
 
-An ended branch must never begin again. The memory is bounded, so once it has forgotten a branch, no transaction that is
-as old as that one may begin here. Transaction ids (gtids) sort by age, so this needs no clock.
+A *branch* is one transaction's work in one service, and has a *database branch* in each database that it uses.
+`coordlib.txn.service` defines the messages and the replies.
+
+A late message must never begin an ended branch again. But the memory is bounded, and a forgotten branch looks like a
+new one. So the service refuses to begin a branch unless its transaction is newer than those of all forgotten branches.
+Transaction ids (gtids) sort by age, so this needs no clock.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ def finish_reply(status: Status, finished: list[bytes], heuristics: list[tuple[b
         finished: The names of the database branches that ended as decided.
         heuristics: The name of each database branch that ended differently, and how it ended.
     """
-    heuristic_rows = [[bqual, finish.value] for bqual, finish in heuristics]
+    heuristic_rows = [[name, finish.value] for name, finish in heuristics]
     return ServiceReply(status, [finished, heuristic_rows])
 
 
@@ -55,7 +59,8 @@ class EndedBranch:
         if call.verb == Verb.ABORT:
             return ServiceReply(Status.REFUSED, "it was committed") if self.is_committed else ENDED_REPLY
         if call.verb == Verb.COMMIT_1P and self.last_reply.status == Status.ENDED:
-            # The service had several branches, so it could only prepare. It has since finished as decided.
+            # COMMIT_1P asks for a commit in one phase, but a service with several database branches can only prepare.
+            # The decision has since been carried out, so report the outcome instead of repeating the vote.
             return ENDED_REPLY if self.is_committed else ServiceReply(Status.NO, "it was rolled back")
         if call.seq == self.last_seq:
             return self.last_reply

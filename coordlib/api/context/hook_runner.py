@@ -2,7 +2,8 @@
 Calling a transaction's *hooks*, the functions that are registered to run before its commit or after its outcome.
 
 A hook either comes from the application, or publishes a message, such as a task or mail, that was held back until the
-commit. The transaction's `Scope` decides when the hooks run, and `HookRunner` decides how.
+commit. The transaction's `Scope` decides when the hooks run, and `HookRunner` decides how. The methods that end in
+`_gen` are generators. They yield a `Do(run, arun)` to have a thread call `run()`, or an asyncio task await `arun()`.
 
 A hook does not always run on the thread that began the transaction. Django opens a database connection for each thread,
 and only closes it at the end of a web request. So on any other thread, `HookRunner` treats the hook like a request, and
@@ -48,7 +49,7 @@ class HookRunner:
     def call_and_log_gen(self, moment: Moment, hook: PendingHook) -> OpGen[None]:
         """Call a hook or publish a message after the outcome, when a failure can only be logged."""
         try:
-            if hook.message:
+            if hook.message:  # the name of the message to publish, or "" for a hook of the application
                 yield from self._node.instruments.measure(self._publish_gen(hook), "transactions.publish")
             else:
                 yield from self.call_gen(hook)
@@ -67,22 +68,23 @@ class HookRunner:
 
     def call_gen(self, hook: PendingHook) -> OpGen[None]:
         """Call `hook`, and let its exception propagate."""
-        in_thread = None if hook.in_thread is None else partial(hook.in_thread, hook)
+        # `hook.in_thread` is a function such as `asyncio.to_thread`, through which a coroutine must call the hook.
+        call_in_thread = None if hook.in_thread is None else partial(hook.in_thread, hook)
         if self._is_async:
             with like_a_request():
                 # The origin holds the context variables of the code that registered the hook. Restore them around the
                 # `await` too, because a coroutine only runs then. On a thread, `PendingHook.__call__` restores them.
-                origin = nullcontext() if in_thread else hook.origin.restored()
-                call = in_thread or hook.function
+                origin = nullcontext() if call_in_thread else hook.origin.restored()
+                call = call_in_thread or hook.function
                 with origin:
                     result = call()
                     if inspect.isawaitable(result):
-                        # A generator cannot await, so this step asks the task that runs it to await `result`.
-                        yield Do(run=lambda: None, arun=lambda: result)
+                        yield Do(run=lambda: None, arun=lambda: result)  # in effect, `await result`
             return
+
         # The transaction belongs to a blocking `Cluster`, so the hook may block. If a coroutine has entered the
-        # transaction with `async with`, this step runs on a thread, through `in_thread` if the hook has one.
-        result = yield Do(partial(self._call_blocking, hook), in_thread)
+        # transaction with `async with`, this step runs on a thread, through `call_in_thread` if there is one.
+        result = yield Do(run=partial(self._call_blocking, hook), arun=call_in_thread)
         if inspect.iscoroutine(result):
             result.close()  # avoids Python's warning that the coroutine was never awaited
             error = FlavourError("a hook returned a coroutine, which was not run: use an AsyncCluster")

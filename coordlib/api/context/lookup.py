@@ -2,12 +2,15 @@
 Finding the caller's transaction, so that the application never has to pass it to maps, locks or ORM adapters.
 
 These functions search the caller's stack of transaction blocks (see `scope`). A process may have several cluster
-objects, each with its own transactions, so a function that takes a `node` identifies the cluster object by it.
+objects, each with its own transactions. A `node` belongs to one shard of one cluster object, and `root_of(node)`
+identifies that cluster object. A transaction is *dropped* if the application has discarded it without ending it.
 
 * `innermost_scope` finds the transaction on any cluster object.
 * `request_scope` finds it only if it is open and was joined by an HTTP request.
 * `current_scope` finds the transaction on one cluster object, and `current_buffer` its pending writes.
-* `live_scope` finds the transaction that keeps the caller's locks. It is the only one that never raises.
+* `live_scope` finds the transaction that keeps the caller's locks.
+
+All of these except `live_scope` raise `UsageError` when they first find that the innermost transaction was dropped.
 """
 
 from __future__ import annotations
@@ -65,20 +68,23 @@ def live_scope(node: Node) -> Scope | None:
     """
     Return the scope of the transaction that keeps the caller's locks on `node` until its end, or None.
 
-    That is the caller's transaction on the same cluster object if there is one, and otherwise its innermost one. Unlike
-    `current_scope`, this never raises: it skips a dropped transaction, and leaves the next operation to report it.
+    Prefer the caller's transaction on the cluster object of `node`, and fall back to its innermost transaction on any
+    other. This never raises: it skips a dropped transaction, and leaves the next operation to report it.
     """
+    # Pop the stale blocks, which were exited from another context or inherited by a new thread. Stop at a dropped
+    # block, for which `remove_if_stale` would raise.
     block = current_context.get().block
     while block is not None and not block.is_dropped and block.remove_if_stale():
         block = current_context.get().block
-    innermost = None
+
+    fallback = None
     while block is not None:
         if not block.is_dropped:
             if block.scope.node is root_of(node):
                 return block.scope
-            innermost = innermost or block.scope
+            fallback = fallback or block.scope
         block = block.outer
-    return innermost
+    return fallback
 
 
 def current_buffer(node: Node) -> WriteBuffer | None:
@@ -102,7 +108,11 @@ def check_for_escape(node: Node, action: str = "a write") -> None:
     """
     Refuse `action` through `node` if it would take effect regardless of the transaction that the caller works for.
 
-    That happens in a job which a transaction has submitted to a thread pool, and on another cluster object.
+    There are two such cases:
+
+    * The caller is a job that a transaction has submitted to a thread pool. The action is refused unless that
+      transaction has committed. If the commit has begun, this waits for its outcome.
+    * The caller's transaction is on a different cluster object than `node`.
     """
     job = running_job()
     if job is not None and innermost_scope() is None:

@@ -70,7 +70,8 @@ class TransactionCounter:
     def __init__(self, buffer: WriteBuffer, name: bytes) -> None:
         self._buffer = buffer
         self._name = name
-        self._value_query = Counters.value.part(name)  # the buffer also files the counter's write under this query
+        # The query that reads the counter. It is also the key under which the buffer stores the counter's write.
+        self._value_query = Counters.value.part(name)
 
     @property
     def _written(self) -> Part:
@@ -116,7 +117,7 @@ class _CounterBase:
 
     @property
     def _backend(self) -> CounterBackend:
-        """The backend of this object's own transaction or the caller's, or else the one that talks to the cluster."""
+        """The backend for the transaction that created this object, else for the caller's, else for the cluster."""
         buffer = self._within or current_buffer(self._node)
         return self._replicated if buffer is None else TransactionCounter(buffer, self._replicated.name)
 
@@ -130,6 +131,7 @@ class _CounterBase:
     def _value_gen(self) -> OpGen[int]:
         return self._backend.value_gen()
 
+    # With `int | Any` instead of `int | None`, type checkers let callers use the result without testing for None.
     def _add_gen(self, amount: int, guard: Guard = NOT_GIVEN) -> OpGen[int | Any]:
         _check_int64(amount)
         return self._writes.add_gen(amount, guard_of(guard, self._node))

@@ -11,6 +11,10 @@ The adapters in `coordlib.contrib` do the following for each request. This modul
 
 The *header* names the transaction. The callee prepares its databases for a two-phase commit, and answers with a *vote*
 that says whether it can commit. `coordlib.txn.exports` defines the format of both.
+
+`scope.work` is the caller's record of the transaction, and `work.calls` is its *history* of calls. The `note_*` methods
+of `work` only collect causes for the report of a later abort: a *veto* is the first reason why the transaction cannot
+commit, and a *fault* is the first timeout or failure of a callee. `refuse` and `abort_later` also prevent the commit.
 """
 
 from __future__ import annotations
@@ -66,6 +70,7 @@ def export_gen(scope: Scope | None, name: str, service: str = "", path: str = ""
             "too-large", UsageError(f"a transaction has at most {BRANCHES_MAX} branches and open calls")
         )
     remaining_ms = work.expires_ms - node.clock()
+    # The nonce is a random number, which ties the vote to this call.
     header = Header(cluster_tag(node.cluster_uuid), work.gtid, work.deadline_ms, remaining_ms, nonce=new_execution())
     # The rank gives the request precedence when the callee is short of database connections (see `context.ranks`).
     header = header.with_rank(rank_of_call(work, holds_lock=holds_lock(node)))
@@ -137,9 +142,10 @@ class ExportedCall:
         if is_unanswered:
             # The commit will fail for lack of a vote. Record the cause, so that it is reported even if the application
             # catches `error`. The error's message is left out, because it may contain the URL's query string.
-            self._callee.silence = f"{self._description} has not answered: the request raised {type(error).__name__}"
-            work.note_veto(self._callee.silence)
-            work.note_fault(TransactionFault("vote-no", self._callee.silence))
+            why = f"{self._description} has not answered: the request raised {type(error).__name__}"
+            self._callee.silence = why  # the message of the commit's error
+            work.note_veto(why)
+            work.note_fault(TransactionFault("vote-no", why))
 
     @property
     def refusal(self) -> str:
@@ -203,7 +209,7 @@ class ExportedCall:
             work.participants.remove(callee)
 
         # The vote names the databases that the callee has used, so only now can we tell whether two calls have shared
-        # one. If so, `refuse` logs that and prevents the commit, and `abort_later` returns the error to raise.
+        # a database.
         if why := work.calls.explain_missed_write():
             work.refuse(why)
             raise work.abort_later("doomed", why, self._scope.node.clock())
@@ -224,9 +230,10 @@ class ExportedCall:
 
 def note_callee_failure(call: ExportedCall) -> None:
     """
-    If the callee voted no, record that as the cause of the transaction's failure. This is for server errors.
+    If the callee voted no, record that as the cause of the transaction's failure.
 
-    The abort is then logged even if the application raises its own exception, which normally gets no warning.
+    Call this when the response reports a failure, such as HTTP 500, and not an ordinary answer, such as 404. The abort
+    is then logged even if the application raises its own exception, which normally gets no warning.
     """
     if call.refusal:
         call._scope.work.note_fault(TransactionFault("vote-no", call.refusal))

@@ -154,15 +154,17 @@ class StallMonitor:
         """Do what the cluster and other processes would do for these transactions if this process had died."""
         # Only the transactions with asynchronous connections need recovery to finish their branches.
         deadlines_ms = {work.gtid: work.deadline_ms for work in stalled if needs_event_loop(work.participants)}
-        is_settled = self._recover_branches(stalled, deadlines_ms)
+        is_recovery_complete = self._recover_branches(stalled, deadlines_ms)
         for work, locks in stalled.items():
+            # Only a transaction that this process has begun is a `TransactionRecord`, and has a `state`.
             has_ended = isinstance(work, TransactionRecord) and work.state is State.ENDED
             is_overdue = self._agent.clock() >= work.expires_ms + LOCKS_GRACE_MS
-            may_be_in_doubt = work.gtid in deadlines_ms and not is_settled
+            needs_recovery = work.gtid in deadlines_ms
+            may_be_in_doubt = needs_recovery and not is_recovery_complete
             # An ended transaction has nothing left to do but release its locks. An overdue one can no longer begin to
             # commit, but keeps its locks for as long as one of its prepared branches may be unfinished.
             if has_ended or (is_overdue and not may_be_in_doubt):
-                locks.abandon()
+                locks.abandon()  # releases them in the background
 
     def _recover_branches(self, stalled: Iterable[Work], deadlines_ms: dict[bytes, int]) -> bool:
         """
@@ -175,11 +177,12 @@ class StallMonitor:
         for work in stalled:
             if work.gtid in deadlines_ms:
                 names.update(_databases_of(work))
-        is_settled = True
+        is_complete = True
         for name in names & self._agent.resources.keys():
+            # `search` blocks while it lists the database's prepared branches, and finishes those with a known outcome.
             if not self._agent.search(self._agent.resources[name], deadlines_ms):
-                is_settled = False
-        return is_settled
+                is_complete = False
+        return is_complete
 
 
 def _databases_of(work: Work) -> list[str]:

@@ -69,8 +69,8 @@ class _MarkedQuery(ORMExecuteState):
     """
     A fake query that tests whether SQLAlchemy still keeps load options under the key `_sa_orm_load_options`.
 
-    It stores a marker object under that key. If SQLAlchemy still reads the key, the inherited property `load_options`
-    returns the marker, which `require_private_names` recognises by its attribute of the same name as the key.
+    It stores a marker under that key. If the inherited property `load_options` returns the marker, SQLAlchemy still
+    reads the key. `require_private_names` can only check for attributes, so the marker has one, named after the key.
     """
 
     is_select = True
@@ -228,12 +228,15 @@ def intercept_options(dialect: Any, set_options: Callable[[Connection, dict[str,
         if "isolation_level" in options:
             options["isolation_level"] = options["isolation_level"].replace("_", " ").upper()
         # These options cannot change during a database transaction. In that case, `original` raises SQLAlchemy's error.
-        is_too_late = options and connection.in_transaction()
-        if is_too_late or not set_options(connection, options):
+        if options and connection.in_transaction():
             original(connection, given)
-        else:
-            for name in given.keys() - options.keys():  # these do not concern the driver's connection
-                characteristics[name].set_connection_characteristic(dialect, connection, None, given[name])
+            return
+        is_accepted = set_options(connection, options)
+        if not is_accepted:
+            original(connection, given)
+            return
+        for name in given.keys() - options.keys():  # the remaining options do not concern the driver's connection
+            characteristics[name].set_connection_characteristic(dialect, connection, None, given[name])
 
     catalogue.SQLALCHEMY_OPTIONS.wrap(dialect, lambda original: partial(intercept, original))
 
@@ -291,8 +294,8 @@ def connect_outside_pool(engine: Engine) -> Any:
     """Open a DB-API connection with the engine's settings and `connect` listeners."""
     pool = NullPool(engine.pool._creator, dialect=engine.dialect)
     for listener in list(engine.pool.dispatch.connect):
-        # A one-time listener initialises the dialect. If it ran here, the application's first session would not wait
-        # for it.
+        # Skip the listener that initialises the dialect, which runs only once. While it was running here, the
+        # application's first session would skip it, and use a dialect that is not yet initialised.
         if not getattr(listener, "__qualname__", "").startswith("only_once."):
             event.listen(pool, "connect", partial(listener))
     pooled = pool.connect()
@@ -305,32 +308,31 @@ def intercept_connecting(engine: Engine) -> None:
     if not catalogue.SQLALCHEMY_CREATOR.fits(engine.pool):
         return
     dialect: Dialect = engine.dialect
-    # The original functions, which the three hooks below wrap.
-    dial = dialect.connect
-    ping = dialect.do_ping
-    creator = engine.pool._invoke_creator
+    original_connect = dialect.connect
+    original_ping = dialect.do_ping
+    original_create = engine.pool._invoke_creator
 
     def connect(*arguments: Any, **parameters: Any) -> Any:
         if (current := _connector.get()) is None:
-            return dial(*arguments, **parameters)
+            return original_connect(*arguments, **parameters)
         connector, stack = current
-        connection = connector.dial(partial(dial, *arguments), **parameters)
+        connection = connector.dial(partial(original_connect, *arguments), **parameters)
         # The dialect and the listeners run their set-up statements next, so keep the time limit until the block ends.
         stack.enter_context(connector.watching(connection))
         return connection
 
     def do_ping(connection: Any, *arguments: Any, **options: Any) -> bool:
         if (current := _connector.get()) is None:
-            return ping(connection, *arguments, **options)
+            return original_ping(connection, *arguments, **options)
         connector, _stack = current
         with connector.watching(connection):
-            return ping(connection, *arguments, **options)
+            return original_ping(connection, *arguments, **options)
 
     def create(connection_record: Any) -> Any:  # the pool requires this parameter name
         if (current := _connector.get()) is None:
-            return creator(connection_record)
+            return original_create(connection_record)
         connector, stack = current
-        connection = connector.create(partial(creator, connection_record))
+        connection = connector.create(partial(original_create, connection_record))
         stack.enter_context(connector.watching(connection))
         return connection
 

@@ -51,7 +51,11 @@ _IDLE_HOLDER_NOTE: Final = (
 
 
 def lock_tables(engine: Engine, named: Iterable[object]) -> None:
-    """Lock the tables `named` from now on. Raise `ConfigError` if one is unknown, or the locks would not work."""
+    """
+    Make `engine` lock the rows that it reads from `named`, which lists mapped classes or `Table` objects.
+
+    Raise `ConfigError` if an entry is neither, or if the locks would not work on this engine.
+    """
     entries = list(named) if isinstance(named, Iterable) and not isinstance(named, str) else [named]
     keys: dict[str, list[tuple[str, ...]]] = {}
     for entry in entries:
@@ -62,7 +66,7 @@ def lock_tables(engine: Engine, named: Iterable[object]) -> None:
         raise ConfigError(f"locked_tables needs PostgreSQL, MySQL or MariaDB; this engine is for {engine.dialect.name}")
     level = engine.get_execution_options().get("isolation_level") or isolation_level_of(engine)
     if level:
-        # Fail early if the level is configured here. Otherwise, the first lock asks the server for it.
+        # If the engine sets no isolation level, the server's level is checked later, when the first row is locked.
         check_isolation(level)
     parents: dict[str, list[Parent]] = {}
     for entry in entries:
@@ -83,6 +87,7 @@ def _add_listeners(engine: Engine, tables: LockedTables) -> None:
         may_wait_for_itself = orm_connection.dialect is Dialect.POSTGRESQL and _held_by_others(block, connection, sql)
         if may_wait_for_itself and not orm_connection.is_distributed:
             connection.exec_driver_sql(_SHORTEN_WAIT)
+        # This locks the rows that `sql` is about to read, which may wait, and returns the names of their tables.
         locked = tables.before_statement(block, orm_connection, sql, parameters, is_many=many)
         if locked:
             # Remember which database transaction has locked which tables, for `_held_by_others` and `explain`.
@@ -223,8 +228,8 @@ class _OrmConnection(NamedTuple):
     def lock(self, table: str, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
         checkout = checkout_of(self.connection)
         options = {"stream_results": False}
-        # Tell the pool that this lock is coordlib's. One that the application had asked for would keep the
-        # transaction's other sessions from using their shared connection.
+        # When the application locks a row in one session, coordlib's pool refuses the transaction's other sessions.
+        # The application has not asked for this lock, so tell the pool not to refuse them because of it.
         locking = nullcontext() if checkout is None else checkout.locking_implicitly(table)
         with locking:
             return self.connection.exec_driver_sql(sql, tuple(parameters), execution_options=options).all()

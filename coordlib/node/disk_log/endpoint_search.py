@@ -5,6 +5,9 @@ Two members have two connections, one opened by each of them. A member that has 
 but they cannot connect to it. It therefore sends them a `MemberList`, which has the endpoint from its own settings.
 They try that endpoint too, and once the member has answered there, the leader records it in the log. An endpoint that
 works is never given up, because it may be that of a proxy.
+
+To *dial* an endpoint is to keep trying to connect to it. A member's *candidates* are the endpoints that this node's
+settings and the log have for it. A peer is *up* while this node's own connection to it is established.
 """
 
 from __future__ import annotations
@@ -37,9 +40,11 @@ class EndpointSearch:
         """
         membership = self._membership
         for name, peer in self._peers.known.items():
-            # The peer is reachable but has not connected back, so it may be looking for this node at an old endpoint.
-            if self._peers.is_formed and peer.is_up and peer.is_one_way:
+            # A reachable peer that has not connected back may be looking for this node at an old endpoint.
+            has_not_connected_back = peer.is_up and peer.is_one_way
+            if self._peers.is_formed and has_not_connected_back:  # "formed": this node belongs to a cluster
                 self._out.send(name, membership.member_list)
+            # Count the seconds spent on the peer's current endpoint, starting at 1 for each endpoint.
             peer.dialing_second = 0 if peer.is_up else peer.dialing_second + 1
             if peer.dialing_second > SEARCH_SECONDS:
                 peer.dialing_second = 1
@@ -86,9 +91,11 @@ class EndpointSearch:
         membership = self._membership
         node_id = membership.node_id
         connected = {name: peer for name, peer in self._peers.known.items() if peer.is_up and peer.is_trusted}
-        # Find the members that have been reached at the endpoint that they claim: first the peers, then this node.
+        # A peer is confirmed if this node is connected to it at the endpoint that the peer reports for itself.
         confirmed = [name for name, peer in connected.items() if peer.reported_endpoints.get(name) == peer.endpoint]
-        if any(peer.reported_endpoints.get(node_id) == membership.dialed.get(node_id) for peer in connected.values()):
+        # This node is confirmed if any peer reports the same endpoint for it as it has itself.
+        own_endpoint = membership.dialed.get(node_id)
+        if any(peer.reported_endpoints.get(node_id) == own_endpoint for peer in connected.values()):
             confirmed.append(node_id)
         return [
             (name, disk_id, membership.dialed[name])
