@@ -41,8 +41,8 @@ class _StoredGroup:
         self.entries: list[Entry] = []
         self.snapshot: SnapshotMeta | None = None
         self.payload = b""  # the snapshot's payload
-        # The (term, index) at which the log ended, if `open` has discarded it for a snapshot with a lower one. `open`
-        # reports this until the group's next write. (0, 0) means that there is nothing to report.
+        # If `open` discards a log that conflicts with the snapshot, the log's end can move backwards, which would look
+        # like data loss. So until the next write, this is the (term, index) of the old end. It is otherwise (0, 0).
         self.cut_from = (0, 0)
 
 
@@ -113,6 +113,7 @@ class MemoryEvents:
         return self.first + len(self._events)
 
     def resume(self, first: int, next: int) -> None:
+        """Discard the events from `next` onwards. Raise StorageCorrupt if any from `first` up to there is missing."""
         first = max(first, self._dropped)
         next = max(next, self._dropped)
         if first == next:  # no events are wanted
@@ -130,7 +131,8 @@ class MemoryEvents:
             self._dropped = position
             self._events = []
             del self._offsets[1:]
-        for event in events[self.next - position :]:
+        stored_count = self.next - position  # how many of `events` are here already
+        for event in events[stored_count:]:
             self._events.append(event)
             self._offsets.append(self._offsets[-1] + len(event))
 
@@ -182,6 +184,7 @@ class MemoryStorage:
         self._refusal: CoordError | None = NotStarted("call open() first")  # raised by every call, if set
 
     def _check(self) -> None:
+        """Raise NotStarted unless the storage is open."""
         if (refusal := self._refusal) is not None:
             raise type(refusal)(refusal.message, **refusal.details)
 
@@ -207,12 +210,12 @@ class MemoryStorage:
             return
         index = state.snapshot.index
         term = state.snapshot.term
-        position = index - state.base_index  # the number of entries that the snapshot covers
-        if position == 0:
+        covered_count = index - state.base_index
+        if covered_count == 0:
             return
         # The log matches the snapshot if both have the same term at the snapshot's index.
-        if 0 < position <= len(state.entries) and state.entries[position - 1].term == term:
-            del state.entries[:position]
+        if 0 < covered_count <= len(state.entries) and state.entries[covered_count - 1].term == term:
+            del state.entries[:covered_count]
         else:
             if state.entries:
                 last = state.entries[-1]
@@ -224,6 +227,7 @@ class MemoryStorage:
     def set_identity(self, identity: DiskIdentity) -> None:
         self._check()
         assert self._identity is not None
+        # These are the format version, the node id, the disk id and the cluster's name.
         invariant(identity[:4] == self._identity[:4], "the first four fields of an identity never change")
         self._identity = identity
 
@@ -245,15 +249,16 @@ class MemoryStorage:
                 stored = state.entries
                 first = entries[0].index
                 last = entries[-1].index
-                position = first - state.base_index - 1  # where the first new entry belongs in `stored`
-                if position > len(stored) or first <= 0 or last - first != len(entries) - 1:
+                offset = first - state.base_index - 1  # where the first new entry belongs in `stored`
+                are_consecutive = last - first == len(entries) - 1
+                if offset > len(stored) or first <= 0 or not are_consecutive:
                     invariant(False, "group %d: entries %d to %d leave a gap", group, first, last)
                 # The new entries replace all stored ones that have the same or a higher index.
-                if position < 0:  # they even begin before the oldest stored entry
+                if offset < 0:  # they even begin before the oldest stored entry
                     state.base_index = first - 1
                     stored.clear()
-                elif position < len(stored):
-                    del stored[position:]
+                elif offset < len(stored):
+                    del stored[offset:]
                 stored.extend(entries)
 
     def create_snapshot(self, group: int, meta: SnapshotMeta) -> SnapshotWriter:

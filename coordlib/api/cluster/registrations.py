@@ -42,8 +42,8 @@ class Registration:
     A declared resource or service.
 
     Attributes:
-        subject: The resource, or a description for the log such as "service 'billing'". Two services have the same
-            name if their descriptions are equal.
+        subject: For a resource, the `Resource` object. For a service, a string such as "service 'billing'", which
+            appears in messages and is compared to detect duplicate names.
         register: A function that makes the resource or service available in the calling process. It raises
             StorageFailed while another process owns the service's journal, the record of its prepared transactions.
     """
@@ -91,7 +91,9 @@ class Registrar:
 
     def declare(self, registration: Registration) -> None:
         """
-        Record a registration, and carry it out immediately if that is possible.
+        Record a declaration, and register it now if there is a session, or later in the background if there is none.
+
+        A service that is declared before `host_services` is only recorded.
 
         Raises:
             UsageError: A service of this name has already been declared.
@@ -176,10 +178,12 @@ class Registrar:
         """Make the registrations pending, so that a background thread attempts them once there is a session."""
         with self._lock:
             self._pending += registrations
-            # If other registrations were already pending, their thread is still running and will attempt these too.
-            is_retrying = len(self._pending) > len(registrations)
+            # The retry thread exits once nothing is pending. If older registrations are still pending after the line
+            # above, it has not exited, and will attempt the new ones too.
+            older_count = len(self._pending) - len(registrations)
+            needs_thread = bool(registrations) and older_count <= 0
             driver = self._driver
-            if registrations and not is_retrying and driver is not None:
+            if needs_thread and driver is not None:
                 self._start_retrying(driver)
 
     def _start_retrying(self, driver: NodeDriver) -> None:
@@ -197,6 +201,7 @@ class Registrar:
                 return
             # A client with a read-only key never gets a session. Make the attempt anyway, so that the log says why the
             # registration cannot succeed.
-            if driver.view.session_id or driver.read_only_claims:
+            has_read_only_key = bool(driver.read_only_claims)
+            if driver.view.session_id or has_read_only_key:
                 self.register_pending()
                 attempts += 1

@@ -26,8 +26,8 @@ class EventFilter:
     Args:
         types: Event classes, event methods of aggregates, or type names. If it is empty, all events are selected and
             are decoded as dicts.
-        is_confined: True if the events come from only one stream or category. This relaxes the check that no two
-            classes use the same stored name, because the other class may belong to different streams.
+        is_confined: True if the events come from only one stream or category. Two event classes that are stored under
+            the same name normally raise UsageError. If both are confined, they may never meet, so it is only a warning.
 
     Attributes:
         names: The stored names of the selected types, or an empty list if all events are selected.
@@ -41,25 +41,26 @@ class EventFilter:
         self._decoders: Selection[Callable[[RecordedEvent], Any]] = Selection(
             node.stored_names, is_confined=is_confined
         )
-        for kind in types:
-            _, decode = names_and_decoder_of(kind)
-            self._decoders.add(kind, decode)
-        _, self._decode_as_dict = names_and_decoder_of(
-            ""
-        )  # the decoder for any type name, even an empty one, returns a dict
+        for event_type in types:
+            _, decode = names_and_decoder_of(event_type)
+            self._decoders.add(event_type, decode)
+        # A type that is given as a string is decoded as a dict, whatever the string is.
+        _, self._decode_as_dict = names_and_decoder_of("")
         self.names = self._decoders.names
         self.depends_on_stream = self._decoders.depends_on_stream
         self._warned_of: set[tuple[str, str]] = set()  # the (type, category) pairs that have had a warning
 
     def is_wanted(self, event: RecordedEvent) -> bool:
         """Return True if `event` is selected. Warn if a missing aggregate class makes that uncertain."""
-        if not self.names or self._decoders.find(event.type, event.stream):
+        selects_all = not self.names
+        if selects_all or self._decoders.find(event.type, event.stream):
             return True
-        if event.type not in self.names or classes_of_stream(event.stream):
+        if event.type not in self.names:
             return False
-        # The name is selected, but only for certain aggregates. This process knows no class for the event's stream, so
-        # it cannot tell whether that stream belongs to a subclass of one of them.
-        self._warn_of_unknown_aggregate(event)
+        # The event is inherited, and was selected only for an aggregate such as `Order`. If the class of its stream has
+        # not been imported, that class could be a subclass of `Order`, whose events the application expects.
+        if not classes_of_stream(event.stream):
+            self._warn_of_unknown_aggregate(event)
         return False
 
     def _warn_of_unknown_aggregate(self, event: RecordedEvent) -> None:

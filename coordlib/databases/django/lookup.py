@@ -1,8 +1,9 @@
 """
 The replacement of the lookup `connections[alias]`, and the *guard*, which checks each statement before it runs.
 
-Django has no extension point for the beginning of a transaction. So inside a transaction, the first lookup *enlists*
-the current thread's connection, which begins a branch on it.
+A *branch* is a distributed transaction's work in one database. Django has no extension point for beginning one. So
+inside a transaction, the first lookup *enlists* the current thread's connection: it begins a branch, which is the
+connection's `owner` until the transaction ends.
 
 Invariant: a statement runs on the connection that Django would have used without coordlib, because only that one has
 the request's search path, role and other state. If that connection cannot be the branch's, the statement is refused.
@@ -76,20 +77,25 @@ def guard_connections(find_any_transaction: FindTransaction) -> Guard:
 
 
 def _look_up(guard: Guard, alias: str) -> Connection:
-    """Return the connection for `connections[alias]`."""
+    """Return the connection for `connections[alias]`, which is normally the current thread's own."""
     own = Connection.of_thread(alias)
     own.guard = guard
     # coordlib's own statements must not enlist anything. The same goes for a lookup in an event loop, where Django
     # runs no statements, and only looks at the features of a connection.
     if own.is_internal or asyncio._get_running_loop() is not None:
         return own
+
+    # Remember the connection for `callers_connection`.
     last_used = _last_used.get({})
     if last_used.get(alias) is not own:
         _last_used.set({**last_used, alias: own})
+
+    # Django replaces broken connections only between web requests, so do that here at a callback's first lookup.
     used = used_by_callback.get()
-    if used is not None and own not in used:  # this is the callback's first use of it; see `Django.around_callback`
+    if used is not None and own not in used:
         used.add(own)
         _discard_if_broken(own)
+
     return _connection_for(own)
 
 
@@ -103,7 +109,7 @@ def _connection_for(own: Connection) -> Connection:
         UsageError: The transaction uses the database on another thread, or another transaction is using `own`.
     """
     alias = own.wrapper.alias
-    # The application can exempt an alias from transactions with `coordlib.independent`.
+    # `attached` has the registered databases. An alias that was passed to `coordlib.independent` is never enlisted.
     resources = () if alias in independent_aliases else attached
     for resource in resources:
         if resource.alias != alias:
@@ -111,7 +117,8 @@ def _connection_for(own: Connection) -> Connection:
         transaction = resource.find_transaction()
         if transaction is None:
             continue
-        enlisted = Connection.of(transaction.branch_in(resource).connection)
+        branch = transaction.branch_in(resource)  # begins the branch if the transaction has none here yet
+        enlisted = Connection.of(branch.connection)
         if enlisted is own or transaction.is_service:
             return enlisted
         raise transaction.refuse(
@@ -120,6 +127,7 @@ def _connection_for(own: Connection) -> Connection:
             "thread. Do all of its database work on one thread: in a coroutine, "
             "use the ORM's async methods or sync_to_async()",
         )
+    # The caller has no branch here, so its statements must not end up in the branch of another transaction.
     if own.owner is not None:
         raise refusal(None, CONNECTION_IN_USE.format(alias))
     return own
@@ -156,10 +164,12 @@ def _guard(find_any_transaction: FindTransaction, connection: Connection, sql: o
 
     The check catches applications that keep a connection or cursor instead of looking it up in `django.db.connections`.
     """
-    if _connection_for(connection) is not connection:
+    expected = _connection_for(connection)  # like a lookup, this may enlist the connection, or raise
+    if expected is not connection:
         why = "this connection is not that of the current transaction: look it up again in django.db.connections"
         raise refusal(find_any_transaction(), why, "wrong-context")
     if connection.owner is None:
+        # Under `ATOMIC_REQUESTS`, a branch may take over the connection later, provided the request has only read.
         if connection.is_in_atomic_request and not is_harmless(connection, _describe(connection, sql)):
             connection.request_has_changes = True
         return _guard_outside(find_any_transaction, connection, sql)
@@ -171,20 +181,32 @@ def _guard(find_any_transaction: FindTransaction, connection: Connection, sql: o
 def _guard_outside(
     find_any_transaction: FindTransaction, connection: Connection, sql: object
 ) -> AbstractContextManager[None]:
-    """Return a context manager for running `sql` on a connection that no branch is using. See `databases.outside`."""
+    """
+    Return a context manager for running `sql` on a connection that no branch is using.
+
+    A rollback would not undo such a statement. `databases.outside` therefore checks it, and raises `UsageError` for a
+    write, if the caller is one of these:
+
+    * code inside a transaction;
+    * a thread pool's job that a transaction has submitted;
+    * a projection's handler, which must write only in its *batch*, the database transaction that applies its events.
+    """
     transaction = find_any_transaction()
     alias = connection.wrapper.alias
-    # A job in a thread pool has no transaction, but is checked on behalf of the transaction that submitted it.
-    is_unrelated = transaction is None and current_job.get() is None
-    if (is_unrelated and running_batch() is None) or alias in independent_aliases:
+    if alias in independent_aliases:
         return nullcontext()
+    is_in_batch = transaction is None and running_batch() is not None
+    needs_check = transaction is not None or is_in_batch or current_job.get() is not None
+    if not needs_check:
+        return nullcontext()
+
     dialect = Dialect.named(connection.wrapper.vendor)
     statement = describe(sql, dialect)
     resources = [resource for resource in attached if resource.alias == alias]
-    # A batch is a database transaction in which a projection applies events. Its handlers must not write elsewhere.
-    is_beside_batch = transaction is None and running_batch() is not None
-    if is_beside_batch and (resources or alias in configured_aliases()):
+    if is_in_batch and (resources or alias in configured_aliases()):
         return beside_batch(connection.driver_connection, dialect, statement)
+
+    # Choose the explanation that the error will give if `running` refuses the statement.
     if not resources:
         problem = f"the database {alias!r} is not registered"
         remedy = (

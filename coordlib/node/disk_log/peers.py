@@ -7,6 +7,9 @@ every new connection, a member sends an *announcement* with its cluster id, its 
 `Formation` and `ReplicatedLog` pass the announcements here, and the member's kernel reports connections and member
 lists.
 
+The *founders* are the members that formed the cluster. A node *is formed* once it belongs to a cluster. It keeps its
+own disk id, the cluster id and the member list in its *identity file* (`storage.base.DiskIdentity`).
+
 Invariant: a peer is *trusted* only if the current run of its process has announced this cluster's id and the disk
 recorded for its name. Only messages from trusted peers reach consensus.
 """
@@ -56,12 +59,12 @@ class Peer:
     )
 
     def __init__(self, since: int, endpoint: str) -> None:
-        self.since = since  # the log index that created its member record, or 0 for a founder
+        self.since = since  # the index of the log entry that added this member, or 0 for a founder
 
         # The connections.
         self.endpoint = endpoint  # where this node tries to reach the peer
         self.reported_endpoints: dict[str, str] = {}  # the peer's addresses for all members, including itself
-        # 0 while the peer is connected. Otherwise, which second of trying `endpoint` this is, counting from 1.
+        # Counts the seconds for which `endpoint` has not answered, so that `endpoint_search` knows when to try another.
         self.dialing_second = 0
         self.is_up = False  # this node's connection to the peer is established
         self.incarnation = 0  # the run of the peer that last connected to this node
@@ -122,7 +125,7 @@ class Peers:
 
     @property
     def has_list_changed(self) -> bool:
-        """False while the member list is still the one with which the founders formed the cluster."""
+        """True if the member list has changed since the cluster was formed."""
         return self.membership.version != 0
 
     def enter_cluster(self) -> None:
@@ -131,6 +134,7 @@ class Peers:
         self.is_formed = True
         self.wants_bootstrap = False
         self.membership.learn_cluster(identity.cluster_uuid, identity.disks)
+        # `disks` has the founders' disks as known at formation, and `recorded` has those that became known later.
         self.membership.learn_disks((*identity.disks, *identity.recorded))
         if identity.member_list:
             version, records, endpoints = cbor.decode(identity.member_list)
@@ -163,7 +167,7 @@ class Peers:
                 links[name] = Redirect(endpoint, is_new_member=True)
             elif peer is not None and peer.endpoint != endpoint:
                 peer.endpoint = endpoint
-                # This replaces any redirect that is still queued, so it has to keep that one's flag.
+                # The driver may not have seen the previous redirect yet. Do not lose its `is_new_member`.
                 is_new_member = name in links and links[name].is_new_member
                 links[name] = Redirect(endpoint, is_new_member)
         return removed
@@ -174,6 +178,7 @@ class Peers:
         is_other_cluster = self.disk.identity.cluster_uuid not in (b"", member_list.cluster_uuid)
         if not member_list.cluster_uuid or is_other_cluster:
             return False
+        # A node whose disk names no cluster yet adopts the first cluster that it hears of, and ignores any other.
         membership.learn_cluster(member_list.cluster_uuid, member_list.founders)
         if member_list.cluster_uuid != membership.cluster_uuid:
             return False
@@ -200,6 +205,7 @@ class Peers:
                 "`coordlib members add`, or make it a client with COORDLIB_MODE=client",
                 node=name,
             )
+        # A founder that was absent when the cluster formed has no disk on record yet, but has not been replaced.
         is_unrecorded_founder = not record.disk_id and record.since == 0
         if record.disk_id != self.disk.identity.disk_id and not is_unrecorded_founder:
             raise MemberRemoved(
@@ -210,7 +216,7 @@ class Peers:
 
     def save_members(self) -> None:
         """
-        Save the current member list, if it has changed, in the identity file, which also has this disk's own id.
+        Bring the members and their disks up to date in the identity file.
 
         Without this, a restart before the next snapshot would make this node forget the newer members, whose votes may
         be needed for a majority.
@@ -279,10 +285,11 @@ class Peers:
             last_index=last_index,
             last_term=last_term,
             known_disks=tuple((node, membership.disks.get(node, b"")) for node in membership.endpoints),
+            # What the peer has acknowledged to this node, from which it can tell whether its disk has lost entries.
             remembered_term=remembered_term,
             remembered_index=remembered_index,
             wants_answer=self.is_formed and not peer.is_formed,
-            backs=identity.backs,
+            backs=identity.backs,  # the member that this node allows to form the cluster
         )
 
     def announce(self, name: str) -> None:
@@ -367,8 +374,8 @@ class Peers:
         if not self.check_cluster(name, announce.cluster_uuid):
             # Another cluster's disk records are irrelevant here, and must not stop a healthy member.
             return None
-        # Once the list has changed, a `MemberList` precedes every announcement, and only the newest list determines
-        # which disk is right. Otherwise, a peer that has missed the replacement of this node's disk would stop it.
+        # Once the member list has changed, the peer's disk ids may be out of date. If it has missed a replacement of
+        # this node's disk, `check_own_disk` would stop a healthy node. `check_membership` does the check in that case.
         if peer.is_formed and not self.has_list_changed:
             self.check_own_disk(announce.known_disks)
         recorded_disk = self.membership.disks.get(name)
@@ -381,7 +388,7 @@ class Peers:
             return Refusal("disk-differs", peer.problem)
         else:
             peer.problem = ""
-            peer.is_trusted = peer.is_formed
+            peer.is_trusted = peer.is_formed  # the disk is right, but the peer must also have joined the cluster
         if peer.is_formed:
             return None
         # The peer belongs to no cluster yet, so send it what it needs to join this one.
@@ -393,7 +400,7 @@ class Peers:
         """Log an error and return False if the peer `name` belongs to a different cluster. Otherwise return True."""
         peer = self.known[name]
         own = self.disk.identity.cluster_uuid
-        if not own or cluster_uuid in (b"", own):
+        if not own or not cluster_uuid or cluster_uuid == own:
             return True
         problem = (
             f"member {name!r} belongs to another cluster ({cluster_uuid.hex()[:12]}) than this node "

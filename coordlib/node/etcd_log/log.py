@@ -6,7 +6,15 @@ and consumes their replies. The member's group (`ConsensusGroup`) proposes entri
 
 The log is a series of numbered *records* in etcd, each of which holds a batch of entries, and the key `tail` says where
 it ends. The leader is the member that is named in the key `leader`, and it alone appends records. Every member *polls*
-etcd for what is new. Read `layout` first, which lists the keys.
+etcd for what is new. The module `layout` lists all the keys, and defines these terms in full:
+
+* An *archive* holds data that is too large for one key. There are two: the newest snapshot (`STATE`), and the eventual
+  maps (`REPLICA`), which are replicated by gossip instead of through the log. An archive's *label* is the key that
+  holds its version, along with the writer's *notes*.
+* A *piece* is as much data as fits into one request.
+* The *keyring* is the value of `cluster`. It holds the cluster's id, and *seals* (encrypts) and *opens* the values.
+* A member's *registration* is its key under `members/`. It is attached to the member's *lease*, etcd's timer for
+  deleting the keys of a client that has stopped. So is the key `leader`.
 
 Invariant: a record is written only if `tail` equals the position that the writer has read up to. The log therefore has
 no gaps or forks, and a request that arrives late or twice has no effect.
@@ -216,9 +224,10 @@ class EtcdLog:
         self._unconfirmed_reads: list[object] = []
         self._pending_snapshot: _PendingSnapshot | None = None
         self._successor = ""  # the member to which the leadership is being handed over, or ""
-        self._not_isolated_ms = now  # when this member was last a follower, or could reach half of the members
+        self._not_isolated_ms = now  # when `remind` last found that this member was not an isolated leader
         self._next_maps_save_ms = 0  # when the eventual maps may be saved next
-        self._maps_must_save_up_to = 0  # the last change to the maps that must be saved before resigning
+        # Changes to the eventual maps are numbered. The leader resigns only once it has saved them up to this number.
+        self._maps_must_save_up_to = 0
 
         # The queues to and from the driver. Each item begins with the number of the request.
         self._requests: list[tuple[int, EtcdRequest]] = []
@@ -359,11 +368,13 @@ class EtcdLog:
         peers = self._peers
         peers.remind()
         unreachable = sorted(peers.members.keys() - {self.node_id, *peers.connected()})
-        if not self.is_leader or 2 * len(unreachable) <= len(peers.members):
+        is_majority_unreachable = 2 * len(unreachable) > len(peers.members)
+        is_isolated_leader = self.is_leader and is_majority_unreachable
+        if not is_isolated_leader:
             self._not_isolated_ms = self._now
         elif self._now - self._not_isolated_ms >= 2 * self._lease_ttl_ms:
             # A crashed member would have lost its lease and its registration by now, so the unreachable members are
-            # alive, and it is this member that is isolated. The term varies the choice among them.
+            # alive, and the fault is on this member's side. Choose the successor by the term, so that it varies.
             text = f"this member cannot reach {', '.join(unreachable)}, so it hands over the leadership"
             self._out.log(logging.WARNING, "leader.transfer", text)
             self.transfer_leadership(unreachable[self.term % len(unreachable)])
@@ -503,7 +514,7 @@ class EtcdLog:
             return
         yield from self._delete_stray_keys_gen(polled)
         is_caught_up = yield from self._catch_up_gen(polled, snapshot_version, maps_version)
-        self._peers.take(polled)
+        self._peers.take(polled)  # updates the list of members
         leader_value = polled.get(LEADER, _ABSENT)
         leader = self._follow_leader_key(leader_value)
         if not is_caught_up:
@@ -512,7 +523,7 @@ class EtcdLog:
             return
         self._keep_watching(must_restart=self._watch_request_number == _NO_WATCH)
         if self._lease_id == _NO_LEASE or self._is_leaving:
-            return
+            return  # registering and campaigning need a lease that is going to last
         is_registered = yield from self._register_gen(polled)
         if is_registered and self._should_campaign(leader_value, leader):
             yield from self._campaign_gen(leader_value)
@@ -523,6 +534,7 @@ class EtcdLog:
         # If another poll is requested while this one is in flight, `min` below preserves that request.
         self._next_poll_ms = NEVER
         next_records = GetOp(record_key(first), record_key(first + self._records_per_poll))
+        # `HEAD` reads `closed`, `cluster`, `leader` and the registrations.
         reply = yield Txn((), (*HEAD, next_records, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL)))
         self._last_poll_ms = self._now
         self._revision = reply.revision
@@ -548,7 +560,7 @@ class EtcdLog:
         if CLUSTER not in polled:
             # A cluster existed here if this member has seen it before, or if some of its other keys remain.
             if known_uuid or polled.keys() & {TAIL, STATE, REPLICA, record_key(1)}:
-                yield from self._close_cluster_gen("its keys were deleted", _ABSENT)
+                yield from self._close_cluster_gen("its keys were deleted", _ABSENT)  # raises
             yield from self._form_cluster_gen()
             return False
         keyring.read(polled[CLUSTER])
@@ -606,39 +618,51 @@ class EtcdLog:
 
     def _catch_up_gen(self, polled: dict[bytes, bytes], snapshot_version: int, maps_version: int) -> EtcdGen[bool]:
         """
-        Process the log records and snapshot metadata from a poll of etcd. Return True if this member is up to date.
+        Process the records and labels of a poll, and decide whether an archive must be loaded.
 
-        Args:
-            snapshot_version, maps_version: The versions of the two archives before the poll. If etcd now has an older
-                one, it has lost writes.
+        Return True if this member is up to date. Raise StorageCorrupt if etcd has lost data.
         """
         records = self._records
         tail = Position.decode(polled.get(TAIL, _ABSENT))
-        is_next_record_gone = tail.number > records.position.number and records.next_key not in polled
+        has_unread_records = tail.number > records.position.number
+        is_next_record_gone = has_unread_records and records.next_key not in polled
 
-        # Take in the archives' labels and the new records, and check that they continue what this member has seen.
-        is_same_history = (
-            self._snapshot_archive.load_label(polled.get(STATE, _ABSENT)) >= snapshot_version
-            and self._maps.archive.load_label(polled.get(REPLICA, _ABSENT)) >= maps_version
-        )
-        needs_snapshot_first = records.index == 0 and STATE in polled  # a new member starts from the snapshot
-        if is_same_history and not needs_snapshot_first:
-            is_same_history = self._read_polled_records(polled, tail)
-        # If etcd's log is no longer than what this member has read, it must end exactly at this member's position.
-        has_lost_records = tail.number <= records.position.number and tail != records.position
-        if not is_same_history or has_lost_records:
-            yield from self._close_cluster_gen("an older backup of etcd was restored", polled[CLUSTER])
+        is_same_history = self._read_labels_and_records(polled, tail, snapshot_version, maps_version)
+        if not is_same_history:
+            yield from self._close_cluster_gen("an older backup of etcd was restored", polled[CLUSTER])  # raises
 
-        # Decide whether the records are enough to catch up, or an archive must be loaded.
         is_behind_snapshot = self._saved_snapshot_index > records.index
         if is_next_record_gone and not is_behind_snapshot:
             raise damaged(records.next_key)  # members delete only the records that a snapshot covers
-        # While a loaded snapshot waits in `restored`, `snapshot_index` must continue to describe that snapshot.
+        # Until the group has taken a loaded snapshot from `restored`, `snapshot_index` must stay that snapshot's index.
         if not is_behind_snapshot and self.restored is None:
             self._report_saved_snapshot()
+        # A member that has begun to read the log continues with the records for as long as they exist.
         needs_snapshot = is_behind_snapshot and (is_next_record_gone or records.index == 0)
         self._must_load_archive = needs_snapshot or not self._maps.is_loaded
         return tail == records.position and not self._must_load_archive
+
+    def _read_labels_and_records(
+        self, polled: dict[bytes, bytes], tail: Position, snapshot_version: int, maps_version: int
+    ) -> bool:
+        """
+        Process the archives' labels and the new records. Return False if etcd lacks something that it had before.
+
+        Args:
+            snapshot_version, maps_version: The versions of the two archives that this member knew before the poll.
+        """
+        records = self._records
+        polled_snapshot_version = self._snapshot_archive.load_label(polled.get(STATE, _ABSENT))
+        if polled_snapshot_version < snapshot_version:
+            return False
+        polled_maps_version = self._maps.archive.load_label(polled.get(REPLICA, _ABSENT))
+        if polled_maps_version < maps_version:
+            return False
+        needs_snapshot_first = records.index == 0 and STATE in polled  # a new member starts from the snapshot
+        if not needs_snapshot_first and not self._read_polled_records(polled, tail):
+            return False
+        # The log in etcd must either end exactly where this member has read up to, or be longer.
+        return tail == records.position or tail.number > records.position.number
 
     def _read_polled_records(self, polled: dict[bytes, bytes], tail: Position) -> bool:
         """Process the records in `polled` in order. Return False if one does not follow the previous one."""
@@ -676,9 +700,9 @@ class EtcdLog:
 
     def _register_gen(self, polled: dict[bytes, bytes]) -> EtcdGen[bool]:
         """
-        Take the next step in registering this member in etcd and updating the keyring for its secrets.
+        Write this member's registration or, if it has one, bring the keyring up to date with the members' secrets.
 
-        Each call makes at most one write. Return True if the registration was already complete.
+        Return True if neither write was needed. Otherwise, the next poll reads the result and calls this again.
         """
         keyring = self._keyring
         peers = self._peers
@@ -708,11 +732,13 @@ class EtcdLog:
             fields = cbor.decode(self._keyring.open(LEADER, leader_value))
             leader = LeaderEntry(*fields[: len(LeaderEntry._fields)])  # a newer version may add fields
             self._leader_seen_ms = self._now
-        if not self.is_leader or leader_value != self._leader_guard.value:
-            # Follow the named member only once its term has begun, and once this member is registered, because the
-            # leader ignores unknown members. An entry with this member's own name is outdated, or a call to campaign.
-            is_usable = leader.term != 0 and leader.name != self.node_id and self._is_registered
-            self._become_follower(leader.name if is_usable else "", leader.term)
+        if self.is_leader and leader_value == self._leader_guard.value:
+            return leader
+        has_term_begun = leader.term != 0  # false for a successor that has been chosen, but has yet to campaign
+        is_other_member = leader.name != self.node_id  # `_should_campaign` deals with this member's own name
+        # The leader ignores unknown members, so do not follow it before this member is registered.
+        can_follow = has_term_begun and is_other_member and self._is_registered
+        self._become_follower(leader.name if can_follow else "", leader.term)
         return leader
 
     def _should_campaign(self, leader_value: bytes, leader: LeaderEntry) -> bool:
@@ -757,22 +783,22 @@ class EtcdLog:
         """
         items, self._watched_changes = self._watched_changes, []
         for key, value in items:
-            if RECORDS < key < self._records.next_key:
-                continue  # this record has been read already
-            is_read = False
-            # Once an immediate poll is due, leave the records to that poll. A damaged record is left to it as well.
-            if self._next_poll_ms != AT_ONCE and key == self._records.next_key:
-                with suppress(DamagedValue):
-                    is_read = self._read_record(value)
-            if not is_read:
-                self._next_poll_ms = AT_ONCE
+            is_old_record = RECORDS < key < self._records.next_key  # the keys of records sort by their numbers
+            if is_old_record:
+                continue
+            is_poll_due = self._next_poll_ms == AT_ONCE  # if so, the poll will read the record
+            if key == self._records.next_key and not is_poll_due:
+                with suppress(DamagedValue):  # the poll will deal with the damage
+                    if self._read_record(value):
+                        continue
+            self._next_poll_ms = AT_ONCE
 
     def _keep_watching(self, *, must_restart: bool) -> None:
         """
         Start a new watch if `must_restart` is true, or if the latest one covers the wrong keys.
 
-        The watch always covers the keys from `closed` to the members. It also covers the records while this member is a
-        follower whose callers are waiting for new entries.
+        The watch is on one range of keys, which always has `closed`, `cluster`, `leader` and the registrations. It
+        extends to the records while this member is a follower whose clients are waiting for new entries.
         """
         has_records = self.wants_commits and not self.is_leader
         if must_restart or has_records != self._watch_has_records:
@@ -830,7 +856,7 @@ class EtcdLog:
         return AT_ONCE if self._unconfirmed_reads else NEVER
 
     def _confirm_reads_gen(self) -> EtcdGen[None]:
-        """Confirm the waiting reads by checking that the guard still holds, and step down if it does not."""
+        """Confirm the waiting reads by checking that `leader` is unchanged, and step down if it has changed."""
         count = len(self._unconfirmed_reads)  # reads that arrive later need a later request
         # Include an operation, because etcd answers an empty transaction from its local state.
         reply = yield Txn((self._leader_guard,), (GetOp(TAIL),))
