@@ -63,14 +63,14 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         # Each record notes the time zone and the app that wrote it. See `_zone_of` and `_app_of`.
         self._note = f"{self._zone} {self.app.main}"
         # For each entry, the monotonic time from which its first run is calculated if it turns out to have no record.
-        # The value becomes None once this beat has found or created the entry's record.
-        self._entry_starts: dict[str, float | None] = {}
-        # For each entry that has failed, the monotonic time of the next attempt, and the length of the current pause.
+        self._entry_starts: dict[str, float] = {}
+        self._entries_in_use: set[str] = set()  # the entries whose record this beat has found or created
+        # For each entry that has failed, the monotonic time of the next attempt, and the current backoff in seconds.
         self._backoffs: dict[str, tuple[float, float]] = {}
 
     def tick(self) -> float:
         """Send the tasks that are due, and return the number of seconds until the next tick."""
-        # Note when each new entry started, by its age, because this host's date may differ from the cluster's.
+        # Convert each new entry's start to monotonic time, because this host's date may differ from the cluster's.
         for name in self.schedule.keys() - self._entry_starts:
             entry = self.schedule[name]  # `last_run_at` is either explicit or the entry's creation time
             age = maybe_make_aware(entry.default_now()) - maybe_make_aware(entry.last_run_at)
@@ -138,7 +138,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
 
         Return the seconds until its next check.
         """
-        retry_at, pause = self._backoffs.get(entry.name, (0.0, 0.0))
+        retry_at, backoff = self._backoffs.get(entry.name, (0.0, 0.0))
         backoff_left = retry_at - time.monotonic()
         if backoff_left > 0:
             return backoff_left
@@ -147,12 +147,12 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         except OUTAGES:
             raise  # the cluster is unavailable, which `tick` handles for all entries
         except Exception:  # as in Celery, one entry must not stop the others
-            pause = 2 * pause if pause else RETRY_SECONDS
-            pause = min(pause, BACKOFF_SECONDS_MAX)
-            self._backoffs[entry.name] = time.monotonic() + pause, pause
+            backoff = 2 * backoff if backoff else RETRY_SECONDS
+            backoff = min(backoff, BACKOFF_SECONDS_MAX)
+            self._backoffs[entry.name] = time.monotonic() + backoff, backoff
             message = "beat could not send %r, and tries again in %g seconds unless another beat sends it"
-            log.exception(message, entry.name, pause, extra={"event": "schedule.failed"})
-            return pause
+            log.exception(message, entry.name, backoff, extra={"event": "schedule.failed"})
+            return backoff
         self._backoffs.pop(entry.name, None)
         return seconds
 
@@ -160,27 +160,26 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         """
         Claim and send the task of `entry` if it is due, and return the number of seconds until its next check.
 
-        If another beat is first to reset or create the entry's record, the result is 0, so that the next tick reads
-        the record again at once. If another beat is first to claim the run, the result is the normal pause.
+        If another beat is first to claim the run, this sends nothing, but returns the same result.
         """
         start = self._entry_starts[entry.name]
-        is_starting = start is not None  # this beat has not used the entry's record yet
-        if is_starting and record is not None and _zone_of(record) not in (self._zone, ""):
+        is_first_use = entry.name not in self._entries_in_use
+        if is_first_use and record is not None and _zone_of(record) not in (self._zone, ""):
             # Reset the schedule, as Celery does when it starts with a different time zone.
             if not self._runs.replace(entry.name, old=record, new=None):
-                return 0
+                return 0  # another beat has changed the record, so read it again at once
             record = None
 
         is_new = record is None
         if record is None:
-            # Create the first record, dated at the time from which the first run is calculated.
-            age_seconds = 0 if start is None else time.monotonic() - start
+            # Create a record dated at the entry's start. If an earlier record has been deleted, start again from now.
+            age_seconds = time.monotonic() - start if is_first_use else 0
             if age_seconds < 0:
                 return -age_seconds  # `last_run_at` is in the future
             record = RunRecord.new(self._runs.now() - timedelta(seconds=age_seconds), self._note)
             if not self._runs.replace(entry.name, old=None, new=record):
-                return 0
-        self._entry_starts[entry.name] = None
+                return 0  # another beat has created a record, so read it at once
+        self._entries_in_use.add(entry.name)
 
         is_due, pause = self._is_due(entry, record.time)
         pause_left = pause - (self._runs.now() - record.time).total_seconds()
@@ -193,6 +192,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             is_due_right_after_a_run, _ = self._is_due(entry, last_run=None)
             if is_due_right_after_a_run:
                 return pause_left
+
         producer = self.producer  # connect before claiming, because this raises without a broker
         new = RunRecord.new(self._runs.now(), self._note)
         self._runs.claim(entry.name, record, new, lambda: self.apply_entry(entry, producer=producer))

@@ -3,6 +3,8 @@ The base classes and helpers that the adapters for PostgreSQL, MariaDB, SQLite a
 
 A *resource* is a database that can take part in transactions, and a *branch* is one transaction's work in it. In a
 two-phase commit, each branch first *prepares*, and is then *finished*, which means committed or rolled back.
+As in the XA standard, a *gtid* is the id of a transaction, and a *bqual* is the id of one of its branches.
+
 `coordlib.txn.branches` defines the interfaces, and this module adds what most implementations need.
 """
 
@@ -74,7 +76,7 @@ def missing_driver(module: str, needs: str, extra: str) -> ImportError:
 
 
 def check_configure(name: str, configure: object) -> None:
-    """Raise `FlavourError` if `configure` is an `async def`, which would never be awaited."""
+    """Raise `FlavourError` if a resource's `configure` argument is an `async def`, which would never be awaited."""
     if inspect.iscoroutinefunction(configure):
         raise FlavourError(f"configure of {name!r} is for blocking connections, and cannot be an `async def`")
 
@@ -159,8 +161,6 @@ class BranchBase(Branch[C], Generic[R, C]):
 
     Attributes:
         connection: The connection for the application's statements.
-        gtid: The id of the transaction.
-        bqual: The id of this branch within the transaction.
     """
 
     resource: R
@@ -197,7 +197,7 @@ class BranchBase(Branch[C], Generic[R, C]):
         return max(1, min(math.ceil(self._remaining_s() * 1000), _SERVER_TIMEOUT_MS_MAX))
 
     def _watch_socket(self, descriptor: int) -> None:
-        """Make the watchdog's timer thread shut the socket down if the branch is open shortly after the timeout."""
+        """Have the watchdog thread shut the socket down just after the timeout, unless `_cancel_timer` comes first."""
         self._timer_number = watchdog.get().watch(descriptor, self._remaining_s() + GRACE_SECONDS)
 
     def _cancel_timer(self) -> None:
@@ -244,7 +244,8 @@ class AdapterBranch(BranchBase[R, C], StagedBranch[C]):
 
     @property
     @abstractmethod
-    def is_connected(self) -> bool: ...
+    def is_connected(self) -> bool:
+        """False if the connection is known to be closed or lost. This does not contact the server."""
 
     @abstractmethod
     def keep_advisory_locks(self) -> bool:
@@ -256,9 +257,9 @@ class AdapterBranch(BranchBase[R, C], StagedBranch[C]):
 
     def can_drop_row_locks(self) -> bool:
         """
-        Return True if the branch would prepare only because of row locks, and can safely be rolled back instead.
+        Return True if the branch has only read and locked rows, so that it can be rolled back instead of prepared.
 
-        Writes that a rollback to a savepoint has undone are not taken into account.
+        A write that was undone by a rollback to a savepoint does not count as a write.
 
         Raises:
             BranchFailed: The branch could not have committed, and has been rolled back.
@@ -268,9 +269,9 @@ class AdapterBranch(BranchBase[R, C], StagedBranch[C]):
     @abstractmethod
     def detach(self) -> bool:
         """
-        Stop sharing the connection of this prepared branch. Return True if the application can still use it.
+        Separate this prepared branch from the application's connection. Return True if that connection remains usable.
 
-        An ORM calls this after a callee's vote, so that it can serve other requests until the decision arrives.
+        An ORM calls this when it needs the connection for other requests before the transaction's outcome is known.
         """
 
 

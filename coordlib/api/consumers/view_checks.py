@@ -1,5 +1,8 @@
 """
-The checks that a projection's worker makes before it applies events. They cover three rare cases:
+The checks that a projection makes before it applies events.
+
+A *projection* passes events to the application's handlers, and its *view* is the data that they maintain. Its
+*checkpoint* stores the position of the last event that was applied. The checks cover three rare cases:
 
 * `check_not_ahead`: The view was built from another cluster.
 * `resume_position`: The view has events that were lost when the cluster was restored from a backup.
@@ -42,10 +45,11 @@ def check_not_ahead(projection: ProjectionSpec, checkpoint: Checkpoint, store: C
     # Compare numbers of events instead of positions, because restoring a backup leaves gaps in the positions.
     streams = ReplicatedStreams(projection.node)
     applied_count, appended_count = projection.node.run(streams.counts_gen(checkpoint.valid_position))
-    if not reaches(appended_count, applied_count):
+    is_ahead = not reaches(appended_count, applied_count)  # `reaches` is like >=, but compares shard by shard
+    if is_ahead:
         checkpoint = Checkpoint(-checkpoint.position, checkpoint.is_live)
         store(checkpoint)
-    if checkpoint.is_from_another_cluster:
+    if checkpoint.is_from_another_cluster:  # its position was negated, just now or by an earlier check
         raise _ahead_error(projection.name, -checkpoint.position)
 
 
@@ -59,15 +63,17 @@ def resume_position(projection: ProjectionSpec, position: int, warn: Warn) -> in
     try:
         projection.node.run(ReplicatedStreams(projection.node).check_position_gen(position))
     except RevisionCompacted as error:
-        if projection.into is not None:
+        has_view = projection.into is not None  # otherwise the handlers only have side effects
+        if has_view:
             error.add_note(_REBUILD_ADVICE)
             raise
         # Without a view, the checkpoint is in the cluster and was restored too. It can still cover lost events, if
         # the backup copied the checkpoint's shard later than the shard with the events. There is no view that could
         # be wrong, so the projection continues with the first event after the restore.
         warn("has handled events that were lost in a restore, and continues with the new ones", error)
+        before_first_new_event = error.oldest - 1
         # Check again, because another shard may have lost events too.
-        return resume_position(projection, error.oldest - 1, warn)
+        return resume_position(projection, before_first_new_event, warn)
     return position
 
 

@@ -121,24 +121,31 @@ def defer_hook(node: Node, hook: Hook, *, is_async: bool) -> bool:
     check_hook("on_commit", hook, is_async=is_async)
     other_scope = scope_of_other_object(node)
     if other_scope is not None:
-        # The caller's transaction belongs to another cluster object. One of the two objects may be a blocking `Cluster`
-        # and the other an `AsyncCluster`.
-        if is_async and not other_scope.is_async:
-            # A blocking transaction cannot await the hook. In this situation, the following call always raises.
-            check_for_escape(node, "on_commit()")
-        may_block_loop = other_scope.is_async and not is_async
-        in_thread = asyncio.to_thread if may_block_loop else None
-        other_scope.add_hook("on_commit", hook, in_thread)
+        _add_to_other_object(other_scope, node, hook, is_async=is_async)
         return True
     scope = current_scope(node)
-    if scope is None or scope.is_inherited:
-        # The caller has no transaction on this cluster object, except perhaps one inherited through a fork. If it is a
-        # job in a thread pool, the following call raises unless the transaction that submitted the job commits.
+    if scope is not None and not scope.is_inherited:
+        scope.add_hook("on_commit", hook)
+        return True
+    return _defer_outside_block(node, hook)
+
+
+def _add_to_other_object(scope: Scope, node: Node, hook: Hook, *, is_async: bool) -> None:
+    """Add `hook` to the transaction `scope`, which belongs to a different cluster object than `node` does."""
+    if is_async and not scope.is_async:
+        # Refuse the hook, because a blocking transaction could not await it. This call always raises here.
         check_for_escape(node, "on_commit()")
-        # The caller may also be an HTTP request that has voted. If the outcome is still open, the hook has to wait.
-        voted_scope = deferring_scope()
-        if voted_scope is None or voted_scope.node is not node:
-            return False
-        return voted_scope.defer(hook)
-    scope.add_hook("on_commit", hook)
-    return True
+    may_block_loop = scope.is_async and not is_async
+    in_thread = asyncio.to_thread if may_block_loop else None
+    scope.add_hook("on_commit", hook, in_thread)
+
+
+def _defer_outside_block(node: Node, hook: Hook) -> bool:
+    """Do the work of `defer_hook` for a caller that is not inside a transaction's block."""
+    # If the caller is a job in a thread pool, this raises unless the transaction that submitted the job commits.
+    check_for_escape(node, "on_commit()")
+    # An HTTP request that has voted has left the block, but its hook must still wait for the outcome.
+    scope = deferring_scope()
+    if scope is None or scope.node is not node:
+        return False
+    return scope.defer(hook)  # False if the transaction has committed in the meantime

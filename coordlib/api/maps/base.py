@@ -4,6 +4,10 @@ The operations that `Map` and `AsyncMap` share, and the types of their results.
 Each public method of those classes runs one of the `..._gen` operations here, on a thread or in a task. An operation
 encodes the keys and values, passes them to a *backend*, and decodes the result. Normally the backend sends a request to
 the cluster. Inside a transaction, it uses the transaction's `WriteBuffer`, which collects the writes until the commit.
+
+If a map has a `value_type` (`_is_typed`) that includes the application's classes (`_has_classes`), another version of
+the application may have stored fields that this one does not know. So that a write does not erase them, it first reads
+the current value with `stored_gen`, and copies those fields into the new value with `_merge`.
 """
 
 from __future__ import annotations
@@ -150,9 +154,9 @@ class _MapBase(HasValues[K, V]):
         return self._decode_or_default(data, key, default)
 
     def _get_many_gen(self, keys: Iterable[K]) -> OpGen[dict[K, V]]:
-        wanted = encode_keys(keys)
-        values = yield from self._backend.get_many_gen(list(wanted))
-        items = zip(wanted.values(), values, strict=True)
+        keys_by_encoding = encode_keys(keys)
+        values = yield from self._backend.get_many_gen(list(keys_by_encoding))
+        items = zip(keys_by_encoding.values(), values, strict=True)
         return {key: self._decode(key, data) for key, data in items if data is not None}
 
     def _get_versioned_gen(self, key: K) -> OpGen[VersionedValue[V] | None]:
@@ -193,11 +197,11 @@ class _MapBase(HasValues[K, V]):
     def _history_gen(self, key: K, limit: int | None) -> OpGen[list[Version[V]]]:
         versions: list[Version[V]] = []
         key_data = encode_key(key)
-        at = None  # the revision from which the next page goes back in time, or None for the present
+        up_to_revision = None  # the newest revision that the next page may include, or None for no limit
         try:
             while limit is None or len(versions) < limit:
                 remaining = UINT_MAX if limit is None else limit - len(versions)
-                body = Maps.versions.encode(self._replicated.name, key_data, at, remaining)
+                body = Maps.versions.encode(self._replicated.name, key_data, up_to_revision, remaining)
                 page, has_more = yield from ask_gen(self._node, RequestKind.QUERY, body)
                 rows = [VersionRow(*fields) for fields in page]
                 for row in rows:
@@ -206,7 +210,7 @@ class _MapBase(HasValues[K, V]):
                     versions.append(Version(Revision(row.revision), time, value))
                 if not has_more:
                     break
-                at = rows[-1].revision - 1
+                up_to_revision = rows[-1].revision - 1
         except RevisionCompacted:
             pass  # the cluster has dropped the older versions since the previous page, so the history ends here
         return versions
@@ -223,7 +227,7 @@ class _MapBase(HasValues[K, V]):
     def _watch_arguments(
         self, key: K, prefix: str | bytes | None, since: int | None
     ) -> tuple[Any, str, Span, int | None, Callable[[K, bytes], V]]:
-        """Validate the arguments of `watch`, and return those for the constructor of `Watch` or `AsyncWatch`."""
+        """Validate the arguments of `watch`, and return the node, name, key range, start and decoder for a `Watch`."""
         self._check_outside_transaction("watch()")
         if key is not NOT_GIVEN and prefix is not None:
             raise UsageError("watch() accepts a key or a prefix, not both")
@@ -262,7 +266,7 @@ class _MapBase(HasValues[K, V]):
         """
         key_data = encode_key(key)
         data = self._encode(value)
-        if self._has_classes and not is_new:  # keep the fields that only another version of the class knows
+        if self._has_classes and not is_new:
             (stored,) = yield from self._backend.stored_gen([key_data])
             data = self._merge(decode_key(key_data), stored, data)
         encoded_guard = guard_of(guard, self._node)
@@ -317,8 +321,9 @@ class _MapBase(HasValues[K, V]):
     def _update_gen(
         self, other: Any, pairs: dict[str, Any], guard: Guard = NOT_GIVEN, ttl: float | None = NOT_GIVEN
     ) -> OpGen[None]:
+        """Perform `update(other, **pairs)`, which takes its keys and values as `dict.update` does."""
         ttl_ms = None if ttl is NOT_GIVEN else encode_ttl(self._node, ttl)
-        if guard is not NOT_GIVEN and not hasattr(guard, "token"):
+        if guard is not NOT_GIVEN and not hasattr(guard, "token"):  # the caller may have meant a key called "guard"
             raise UsageError(
                 "guard= of update() must be the grant of a lock; to set the key 'guard', use "
                 f"update({{'guard': ...}}). Got {guard!r:.50}; nothing was written"
@@ -336,11 +341,7 @@ class _MapBase(HasValues[K, V]):
         yield from self._write_backend.update_gen(items, guard_of(guard, self._node), ttl_ms)
 
     def _keep_unknown_fields_gen(self, items: dict[bytes, bytes]) -> OpGen[None]:
-        """
-        Add to the values in `items` the fields that exist only in the stored values. See `HasValues._merge`.
-
-        Another process may have written those fields with another version of a class in the map's `value_type`.
-        """
+        """Add to the values in `items` the fields that exist only in the stored values."""
         stored = yield from self._backend.stored_gen(list(items))
         for (key, data), old in zip(items.items(), stored, strict=True):
             items[key] = self._merge(decode_key(key), old, data)

@@ -186,8 +186,10 @@ class Runs:
         """
         claim = _Claim(job, last, new, ttl)
         try:
-            if new.time > self.now() or not self.replace(job, last, new, ttl):
-                return False
+            if new.time > self.now():
+                return False  # the run is not due yet
+            if not self.replace(job, last, new, ttl):
+                return False  # another process has changed the record
         except BaseException as error:
             if not isinstance(error, DefiniteError):  # the outcome is unknown, so the record may have been replaced
                 self._undelivered.append(claim)
@@ -204,10 +206,10 @@ class Runs:
     def give_back(self) -> None:
         """Release the scheduled runs that this process claimed but failed to start, so they can be claimed again."""
         for claim in self._undelivered.copy():
-            present = self._fetch([claim.job]).get(claim.job)
-            if present == claim.new:
+            current = self._fetch([claim.job]).get(claim.job)
+            if current == claim.new:
                 self.replace(claim.job, claim.new, claim.last, claim.ttl)
-            # If the old record is still there, a claim that timed out may yet take effect, so keep it for the next
-            # call. With any other record, the claim has just been undone or another claim has replaced the record.
-            if present != claim.last:
+            # A claim that timed out can still arrive and replace the old record, so the next call must check again.
+            may_still_take_effect = current == claim.last
+            if not may_still_take_effect:
                 self._undelivered.remove(claim)

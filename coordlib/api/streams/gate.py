@@ -12,9 +12,9 @@ cluster until that transaction has finished.
 
 Invariant: an event is delivered only after the cluster has stopped listing its transaction's branches as pending.
 
-The gate asks the leader of the event's shard. That leader recorded the decision together with the event, so if it does
-not list the transaction, the transaction has finished. The gate ignores the branches of the pseudo-resource
-`LISTENERS`, which only notify a called application of the outcome, and have no rows.
+The gate asks the leader of the event's shard, because that shard recorded the decision and the event in one step. A
+transaction that is missing from its list has therefore finished, and cannot merely be undecided. The gate ignores the
+branches of the pseudo-resource `LISTENERS`, which only notify a called application of the outcome, and have no rows.
 """
 
 from __future__ import annotations
@@ -42,9 +42,8 @@ __all__ = ["Gate", "with_transaction"]
 
 log = logging.getLogger("coordlib")
 
-PAUSE_SHARE: Final = 0.25
+PAUSE_SHARE: Final = 0.25  # the pause between two checks, as a fraction of the time waited so far
 PAUSE_MS_MAX: Final = 200
-"""The pause between two checks is `PAUSE_SHARE` of the wait so far, up to this limit."""
 
 STUCK_MS: Final = 3000
 """
@@ -155,11 +154,11 @@ class Gate:
             wait = Wait(gtid, since_ms=self._node.clock())
             to_check = {_transaction_of(event) for event in events}
             to_check.discard(b"")
-            already_finished = set()
+            already_finished = set()  # forget the transactions of earlier events, so that `_finished` stays small
 
         try:
             unfinished = yield from self._unfinished_gen(to_check)
-        except Overloaded:
+        except Overloaded:  # the gate stays closed, so the subscription will check again
             yield Pause(RETRY_SECONDS)
             return
         newly_finished = to_check - unfinished.keys()
@@ -183,18 +182,18 @@ class Gate:
     def _unfinished_gen(self, gtids: set[bytes]) -> OpGen[dict[bytes, list[str]]]:
         """Return the names of the resources that have yet to commit, for each of `gtids` that has any."""
         unfinished = {}
-        # The listing is sorted by gtid, so read it from just before the lowest one until the highest has been passed.
+        # The cluster lists pending transactions in pages, sorted by gtid. Read the range that includes all of `gtids`.
         lowest = int.from_bytes(min(gtids))
-        after = max(0, lowest - 1).to_bytes(GTID_BYTES)
+        after_gtid = max(0, lowest - 1).to_bytes(GTID_BYTES)
         limit = 1 if len(gtids) == 1 else ROWS_MAX  # a single gtid is either the first row or not listed at all
-        is_more = True
-        while is_more and after < max(gtids):
-            body = Transactions.listing.encode(after, limit, is_only_pending=True)
+        has_more = True
+        while has_more and after_gtid < max(gtids):
+            body = Transactions.listing.encode(after_gtid, limit, is_only_pending=True)
             fields = yield from self._feed.ask_leader_gen(body)
             page = TxPage.from_fields(fields)
-            is_more = page.has_more
+            has_more = page.has_more
             for row in page.rows:
-                after = row.gtid
+                after_gtid = row.gtid
                 if row.gtid not in gtids:
                     continue
                 names = {branch.resource for branch in row.pending} - {LISTENERS.name}

@@ -1,8 +1,9 @@
 """
 The repositories `Aggregates` and `AsyncAggregates`, which load and save the aggregates of one class.
 
-A load does not have to apply every event. It reads the aggregate's stream backwards until it finds a *checkpoint*,
-and applies only the events after that. A checkpoint comes from one of two places:
+An *aggregate* is an object whose state is built by applying the events of its own stream, in which they are numbered by
+*version*. A load does not have to apply every event. It reads the stream backwards until it finds a *checkpoint*, and
+applies only the events after that. A checkpoint comes from one of two places:
 
 * A *snapshot* is a special event in the same stream, which holds the state after all the events before it. When one is
   due, a save appends it just ahead of the new events, so it can never be ahead of its stream or disagree with it.
@@ -80,9 +81,9 @@ class _AggregatesBase(Generic[A]):
         self._cache: dict[str, _Checkpoint] = {}  # least recently used first
         self._lock = threading.Lock()
         methods = methods_of(kind)  # raises if two events have the same type
+        # Register the names of the category and of the event types, which raises if they clash with another class's.
+        # `is_confined` reduces a clash with another aggregate's event to a warning, as each reads only its own streams.
         node.stored_names.add([category_use(kind)])
-        # Check that no other class uses the same names. An aggregate reads only its own streams, so its use of an event
-        # type's name is "confined", and a clash with another aggregate is only a warning.
         for method in methods.values():
             node.stored_names.add(use._replace(is_confined=True) for use in method.type.uses)
         self._snapshots = Snapshots(kind, schema_of(kind), methods)
@@ -118,15 +119,16 @@ class _AggregatesBase(Generic[A]):
         # The leader answers for the first page. Any member that has reached its revision may answer for the others.
         revision = 0
         while True:
+            # Read the versions between these two bounds. Include the cached event, to check that it still exists.
             before = events[-1].version if events else None
-            after = cached.event.version - 1 if cached else 0  # include the cached event, to check that it is there
+            after = cached.event.version - 1 if cached else 0
             # The limit is chosen so that the first page usually reaches the latest snapshot.
             page = yield from streams_of(self._shard(id)).page_gen(
                 stream, after, before, is_backward=True, limit=self._snapshot_every + 1, revision=revision
             )
             revision = page.revision
-            if events and page.deleted_up_to >= events[0].version:  # it was deleted during the read, so start again
-                events = []
+            if events and page.deleted_up_to >= events[0].version:
+                events = []  # the stream has been deleted since the first page, so start again
                 continue
             for event in page.events:
                 if cached and event == cached.event:
@@ -136,10 +138,12 @@ class _AggregatesBase(Generic[A]):
                     if restored is not None:  # otherwise this version of the class cannot use the snapshot
                         return _Checkpoint(event, event.version, restored), events
                 events.append(event)
-            if not page.is_more:
-                if after <= page.deleted_up_to:  # the read has reached the beginning of the stream
-                    return None, events
-                cached = None  # the read stopped where the cached event should be, without finding it; read further
+            if page.is_more:
+                continue
+            has_read_whole_stream = after <= page.deleted_up_to  # `deleted_up_to` is 0 if it was never deleted
+            if has_read_whole_stream:
+                return None, events
+            cached = None  # the stream does not contain the cached event, so ignore the cache and read further back
 
     def _build(self, id: str, checkpoint: _Checkpoint | None, events: list[RecordedEvent], *, may_snapshot: bool) -> A:
         """
@@ -191,7 +195,7 @@ class _AggregatesBase(Generic[A]):
 
     def _save_gen(self, aggregate: A, metadata: Mapping[str, Any] | None) -> OpGen[None]:
         stream = self._stream(aggregate.id)
-        snapshot, recorded = finish_editing(aggregate, stream)
+        snapshot, recorded = finish_editing(aggregate, stream)  # two lists of events; the first is usually empty
         if not recorded:
             return
         events = [*snapshot, *recorded]

@@ -8,6 +8,9 @@ a `ServiceBranch`. `Lifecycle` ends the block by calling a `Finisher`, and this 
 * `ServiceCallee` is for a hosted service, which may be called several times and votes later, when the initiator asks.
 * `HttpCallee` is for one HTTP request, which sends its vote with the response.
 
+A `Finisher` gets these calls: `flush_gen` as the last step of a successful block, and `finish_gen` after it. If the
+block or either of those raises, it gets `fail_gen`. `abandon` leaves any remaining clean-up to the background.
+
 `coordlib.txn.service_branches` prepares both kinds of branch, and commits or rolls them back once the outcome is known.
 
 The initiator only sends the outcome to branches that have voted yes. A callee that has written nothing may still need
@@ -58,8 +61,8 @@ BLOCKING_VOTE_SECONDS: Final = 0.5
 """
 How long the event loop waits for the vote without running other tasks, if the handler has used a blocking database.
 
-Otherwise, the next request could block the loop while it waits for this handler's rows. The vote could then not be
-sent, and the rows would stay locked. Without coordlib, the handler's own commit would have blocked the loop as well.
+If other tasks ran first, the next request could block the loop by waiting for this handler's rows. The vote could then
+not be sent, and the rows would stay locked. Without coordlib, the handler's commit would block the loop as well.
 """
 
 HOOKS_SECONDS: Final = 1.0
@@ -145,7 +148,7 @@ class _Callee:
         hook_loop: The event loop in which the hooks of an `AsyncCluster` run, or None for a `Cluster`.
     """
 
-    owns_scope = True
+    owns_scope = True  # the scope closes when the block ends, unlike that of a nested block
 
     def __init__(
         self,
@@ -197,13 +200,13 @@ class ServiceCallee(_Callee):
     def __init__(self, node: Node, branch: ServiceBranch, *, is_async: bool, runs_in_loop: bool) -> None:
         hook_loop = node.loop if is_async else None
         super().__init__(node, branch, ScopeRole.SERVICE, failures=branch, hook_loop=hook_loop)
-        rank_service(branch)
+        rank_service(branch)  # gives it a high priority in the queue for database connections
         if runs_in_loop:
             self._depend_on(node.loop)
 
     def flush_gen(self) -> OpGen[None]:
+        """Send the ORM sessions' pending changes to their databases, and listen for the outcome if it is needed."""
         branch = self._branch
-        # Send the ORM sessions' pending changes to their databases.
         while self._node.clock() < branch.expires_ms:
             flush = next_flush(branch.participants)
             if not flush:
@@ -262,6 +265,7 @@ class _RequestFailure:
     reason: str = ""
 
     def fail(self, why: BaseException | str) -> None:
+        """Record `why` as the reason, unless there is one already. Also note on the branch if it is a conflict."""
         if isinstance(why, BaseException):
             self._coordinator.explain_timeout(self._branch, why)
             is_conflict = self._coordinator.is_conflict(why)
@@ -278,6 +282,7 @@ class _RequestFailure:
             self.reason = reason or "it failed"
 
     def fail_request(self, error: Exception) -> None:
+        """Record an exception that a web framework is about to turn into a response."""
         self.fail(error)
 
 
@@ -311,6 +316,7 @@ class HttpCallee(_Callee):
         branches.add(branch)
 
     def flush_gen(self) -> OpGen[None]:
+        """Run the before-commit hooks, flush the ORM sessions, and listen for the outcome if it is needed."""
         if self._failure.reason:
             return  # a failed request will not vote yes, so there is nothing to flush or to listen for
         try:
@@ -318,7 +324,7 @@ class HttpCallee(_Callee):
             self.scope.buffer.check_open()
         except Exception as error:
             self._failure.fail(error)
-            self._branch.doom(self._failure.reason)  # a flush may have stopped halfway
+            self._branch.doom(self._failure.reason)  # forbid the commit, because a flush may have stopped halfway
             raise
         has_locks = bool(self._locks.collect())
         if has_locks or self.scope.hooks.need_outcome or self.scope.has_running_jobs:
@@ -349,6 +355,7 @@ class HttpCallee(_Callee):
 
         voting = self._branches.vote_gen(self._branch, self._failure.reason, self._ballot.explain_oversize)
         blocking_seconds = BLOCKING_VOTE_SECONDS if self.scope.has_blocked_loop else 0
+        # If a coroutine has used only blocking databases, vote on a thread, which a blocked event loop cannot hold up.
         vote = yield from without_loop_gen(self.scope, self._driver, voting, blocking_seconds=blocking_seconds)
         self._branch.reservations.release()  # admit the next request that is waiting for database connections
         self._ballot.cast(vote, self._failure.reason)
@@ -361,8 +368,8 @@ class HttpCallee(_Callee):
             self.scope.expire_sessions()
 
         if vote.status == Status.READ_ONLY:
-            # The caller may still commit, but this branch will not receive the outcome. Its messages are therefore
-            # dropped. Without a failure, they must have been added after `flush_gen` found no need for a listener.
+            # A read-only branch is not sent the outcome, so the messages that wait for the commit are dropped. Either
+            # the request has failed, or it queued them too late for `flush_gen` to add a listener.
             why = self._failure.reason or "it came late"
             self.scope.hooks.log_dropped(f"its request is not part of the commit: {why}")
         if vote.status != Status.VOTED:

@@ -2,9 +2,12 @@
 Django's ORM, on PostgreSQL (psycopg 3 or psycopg2) and on MySQL and MariaDB (mysqlclient or PyMySQL).
 
 `Django` is the *resource*, the object that the application registers for one database alias. From then on, the ORM
-takes part in distributed transactions without any change to the application's queries. When a transaction first uses
-the alias, `lookup` has `Django.begin` start a *branch* on the current thread's connection, which then behaves as in an
-`atomic()` block.
+takes part in distributed transactions without any change to the application's queries.
+
+That works because the module `lookup` replaces Django's `connections[alias]`, which we call *the lookup*. The first
+lookup in a transaction calls `Django.begin`, which starts a *branch*, the transaction's work in this database, on the
+current thread's connection. The branch is then the connection's `owner`, and the connection behaves as in an `atomic()`
+block.
 """
 
 from __future__ import annotations
@@ -84,13 +87,17 @@ class Django(AliasResource):
         self._is_durable = is_durable
         self._has_markers = has_markers
         self._adapter_lock = fork.PerProcess(threading.RLock)
-        # The cluster's tag and the database's name for which `_adapter` was made.
+        # The values of `self.cluster`, which identifies the cluster, and of the setting NAME when `_adapter` was made.
         self._adapter_made_for: tuple[bytes, str] | None = None
 
     @property
     def _settings(self) -> dict[str, Any]:
         settings: dict[str, Any] = db.connections.settings[self.alias]
         return settings
+
+    @property
+    def _has_supported_driver(self) -> bool:
+        return self.driver in SERVER_KINDS
 
     @property
     def is_test_database(self) -> bool:
@@ -158,10 +165,11 @@ class Django(AliasResource):
         return ""
 
     def capture_settings(self) -> HookContext:
-        """Record the tenant that the caller has selected on its connection, for a hook."""
+        """Record the caller's connection settings and tenant (whose data it uses), so that a hook runs with them."""
         connection = callers_connection(self.alias)
         transaction = self.find_transaction()
-        if transaction is not None and transaction.is_service:  # its branch does not use the thread's connection
+        if transaction is not None and transaction.is_service:
+            # The branch of a hosted service has a connection of its own, instead of the thread's.
             enlisted = transaction.find_branch(self)
             if enlisted:
                 connection = Connection.of(enlisted.connection)
@@ -175,28 +183,28 @@ class Django(AliasResource):
         """
         Return a context manager that suspends the `ATOMIC_REQUESTS` transaction while a commit or rollback hook runs.
 
-        If the request has uncommitted work, its transaction cannot be suspended, and the hook runs inside it.
+        To suspend it, we commit it early. If it has work that must not be committed yet, the hook runs inside it.
         """
         connection = Connection.of_thread(self.alias)
         # The block of ATOMIC_REQUESTS must be the only open one, and no branch may have taken its place.
         can_suspend = connection.is_in_atomic_request and connection.atomic_depth == 1 and connection.owner is None
         # The hook must run even if the connection is broken.
         with suppress(db.Error):
-            if can_suspend and self.driver in SERVER_KINDS and try_to_commit_early(self, connection):
+            if can_suspend and self._has_supported_driver and try_to_commit_early(self, connection):
                 return connection.suspending_request()
         return nullcontext()
 
     @contextmanager
     def around_callback(self) -> Iterator[None]:
         """
-        Replace broken connections when a callback first uses them, and apply `CONN_MAX_AGE` to them afterwards.
+        Look after the connections of a callback, such as an event handler, as Django does for those of a request.
 
-        The lookup checks each connection at its first use, because a coroutine's statements run on another thread,
-        whose connection is not known before then. That connection is not closed afterwards, because other tasks share
-        it.
+        During the callback, the lookup adds each connection to `used`, and replaces it if it is broken. Afterwards, we
+        close those that are unusable or older than `CONN_MAX_AGE`, but only if they belong to this thread. A
+        coroutine's statements run on another thread, whose connection other tasks may still be using.
         """
         outer = used_by_callback.get()
-        used = set[Connection]()
+        used: set[Connection] = set()
         used_by_callback.set(used)
         try:
             yield
@@ -238,7 +246,7 @@ class Django(AliasResource):
             options["idle_max"] = 0  # Django cannot drop a test database that has connections
         if SERVER_KINDS.get(self.driver) == "mysql":
             options["has_markers"] = self._has_markers
-        if self.driver in SERVER_KINDS:
+        if self._has_supported_driver:
             return make_adapter(self.driver, self.name, self._connect, self._isolation_remedy, **options)
         raise ConfigError(
             f"the database {self.alias!r} cannot take part in a transaction: that needs PostgreSQL with psycopg 2 or "
@@ -260,7 +268,7 @@ class Django(AliasResource):
         return connection
 
     def prepared(self) -> list[PreparedBranch]:
-        return self.adapter.prepared() if self.driver in SERVER_KINDS else []
+        return self.adapter.prepared() if self._has_supported_driver else []
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
         return self.adapter.finish(branch, commit)
@@ -269,7 +277,7 @@ class Django(AliasResource):
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> DjangoBranch | SavepointBranch:
         """
-        Begin a branch on the current thread's Django connection.
+        Begin the branch `bqual` of the transaction `gtid`, normally on the current thread's Django connection.
 
         Raises:
             UsageError: The connection cannot be used. The message explains why, and what to do.
@@ -297,7 +305,7 @@ class Django(AliasResource):
                 "only recognises atomic(), so it would cache rows that are stale or were rolled back. "
                 "Remove it from this service"
             )
-        if transaction.is_service:
+        if transaction.is_service:  # the calls of a hosted service may run on different threads
             connection = Connection.of(db.connections.create_connection(self.alias))
         else:
             connection = Connection.of_thread(self.alias)
@@ -307,7 +315,7 @@ class Django(AliasResource):
         if connection.is_in_test_case:
             return SavepointBranch(self, connection, bqual)
         if connection.atomic_depth:
-            take_over(self, connection, transaction)
+            take_over(self, connection, transaction)  # ends the transaction of ATOMIC_REQUESTS, or raises
         elif not connection.is_autocommit:
             raise UsageError(f"autocommit of {self.alias!r} is off: turn it on before the transaction")
         return DjangoBranch(self, connection, transaction, bqual, remaining_s)

@@ -1,8 +1,9 @@
 """
 Decides when a replica of the eventual maps may forget that a key was deleted. Each node's `Gossip` owns a `Horizon`.
 
-A replica remembers a deletion for `eventual_memory_ms`, which is a few days. A replica that was away for longer may
-still have the key, and must not bring it back. Three terms describe how this is prevented:
+A *replica* is one process's copy of the eventually consistent maps. It numbers its changes consecutively, and exchanges
+them with other replicas. It remembers a deletion for `eventual_memory_ms`, which is a few days. A replica that was away
+for longer may still have the key, and must not bring it back. Three terms describe how this is prevented:
 
 * A replica was *in sync* at a given time if it has every change that a majority of the members had at that time.
 * A *checkpoint* is a time, together with the number of the replica's last change that a majority had by then.
@@ -16,10 +17,12 @@ The horizon advances in two ways:
   the forgotten deletions. Otherwise it *resyncs*: it reads everything the member has, and then deletes its own keys
   that are older than the horizon and that the member does not have.
 
-Invariant: a replica only accepts changes from peers that have received every deletion it has forgotten, so that they
-cannot bring a deleted key back. That is true of a peer whose horizon is at least its own. It is also true of a member
-that has been in sync since the horizon. A client relies on this second case when it got its horizon from a member that
-died before the other members had adopted that horizon.
+Invariant: a replica only accepts changes from a peer that has received every deletion that the replica has forgotten.
+Any other peer could bring a deleted key back. Two kinds of peer qualify:
+
+* A peer whose horizon is at least as high as the replica's.
+* A member that has been in sync since the replica's horizon. This matters if a member passes a new horizon to a client
+  and then dies. All the remaining members have a lower horizon than the client, which must still be able to use them.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ class Horizon:
     `Replica.horizon_ms` has been raised, `release_checkpoints` works out which deletions have become old enough, and
     `forget` discards them in batches.
 
-    Times are on the replica's wall clock, except for `now` and `next_checkpoint_ms`.
+    Times are on the replica's wall clock, except for `monotonic_ms` and `next_checkpoint_ms`.
 
     Args:
         memory_ms: How long deletions are remembered.
@@ -72,7 +75,7 @@ class Horizon:
         self._quorum = quorum
         self._caught_up_ms: dict[str, int] = {}  # by member: the latest time up to which we have all of its changes
         self._synced_ms = 0  # a time at which this replica is known to have been in sync
-        self._forgettable = 0  # the number of the change up to which deletions may be forgotten
+        self._forget_up_to_change = 0  # deletions up to this change number may be forgotten
 
     def note_caught_up(self, member: str, time_ms: int) -> None:
         """Record that this replica has every change that `member` had at `time_ms`."""
@@ -105,7 +108,7 @@ class Horizon:
         if abs(error_ms) > self._interval_ms:
             self.checkpoints = ()
 
-    def add_checkpoint(self, now: int, acknowledged: Iterable[int]) -> bool:
+    def add_checkpoint(self, monotonic_ms: int, acknowledged: Iterable[int]) -> bool:
         """
         Record the current time together with the last local change that a majority of the members has received.
 
@@ -115,7 +118,7 @@ class Horizon:
             False if nothing was recorded because the clock has been set back to before the horizon. Such a checkpoint
             would be released at once, so that new deletions would be forgotten too early.
         """
-        self.next_checkpoint_ms = now + self._interval_ms
+        self.next_checkpoint_ms = monotonic_ms + self._interval_ms
         replica = self._replica
         now_ms = replica.clock.now_ms()
         if now_ms <= replica.horizon_ms:
@@ -155,17 +158,17 @@ class Horizon:
             time_ms, number = self.checkpoints[0]
             if time_ms > self._replica.horizon_ms:
                 break
-            self._forgettable = max(self._forgettable, number)
+            self._forget_up_to_change = max(self._forget_up_to_change, number)
             self.checkpoints = self.checkpoints[1:]
             self.is_forgetting = True
 
     def forget(self) -> list[tuple[bytes, bytes]]:
         """Discard one batch of old deletion records, and return the map and key of each."""
-        forgotten = self._replica.forget(self._forgettable)
+        forgotten = self._replica.forget(self._forget_up_to_change)
         if not forgotten:
-            # The released checkpoints are used up. They must not apply to a key that expires later, which they might,
-            # because an expiry gets no new change number.
-            self._forgettable = 0
+            # All the old deletions are gone, so reset the limit. An expiry is filed under the latest change number
+            # instead of a new one. On an idle replica, a key that expires later would otherwise count as long deleted.
+            self._forget_up_to_change = 0
         forgotten += self._replica.forget_expired()
         self.is_forgetting = bool(forgotten)
         return forgotten
