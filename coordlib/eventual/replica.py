@@ -3,11 +3,13 @@ A process's local copy of the eventual maps, which serves all of its reads and w
 
 `coordlib.api.maps.eventual` reads and writes this *replica* for the application, and `coordlib.node.gossip` exchanges
 its changes with other replicas. The replica numbers its changes consecutively. Another replica requests all changes
-after the last number that it has received, and merges them. Only the latest change of each key is kept, so a replica
-that was offline receives each key once.
+after the last number that it has received, and merges them. Only the latest change of each key is kept, as a *row* of
+the `ChangeLog`, so a replica that was offline receives each key once.
 
-The *state* of a key is a byte string that holds its value, together with what the map's strategy needs to merge it (see
-`strategies`). A key is *live* if its state holds a value. The state of a deleted or expired key is a *tombstone*.
+A map's *strategy* decides how concurrent writes are merged (see `strategies`). A *map id* is one byte for the strategy,
+followed by the map's name. The *state* of a key is a byte string that holds its value, together with what the strategy
+needs, such as the *stamp* of the write: its time and its writer. A key is *live* if its state holds a value. The state
+of a deleted or expired key is a *tombstone*.
 """
 
 from __future__ import annotations
@@ -77,7 +79,7 @@ class Replica:
     Attributes:
         elsewhere: On a client, the memory that its member uses for other maps, which also counts towards the limits.
         download_replies: On a client, the number of replies that it has received while loading newly opened maps.
-        has_news: Set by each write and each new map. The node thread clears it before it collects the changes.
+        has_news: Set by each write and each new map. Cleared just before the changes are collected for sending.
         wake: Called when `has_news` becomes true.
         horizon_ms: The time before which tombstones may have been forgotten (see `forget`). New keys get timestamps
             after this time. `coordlib.node.gossip.horizon` advances it.
@@ -95,9 +97,9 @@ class Replica:
         self.written = 0
         self.horizon_ms = 0
 
-        # These detect writes that a signal handler has interrupted.
-        self._started_writes = 0
-        self._unfinished_writes = 0  # writes that started but did not return, including those that raised
+        # A signal handler can interrupt a write, and leave the log and the totals half updated. These detect that.
+        self._started_writes = 0  # if this grows during a write, a handler has written too
+        self._unfinished_writes = 0  # writes that are in progress or have raised; see `repair_interrupted_write`
 
         # The memory used by live keys and by tombstones.
         self.live_bytes = 0
@@ -192,6 +194,7 @@ class Replica:
         was_live = old and contents.strategy.is_live(old)
         live_growth = size - old_size if was_live else size
         quotas = self.quotas()
+        # Each row has the name of a limit, the bytes that this write adds to its usage, and its (usage, maximum).
         for limit, growth, (used, maximum) in (
             ("eventual_state_size_bytes_max", len(new) - len(old), (len(old), STATE_SIZE_BYTES_MAX)),
             ("eventual_size_bytes_max", live_growth, quotas["eventual_size_bytes_max"]),
@@ -238,9 +241,9 @@ class Replica:
                 client can detect that it uses the wrong one.
             seen: Maps other replicas' run ids to the last change that the requester has received from each. Changes
                 that the requester already has are omitted.
-            coming: Maps other replicas' run ids to change numbers of this replica. If a change came from such a replica
-                and is newer than that number, the requester is expected to receive it directly from there soon. The
-                batch ends before the first such change, so that it is not sent twice.
+            coming: The replicas whose recent changes the requester will soon receive directly, as run id -> a change
+                number of this replica. With {B: 70}, the batch ends before the first change after number 70 that came
+                from B, so that the requester does not get that change from both B and this replica.
         """
         rows: list[KeyChange] = []
         up_to = since
@@ -292,19 +295,19 @@ class Replica:
         Merge changes from another replica, skipping malformed rows, and return the number of rows that were accepted.
 
         Args:
-            source: The origin of the changes, which is recorded so that they are not sent back there.
+            source: The sender's run and change number, which are recorded so that the changes are not sent back.
             is_resync: True during a resync (see `sweep`). Each received key then gets a new change number even if its
                 state does not change, so that `sweep` can tell it from the keys that the sender does not have.
         """
         accepted = 0
         for id, key, state in rows:
-            with self.lock, suppress(RemoteProtocolError):
+            with self.lock, suppress(RemoteProtocolError):  # raised for a malformed map id or state
                 contents = self._get_or_create_map(id)
                 old, _ = contents.entries.get(key, _ABSENT)
                 new = contents.strategy.merge(old, state)
                 if new != old or is_resync:
                     if contents.strategy.time(new) > TIME_MAX or len(new) > MERGED_SIZE_BYTES_MAX:
-                        continue
+                        continue  # the row is not accepted, and the key keeps its old state
                     # If merging has produced a state that the sender does not have, it must be sent back too.
                     origin = source if new == state else None
                     self._log_and_store(contents, key, new, origin)
@@ -564,8 +567,8 @@ class Replica:
         """
         Rebuild the replica's indexes if a write was interrupted.
 
-        A signal handler that closes the cluster releases the lock that the interrupted write holds, because the node
-        thread needs that lock to stop. It must call this first, or that thread would see a half-finished write.
+        A signal handler may close the cluster in the middle of a write. coordlib's background thread needs `lock` in
+        order to stop, so the handler releases it. It must call this first, or that thread would see half a write.
         """
         with self.lock:
             if self._unfinished_writes:
@@ -591,16 +594,16 @@ class Replica:
         for id, contents in self.maps.items():
             rows += [(number, id, key) for key, (_, number) in contents.entries.items()]
         rows.sort()
-        last = self.log.last
+        old_last = self.log.last
         self._clear_indexes()
         counts = dict.fromkeys(self.maps, 0)
-        for number, id, key in rows:
+        for old_number, id, key in rows:
             contents = self.maps[id]
             state, _ = contents.entries[key]
-            self.log.last = max(self.log.last, number - 1)  # so that the key keeps its number, unless that is taken
+            self.log.last = max(self.log.last, old_number - 1)  # the key keeps its number, unless that is taken
             number = self.log.append(id, key)
             contents.entries[key] = state, number
-            is_live = self._add_to_totals(contents, key, state, last)
+            is_live = self._add_to_totals(contents, key, state, old_last)
             if not is_live:
                 continue
             counts[id] += 1
@@ -608,14 +611,14 @@ class Replica:
                 # The value has already expired. A timer for time 0 makes the next call of `expire` remove it.
                 contents.timer_times_ms[key] = 0
                 heapq.heappush(self._timers, (0, id, key, number))
-        last = max(self.log.last, last)
+        last = max(self.log.last, old_last)
         self.written = last  # the interrupted write may not have recorded its own number
         self.log.last = last
         for id, count in counts.items():
             self.maps[id].count = count
 
     def _clear_indexes(self) -> None:
-        # Create the replacements first, so that a signal cannot arrive between the assignments.
+        # Python can run a signal handler during any call. So make the calls first, and then only assign.
         log = ChangeLog()
         tombstones: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
         expiring: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()

@@ -1,7 +1,9 @@
 """
 The workers of an id generator: the record of each one, those that are excluded, and an index of when each is free.
 
-`ids` defines the terms, and decides which worker to lease. All times here are in the units of the generator's layout.
+A *worker* is a number that is part of each id. A process takes a *lease* on a worker, and may then mint ids whose times
+are within the lease's *window*. The *date* is the cluster's wall-clock time. The module `ids` decides which worker to
+lease. All times here are in the units of the generator's layout.
 """
 
 from collections.abc import Iterable, Sequence
@@ -66,11 +68,12 @@ class IdExclusion(NamedTuple):
         return sum([stop - start for start, stop in self.workers])
 
     def allowed_worker(self, position: int) -> int:
-        """Return the worker at `position`, counting from 0, among those that are not excluded."""
+        """Return the worker at `position` among those not excluded. If 1 and 2 are excluded, position 1 gives 3."""
+        worker = position
         for start, stop in self.workers:
-            if start <= position:
-                position += stop - start
-        return position
+            if start <= worker:
+                worker += stop - start  # skip the excluded range
+        return worker
 
 
 def merge_ranges(ranges: Iterable[Sequence[int]]) -> list[tuple[int, int]]:
@@ -95,7 +98,7 @@ class _NextFree(NamedTuple):
 
 
 class GeneratorState:
-    """A generator's layout and an index of when each of its workers becomes free, derived from the tables."""
+    """A generator's layout and an index of when each of its workers becomes free, derived from their records."""
 
     __slots__ = ("exclusion", "free_at", "heap", "layout")
 
@@ -141,7 +144,8 @@ class GeneratorState:
         """Return a worker that is neither used nor excluded, which must exist."""
         position = len(self.free_at)
         # Workers are used in order, so if n have been used, the allowed worker at position n is normally unused. But a
-        # state that version 0.4.0 wrote after an exclusion can have gaps. If that worker is used, a lower one is not.
+        # state that version 0.4.0 wrote after an exclusion can have gaps. If position n is used, the other n - 1 used
+        # workers cannot fill the n positions below it, so search downwards.
         while self.exclusion.allowed_worker(position) in self.free_at:
             position -= 1
         return self.exclusion.allowed_worker(position)

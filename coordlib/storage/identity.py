@@ -19,11 +19,11 @@ The body has these items, in this order::
     cluster_name
     cluster_uuid   empty until the member is in a cluster
     disks          [[node_id, disk_id], ...] of the initial members, as known when the cluster formed
-    backs          until the cluster forms, the name of the member that this one allows to form it
-    recorded       [[node_id, disk_id], ...] that were unknown when the cluster formed, but are now in the log
-    cut            [[term, index], [term, index]]: how far the log had reached before a leader truncated it, and where
-                   it ended afterwards; [] if there is no such truncation
-    member_list    the encoded members, once they differ from the founding or the configured ones; otherwise empty
+    backs          before the cluster exists, the name of the one member that this member allows to form it, or ""
+    recorded       [[node_id, disk_id], ...] of the initial members whose disks only became known later, from the log
+    cut            the [term, index] of the log's last entry before a leader truncated the log, and the same afterwards,
+                   so that the shorter log is not mistaken for lost data; [] if there is no such truncation
+    member_list    the encoded members; empty while they are still the initial ones and the settings name them all
 """
 
 from __future__ import annotations
@@ -89,16 +89,16 @@ def decode_identity(data: bytes, path: str) -> DiskIdentity:
             (reached_term, reached_index), (end_term, end_index) = cut
             log_cut = LogCut(reached=(reached_term, reached_index), end=(end_term, end_index))
         return DiskIdentity(
-            version,
-            node_id,
-            disk_id,
-            cluster_name,
-            cluster_uuid,
-            tuple((node, disk) for node, disk in disks),
-            backs,
-            tuple((node, disk) for node, disk in recorded),
-            log_cut,
-            member_list,
+            format_version=version,
+            node_id=node_id,
+            disk_id=disk_id,
+            cluster_name=cluster_name,
+            cluster_uuid=cluster_uuid,
+            disks=tuple((node, disk) for node, disk in disks),
+            backs=backs,
+            recorded=tuple((node, disk) for node, disk in recorded),
+            cut=log_cut,
+            member_list=member_list,
         )
     except (cbor.CBORError, ValueError, TypeError) as exc:
         raise damaged from exc

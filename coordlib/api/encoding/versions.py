@@ -38,26 +38,24 @@ def is_equal(codec: TypedCodec, stored: bytes, expected: bytes) -> bool:
         return False
     if known == expected:
         return True
-    # The difference may come from a default that varies between decodings. A second decoding reveals that.
-    known_again = _known_part(codec, stored) or known
-    if known_again == known:
+    # If `stored` lacks a field whose default varies, such as a new id or the current time, no expected value would ever
+    # equal it. Decode it a second time to find such fields, and leave them out of the comparison.
+    known_again = _known_part(codec, stored)
+    if not known_again or known_again == known:
         return False
-    return _agrees(decode_value(expected), decode_value(known), decode_value(known_again))
+    return _matches(decode_value(expected), decode_value(known), decode_value(known_again))
 
 
-def _agrees(expected: Any, first: Any, second: Any) -> bool:
-    """
-    Return True if `expected` matches two decodings of the same value, ignoring the parts in which the decodings differ.
-
-    They differ where a missing field has a varying default, such as a new id or the current time.
-    """
+def _matches(expected: Any, first: Any, second: Any) -> bool:
+    """Return True if `expected` matches two decodings of one value, ignoring the parts in which those two differ."""
     if _is_same(first, second):
         return _is_same(expected, first)
-    if type(expected) is type(first) is type(second) is dict:
+    have_same_type = type(expected) is type(first) is type(second)
+    if have_same_type and type(first) is dict:
         keys = first.keys()
-        return expected.keys() == keys and all(_agrees(expected[k], first[k], second.get(k)) for k in keys)
-    if type(first) in (list, tuple) and type(expected) is type(first) is type(second):
-        return len(expected) == len(first) and all(map(_agrees, expected, first, second))
+        return expected.keys() == keys and all(_matches(expected[k], first[k], second.get(k)) for k in keys)
+    if have_same_type and type(first) in (list, tuple):
+        return len(expected) == len(first) and all(map(_matches, expected, first, second))
     return True  # this part varies, so anything matches it
 
 
@@ -111,9 +109,9 @@ def _check_replaceable(unreadable: bytes, new: Sequence[bytes]) -> None:
     stored = _decode_or_none(unreadable)
     # Writing no values at all is checked like writing None, because neither keeps any field.
     replacements = [decode_value(data) for data in new] or [None]
-    lost = [_lost_part(stored, replacement) for replacement in replacements]
-    if all(lost):
-        raise Unfit(f"it cannot be read, and the write would erase {lost[0]}")
+    lost_paths = [_lost_part(stored, replacement) for replacement in replacements]
+    if all(lost_paths):  # every replacement would lose something
+        raise Unfit(f"it cannot be read, and the write would erase {lost_paths[0]}")
 
 
 def _lost_part(stored: Any, new: Any) -> str:

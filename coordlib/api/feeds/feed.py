@@ -50,8 +50,8 @@ class Feed:
     A source of the changes or events after a cursor (a revision or position), which it fetches on demand.
 
     Args:
-        question: A function that builds the query for the items after a cursor. The reply is the next cursor and a list
-            of items.
+        question: A function that takes a cursor, and returns the encoded query for the items after it. The reply to
+            that query is the next cursor and a list of items.
         keep: A filter for the fetched items, for conditions that the query cannot express.
 
     Attributes:
@@ -140,6 +140,7 @@ class Feed:
         return self._node.clock() + max(self._node.request_timeout_ms, POLL_MS_MIN)
 
     def _next_question(self) -> bytes:
+        """Return the encoded query for the next poll."""
         return self._question(self.since)
 
     def _filtered(self, rows: list[Any]) -> deque[Any]:
@@ -165,11 +166,12 @@ class ShardsFeed(Feed):
         self, node: Node, question: Callable[[int], bytes], since: int, keep: Callable[[Any], bool] | None = None
     ) -> None:
         super().__init__(node, question, since, keep)
-        self._router = Router(node, lambda: node)
+        self._router = Router(node, home=lambda: node)  # sends each poll to the shard in its `to`
         self._polls: dict[int, Request] = {}  # by shard, oldest first
-        # The latest poll that was cut short by its caller's `until_ms`. Its timeout does not indicate an outage.
+        # The latest poll that ends at its caller's `until_ms`, before the request timeout. Its NoQuorum is not raised.
         self._short_poll: Request | None = None
-        self._waiters: deque[Request] = deque()  # the `Join` steps of the callers that wait for any poll to complete
+        # The callers that are waiting for any poll to complete. Each has yielded a `Join`, which is never sent.
+        self._waiters: deque[Request] = deque()
 
     def interrupt(self, node: Node) -> None:
         for request in [self.request, *self._polls.copy().values()]:
@@ -212,6 +214,7 @@ class ShardsFeed(Feed):
         previous = self._polls.get(index)
         body = self._question(part_of(self.since, index))
         if previous is not None:
+            # `fill_gen` relies on the poll of shard 0 to complete by the caller's deadline.
             would_end_too_late = index == 0 and not previous.reply and previous.deadline_ms > deadline_ms
             if previous.body == body and not would_end_too_late:
                 return
@@ -238,7 +241,8 @@ class ShardsFeed(Feed):
                 raise request.error
         elif request.reply:  # an interrupted poll has an empty reply
             up_to, rows = _decode_shared_reply(request.reply)
-            since = latest(self.since, with_part(0, index, up_to))
+            up_to_in_this_shard = with_part(0, index, up_to)  # the parts of the other shards are 0
+            since = latest(self.since, up_to_in_this_shard)  # the maximum of each part, so that none moves back
             found = self._filtered(rows)
             others = with_part(since, index, 0)
             # There is no call between these assignments, so Ctrl-C cannot separate them.

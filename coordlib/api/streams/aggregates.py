@@ -35,7 +35,8 @@ __all__ = [
 
 A = TypeVar("A", bound="Aggregate")
 
-# The two resting values of `Aggregate._refusal`. It has another text while an event is applied, or after that failed.
+# `Aggregate._refusal` is the error text for any attempt to record an event. An aggregate is in one of three states:
+# writable (no text), read-only, or applying an event (any other text). It stays in the last if the event method raises.
 _WRITABLE: Final = ""
 _READ_ONLY: Final = "the aggregate can be changed only in `with aggregates.edit(id)`, or in `update`"
 
@@ -125,7 +126,11 @@ class Aggregate:
         return self._refusal not in (_WRITABLE, _READ_ONLY)
 
     def _cause(self, method: EventMethod[Any], /, *args: Any, **kwargs: Any) -> None:
-        """Apply and record a new event. This is what calling an event method on an instance does."""
+        """
+        Apply and record a new event. A call such as `account.deposited(5)` arrives here.
+
+        `method(...)` only builds the event object from the arguments. `method.apply` runs the body of the method.
+        """
         name = method.__name__
         if self._is_applying and _overrides(type(self), method):
             # An overriding event method is calling `super().method()`. That is part of applying the override's event,
@@ -134,8 +139,8 @@ class Aggregate:
             return
         if self._refusal != _WRITABLE:
             raise UsageError(f"{name}() was not recorded: {self._refusal}")
-        event = method.type.encode(method(*args, **kwargs))  # calling `method` itself only builds the event object
-        if _overrides(type(self), method):
+        event = method.type.encode(method(*args, **kwargs))
+        if _overrides(type(self), method):  # reached through `super()` from a method that is not an event method
             raise UsageError(
                 f"{name}() was not recorded: {type(self).__name__} overrides it, and could not load its event. Call "
                 f"super().{name}() only in a method with `@coordlib.event`, or give the override another name"
@@ -216,7 +221,7 @@ methods_of: Callable[[Any], dict[str, EventMethod[Any]]] = cache(_find_methods)
 
 
 def _overrides(kind: type[Aggregate], method: EventMethod[Any]) -> bool:
-    """Return True if `kind` has overridden the inherited `method`, which a load therefore never calls directly."""
+    """Return True if `kind` has overridden the inherited `method`, so `replay` would not pass events to `method`."""
     return methods_of(kind).get(method.type.names[0]) is not method
 
 

@@ -1,8 +1,9 @@
 """
 Distributed transactions in a view that runs under Django's setting `ATOMIC_REQUESTS`.
 
-Such a view is already inside a database transaction when it begins a distributed one. If the request's transaction has
-only read, we commit it early, and the branch *takes over* the connection. Otherwise the ORM cannot join.
+Such a view is already inside a database transaction when it begins a distributed one, whose *branch* (its work in this
+database) needs the same connection. If the request's transaction has only read, we commit it early, and the branch
+*takes over* the connection. Otherwise the ORM cannot join.
 """
 
 from __future__ import annotations
@@ -55,7 +56,8 @@ def mark_atomic_requests(view: View, atomic_aliases: list[str]) -> View:
 
     @wraps(view)
     def watched(*arguments: Any, **options: Any) -> Any:
-        connections = [each for each in map(Connection.of_thread, atomic_aliases) if not each.atomic_depth]
+        # Django has yet to open the request's block, so leave out any connection that is already inside another block.
+        connections = [each for each in map(Connection.of_thread, atomic_aliases) if each.atomic_depth == 0]
         for connection in connections:
             connection.is_in_atomic_request = True
             connection.request_has_changes = False
@@ -80,8 +82,10 @@ def is_harmless(connection: Connection, statement: Statement) -> bool:
     allowed = _HARMLESS
     if can_ask_server:
         allowed |= Impact.MAY_WRITE
-    # A setting has no name if the text does not reveal what it is or how long it lasts, so it may end at a commit.
-    return statement.impact in allowed and all(setting.name for setting in statement.settings)
+    if statement.impact not in allowed:  # the impact has a flag that `allowed` lacks
+        return False
+    # The name is empty if the SQL does not reveal which setting it changes, or for how long. A commit might reset it.
+    return all(setting.name for setting in statement.settings)
 
 
 def take_over(resource: AliasResource, connection: Connection, transaction: CurrentTransaction) -> None:
@@ -97,7 +101,7 @@ def take_over(resource: AliasResource, connection: Connection, transaction: Curr
         )
     if try_to_commit_early(resource, connection):
         return
-    why = (
+    message = (
         f"ATOMIC_REQUESTS has begun a transaction in {resource.alias!r} that has already written, locked rows, "
         "changed a local setting, opened an iterator() or read from a snapshot, so this transaction cannot "
         "take its place. Move that work inside this transaction, for example by decorating the view with "
@@ -106,10 +110,10 @@ def take_over(resource: AliasResource, connection: Connection, transaction: Curr
     )
     if connection.needs_rollback:
         # The request's own work will be rolled back, so prevent the commit even if the application catches this.
-        raise transaction.refuse("cannot-join", why) from connection.rollback_cause
+        raise transaction.refuse("cannot-join", message) from connection.rollback_cause
     if connection.locked_table:
         raise UsageError(explain_earlier_lock(connection.locked_table))
-    raise UsageError(why) from None
+    raise UsageError(message) from None
 
 
 def try_to_commit_early(resource: AliasResource, connection: Connection) -> bool:
@@ -130,14 +134,14 @@ def try_to_commit_early(resource: AliasResource, connection: Connection) -> bool
     driver_connection = connection.driver_connection
     with connection.internal_use(), watching_driver(adapter, driver_connection):
         if SERVER_KINDS[resource.driver] == "mysql":
-            must_continue = cast("MariaDB", adapter).may_have_snapshot(driver_connection)
+            must_stay_open = cast("MariaDB", adapter).may_have_snapshot(driver_connection)
         elif driver_connection.info.transaction_status == TransactionStatus.IDLE:
             return True  # no statement has run yet, so PostgreSQL has nothing to commit
         else:
             with driver_connection.cursor() as cursor:
                 cursor.execute(_SELECT_MUST_CONTINUE)
-                (must_continue,) = cursor.fetchone()
-        if must_continue:
+                (must_stay_open,) = cursor.fetchone()
+        if must_stay_open:
             return False
         path_and_roles = _read_path_and_roles(resource, driver_connection)
         driver_connection.commit()

@@ -7,8 +7,11 @@ that it promises with XA PREPARE that it can commit, or else rolls back. Once th
 transaction (`gtid`) and of the branch (`bqual`). A *session* is the server's side of one connection.
 
 `MariaDB` stands for the database. It checks the server, begins branches, and finishes the prepared branches that a
-failed process has left behind. If such a branch no longer exists, its row in the marker table proves how it ended (see
-`markers`). `MariaDBBranch` runs one branch on its connection.
+failed process has left behind. `MariaDBBranch` runs one branch on its connection. `ServerKind` has the SQL and the
+behaviour in which MariaDB and MySQL differ.
+
+The server does not remember how a finished branch ended. So each branch inserts a row, its *marker*, before it
+prepares. If the marker exists afterwards, the branch was committed (see `markers`).
 
 Older versions of MariaDB are refused, because they roll back a prepared branch when its connection closes. Tables
 without transactions (MyISAM, Aria) keep their changes even after a rollback.
@@ -237,7 +240,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
     # -- branches
 
     def check_isolation(self, level: str) -> None:
-        """Raise `ConfigError` if a branch must not begin at the isolation level `level`. Only `OrmMariaDB` does."""
+        """Accept every isolation level. A subclass raises `ConfigError` for a level at which no branch may begin."""
 
     def enlist(
         self, connection: Connection, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
@@ -339,13 +342,14 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             # If the branch has already ended, its marker shows how. Otherwise the marker is locked, which raises
             # `ResourceBusy`, and the branch still has to be finished below.
             with contextlib.suppress(ResourceBusy):
-                return Finish.found(self._markers.was_committed(session, gtid, bqual), commit)
+                was_committed = self._markers.was_committed(session, gtid, bqual)
+                return Finish.found(was_committed, commit)  # compares the outcome with the decision
         self._check_connection_closed(session, gtid, bqual)
         finish = self.finish_on(session, gtid, bqual, commit)
         if finish is Finish.DONE and self._has_markers:
             # MariaDB can answer OK without doing anything, so check that the marker agrees with the decision.
-            was_committed = self._markers.has_marker(session, gtid, bqual)
-            if was_committed != commit:
+            has_marker = self._markers.has_marker(session, gtid, bqual)
+            if has_marker != commit:
                 finish = Finish.HAZARD
         self._closed_since.pop((gtid, bqual), None)
         return finish
@@ -375,6 +379,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         except session.Error as exc:
             if code_of(exc) != error_codes.XAER_NOTA:
                 raise
+            # The XID is unknown, because the branch has already ended or still belongs to another connection.
             try:
                 return Finish.found(self._outcome_of_unknown_xid(session, gtid, bqual), commit)
             finally:
@@ -521,11 +526,12 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         try:
             self._start_xa()
         except BaseException:
-            self._cancel_timer()
+            self._cancel_timer()  # undoes `_watch_socket`
             raise
         self._statements = StatementWatch(self._session, self.has_written)
         self._killer: Killer | None = None
-        if not kind.LIMITS_WRITES:  # the server would let a write run past the timeout
+        if not kind.LIMITS_WRITES:
+            # MySQL's statement timeout does not apply to writes, so a timer kills the session at the deadline instead.
             self._killer = Killer(partial(resource.kill, self._connection_lock), remaining_s())
 
     def _start_xa(self) -> None:
@@ -533,7 +539,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         kind = self._kind
         session = self._session
         name = self.resource.name
-        self._isolation, baseline, can_prepare, *timeouts = session.row(
+        self._isolation, writes_before, can_prepare, *timeouts = session.row(
             f"SELECT @@{kind.ISOLATION}, {kind.BASELINE}, {kind.CAN_PREPARE}, "
             f"@@innodb_lock_wait_timeout, @@lock_wait_timeout, @@{kind.STATEMENT_TIMEOUT}, @@wait_timeout"
         )
@@ -548,7 +554,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         try:
             session.execute(f"XA START {self._xid}")
             self._set_timeouts_and_lock(limited, f"GET_LOCK('{self._connection_lock}', 0)")
-            self._count_writes = kind.write_counter(session, baseline)
+            self._count_writes = kind.write_counter(session, writes_before)
         except BaseException as error:
             if code_of(error) in (error_codes.XAER_OUTSIDE, error_codes.XAER_RMFAIL):
                 raise UsageError(
@@ -644,7 +650,9 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
 
     def _check_and_run_xa_end(self, *, will_prepare: bool) -> bool:
         """
-        Run XA END. Return True if the branch must be prepared, in which case its marker row has been inserted.
+        Check that the branch can commit, insert its marker if it must be prepared, and run XA END.
+
+        Return True if it must be prepared.
 
         Args:
             will_prepare: False for a one-phase commit. Even if True, a branch that wrote nothing is not prepared.
@@ -655,7 +663,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         invariant(self.phase is Phase.ACTIVE, "cannot vote: branch is %s", self.phase)
         session = self._session
         name = self.resource.name
-        problem = self._statements.problem()
+        problem = self._statements.problem()  # why the application's statements rule out a commit, or None
         cause = self._statements.error
         self._statements.stop()
         if problem is None:

@@ -1,17 +1,21 @@
 """
 An `OrderedLog` that the members keep themselves, using Raft and their own disks. This module performs no I/O.
 
-It owns the consensus *core* (`RawNode`) and provides everything that the core needs from a node: the ordering of writes
-and messages, trust in the other members' disks (see `peers`), and the transfer of snapshots. It has three callers. The
-member's group (`ConsensusGroup`) proposes entries and applies the committed ones, its kernel delivers messages and the
-time, and its driver performs the writes and reports when they are durable.
+`ReplicatedLog` wraps the Raft algorithm (`RawNode`, the *core*). It puts the core's writes and messages in order,
+transfers snapshots, and keeps out members whose disks have been swapped or have lost data. It has three callers:
 
-A *position* is the (term, index) of a log's last entry.
+* The member's *group* (`ConsensusGroup`) proposes entries, and applies the committed ones.
+* Its *kernel* delivers incoming messages and the time.
+* Its *driver* performs the sends and writes that are queued in `Actions`, and reports when the writes are durable.
+
+A *position* is the (term, index) of a log's last entry. On each new connection, a member *announces* its cluster id,
+disk id and position. It is *trusted* if both ids are the expected ones (see `peers`). If its position is below one that
+it has acknowledged, its disk has lost entries, and it is *barred* from voting until it has caught up.
 
 Invariant: a message that depends on a write is sent only after `persisted`. The core holds such messages back.
 
-Invariant: a disk's votes and acknowledgements count only in configurations that refer to that disk. `_is_namesake`
-explains how.
+Invariant: when a member is replaced under the same name, an answer from the new disk never counts for the old one, or
+the other way round. `_is_namesake` explains how.
 """
 
 from __future__ import annotations
@@ -69,8 +73,8 @@ def _raft_config(node_id: str, timing: Timing, tuning: Tuning, *, reads_by_lease
     return RaftConfig(
         node_id=node_id,
         heartbeat_ticks=timing.heartbeat_ms,
-        # An idle leader sends half as many heartbeats. That is no longer than followers wait anyway, because two
-        # intervals can also pass after an AppendEntries. Three heartbeats must still fit into an election timeout.
+        # An idle leader doubles its interval. Followers already tolerate such a gap, which can also occur after an
+        # AppendEntries. Three heartbeats must still fit into an election timeout.
         idle_heartbeat_ticks=min(2 * timing.heartbeat_ms, timing.election_ms_min // 3),
         election_ticks_min=timing.election_ms_min,
         election_ticks_max=timing.election_ms_max,
@@ -143,9 +147,10 @@ class ReplicatedLog:
         self.raft = raft
         self._ready: Ready | None = None  # the core's latest batch of output, kept until `persisted`
 
-        # Find the highest position that this disk has reached. It is above the end of the log if a leader has truncated
-        # the log, or if recovery has discarded entries that conflict with the snapshot (`cut_from`). Neither is a loss
-        # of data, so record the truncation, or the peers would mistake it for one after the next restart.
+        # `log_found` sets `_disk.reached`, the highest position that the log has ever had, which this member announces.
+        # The log ends below it if a leader has truncated the log, or if recovery has discarded entries (up to
+        # `cut_from`) that conflict with the snapshot. Record such a truncation, or the peers would mistake it for lost
+        # data after the next restart.
         end = (raft.log.last_term, raft.last_index)
         self._disk.log_found(max(end, recovered.cut_from))
         if end < self._disk.reached:
@@ -181,11 +186,12 @@ class ReplicatedLog:
                 self.restored.feed(piece)
 
         # Membership and trust.
-        self._must_announce_catch_up = False  # set by `_bar_until`
-        self._handled_revision = membership.revision  # differs from `membership.revision` after a change
+        self._must_announce_catch_up = False  # True from when this member is barred until it has caught up
+        # `advance` compares these two with the current values, in order to notice changes.
+        self._handled_revision = membership.revision
         self._handled_configuration = raft.log.configuration
-        # The newest version of the member list that a configuration in this log has carried. A version is a log index,
-        # so this log has the committed entries up to it.
+        # Each configuration entry carries a copy of the member list, whose version is the index of a committed entry.
+        # This is the highest such version that has been seen in this log.
         self._logged_list_version = 0
         self._learn_members_from_log()
         for name, peer in peers.known.items():
@@ -247,20 +253,18 @@ class ReplicatedLog:
         """
         The earliest time at which `tick` schedules the next chunk of this member's own snapshot.
 
-        On a slow disk, each chunk can cause a stall (see `was_busy`). Clients' sessions wait for elections and for
-        confirmed reads, so a chunk must delay neither:
-
-        * After a stall, a leader pauses its writes in order to confirm reads. No chunk is scheduled during that pause.
-        * After a stall, no chunk is scheduled for an election timeout. If there is no established leader, the delay is
-          the longest that members ever wait before they start an election.
+        On a slow disk, writing a chunk can cause a *stall*, which blocks this member for an election timeout or more.
+        One stall after another would hold up elections and reads, and clients' sessions would expire in the meantime.
         """
         raft = self.raft
-        if raft.is_pausing:
+        if raft.is_pausing:  # after a stall, a leader writes nothing for a while, so that it can confirm reads
             return NEVER
         if self._stall_ended_ms is None:
             return 0
-        delay_ms = raft.config.patience_ticks_max if raft.is_between_leaders else raft.config.election_ticks_max
-        return self._stall_ended_ms + delay_ms
+        if raft.is_between_leaders:
+            # Leave time for an election. Stalls may have lengthened the members' timeouts up to this limit.
+            return self._stall_ended_ms + raft.config.patience_ticks_max
+        return self._stall_ended_ms + raft.config.election_ticks_max
 
     def tick(self, now: int) -> None:
         """Schedule a chunk of this member's snapshot, load a chunk of a received one, and run Raft's timers."""
@@ -274,11 +278,11 @@ class ReplicatedLog:
 
     def was_busy(self, busy_ms: int, now: int) -> None:
         """
-        Record that one iteration of the node's loop took `busy_ms`. An election timeout or more is a *stall*.
+        Record that one iteration of the node's loop took `busy_ms`. An election timeout or more is a stall.
 
-        A request that blocks this member blocks the leader too, and would block any new leader. The core is told of the
-        stall so that it waits longer for the leader, instead of starting a useless election. That extra time is its
-        *patience*, and has a limit.
+        Every member applies the same commands, so a very large one blocks the leader too, and would block any new
+        leader. After a stall, the core therefore lengthens its timeouts, up to `patience_ticks_max`, instead of
+        starting a useless election.
         """
         if busy_ms >= self.raft.config.election_ticks_min:
             self.raft.report_stall(self.raft.node_id, busy_ms, now)
@@ -322,16 +326,16 @@ class ReplicatedLog:
         for follower in ready.snapshots_wanted:
             self._senders.start(follower, now)
         self._saver.log_grew(ready.entries)
-        # Track the position that the log will have after this write. A lower one means that a leader is truncating it.
         last_written = ready.entries[-1] if ready.entries else ready.snapshot
         if last_written is not None:
-            # If this member becomes the leader, it continues the log's clock from the arrival of the newest command.
+            # A new leader continues the cluster's clock from the timestamp of the newest command, plus the time since
+            # that command arrived. So note the arrival of any snapshot or command.
             if ready.snapshot is not None or _COMMAND in map(_KIND, ready.entries):
                 self.received_ms = now
             end = (last_written.term, last_written.index)
             if end >= self._disk.reached:
                 self._disk.reached = end
-            else:
+            else:  # a leader has shortened the log, which must not look like lost data after a restart
                 self._disk.log_truncated(end)
         if last_written is not None or ready.hard_state is not None:
             out.persist = [Persist(out.group, ready.hard_state, ready.entries, ready.snapshot)]
@@ -364,7 +368,7 @@ class ReplicatedLog:
         if not self.raft.report_write(duration_ms, now):
             return False
         # `_next_own_chunk_ms` postpones the snapshot after a stall, so a member that stalls all the time would never
-        # finish it. Save a chunk after each slow write, unless two such writes could exhaust the others' patience.
+        # finish it. Save a chunk after each slow write, unless the two together could cause an election.
         has_time = 2 * duration_ms < self.raft.config.patience_ticks_max
         self._is_own_chunk_due = self._saver.is_writing and has_time and not self.raft.is_between_leaders
         return True
@@ -390,7 +394,8 @@ class ReplicatedLog:
         if self.is_disk_low:
             size_bytes_max = RETAINED_SIZE_BYTES_LOW
         retained = log.count_before(meta.index, self.tuning.entries_retained, size_bytes_max)
-        # A follower that is being sent an older snapshot needs all the entries after it, so allow more in that case.
+        # While a follower is being sent an older snapshot, the core also keeps the entries after that snapshot, up to
+        # `hold_bytes_max`. Without them, the follower would immediately need another snapshot.
         self.raft.compact(meta.index, retained, hold_bytes_max=4 * size_bytes_max)
         self.is_saving_snapshot = False
         self.snapshot_index = log.snapshot.index
@@ -434,12 +439,13 @@ class ReplicatedLog:
     def remind(self) -> None:
         """Repeat this node's announcement to the peers that may not have received it. Called once a second."""
         membership = self._peers.membership
+        # A member that has been removed without knowing it only notices that no leader contacts it.
         may_be_removed = self._peers.has_list_changed and not self.leader
         lacks_endpoints = not all(membership.endpoints.values())
         if may_be_removed or lacks_endpoints:
             self._peers.announce_to_all()  # any peer may answer with a member list that tells this node more
         else:
-            self._peers.announce_to_all(only_unformed=True)
+            self._peers.announce_to_all(only_unformed=True)  # the peers that have yet to join the cluster
 
     def receive(self, name: str, message: Any, now: int) -> bool:
         """
@@ -452,7 +458,7 @@ class ReplicatedLog:
         if kind is Announce:
             self._handle_announcement(name, message)
         elif kind is Form:
-            pass  # a late answer, since this member already belongs to a cluster
+            pass  # an invitation to join the cluster, which this member has already done
         elif not peer.is_trusted:
             return False
         elif kind is SnapshotChunk:
@@ -464,9 +470,11 @@ class ReplicatedLog:
         elif kind is SnapshotAck:
             self._senders.acknowledged(name, message, now)
         elif peer.since and kind in (AppendReply, HeartbeatReply, VoteReply) and self._is_namesake(peer.since):
-            # The peer was added later (a founding member's `since` is 0), and this log does not show that yet. The core
-            # could count the answer for an earlier member with the same name.
+            # `since` is the log index at which the peer was added, or 0 for a founder. This log may lack that entry, so
+            # the core could count the answer for an earlier member with the same name.
             return False
+        elif kind is VoteReply and message.is_granted and peer.is_behind:
+            return False  # its disk has lost entries, so it may have voted for a log that lacks them
         else:
             if kind is AppendReply:
                 # Remember what the peer's disk has acknowledged, in order to detect a later loss.
@@ -475,8 +483,6 @@ class ReplicatedLog:
                     peer.acknowledged = position
                     peer.acknowledged_by = peer.incarnation
                     peer.is_behind = False
-            elif kind is VoteReply and message.is_granted and peer.is_behind:
-                return False  # its disk has lost entries, so it may have voted for a log that lacks them
             self.raft.step(name, message)
         return True
 
@@ -489,18 +495,20 @@ class ReplicatedLog:
         This decides whether the peer is trusted, and notifies the Raft core if either node has lost log entries.
 
         Args:
-            is_reevaluation: True if the announcement has not just arrived, but was stored earlier.
+            is_reevaluation: True if the announcement was stored earlier. Its position may be outdated by now, so it is
+                not checked for entries that the peer has lost.
         """
+        has_just_arrived = not is_reevaluation
         peers = self._peers
         raft = self.raft
         peer = peers.known[name]
         peers.store_announcement(name, announce)
-        if not is_reevaluation:
+        if has_just_arrived:
             peers.detect_lost_entries(name, announce)
         answer = peers.decide_trust(name)
         if answer is not None:
             self._out.send(name, answer)
-        if not is_reevaluation and (announce.wants_answer or peer.is_behind):
+        if has_just_arrived and (announce.wants_answer or peer.is_behind):
             # A peer that seems to be behind is answered too, because the answer has the position that this node
             # remembers. With that, the peer either bars itself or corrects its announcement (`_check_own_position`).
             peers.announce(name)
@@ -508,7 +516,7 @@ class ReplicatedLog:
             return
         self._check_own_position(name, announce)
         raft.report_reachable(name)
-        if peer.is_behind and not is_reevaluation:
+        if has_just_arrived and peer.is_behind:
             raft.report_lost(name, announce.last_index)
         # Learn the disks that the peer has on record. That is safe, because a trusted member announces only committed
         # records. Waiting for them to arrive in the log could take for ever: if the leader's own disk was recorded
@@ -523,7 +531,7 @@ class ReplicatedLog:
         peers = self._peers
         remembered = (announce.remembered_term, announce.remembered_index)
         if peers.has_list_changed and not peers.knows_this_disk(name):
-            remembered = (0, 0)  # the position belongs to an earlier disk with this name
+            remembered = (0, 0)  # an earlier disk with this name acknowledged it, so treat it as "nothing yet"
         if remembered > self._disk.reached:
             self._bar_until(remembered)
         elif peers.known[name].own_announced_position < remembered and not self.raft.is_barred:

@@ -1,12 +1,12 @@
 """
 The rules for what the holder of a client key may send to a member. This module performs no I/O.
 
+Each key has a *role*. From lowest to highest, they are READ_ONLY, CLIENT and MEMBER, and each includes the lower ones.
 The tables below declare the lowest role that may send each message and each kind of request. Commands and queries
 declare their role where they are defined. Anything that has no declaration is refused.
 
-The member that receives a message from a client screens it before passing it to the kernel. A request that is forwarded
-to the leader has therefore been checked already, and the leader trusts it like everything else that comes from a
-member.
+A member calls `screen` on a client's messages before it acts on them. A request that is forwarded to the leader has
+therefore been checked already, and the leader trusts it like everything else that comes from a member.
 """
 
 from __future__ import annotations
@@ -87,24 +87,27 @@ class _Declarations:
         self._by_number: dict[int, _Need] = {}
         # An encoded command is a CBOR array of its number and its arguments, so its first two or three bytes identify
         # it: one for the length of the array, and the rest for the number.
-        self._by_head: dict[bytes, _Need] = {}
+        self._by_prefix: dict[bytes, _Need] = {}
         for number, declared in declarations.items():
             need = _Need(max(declared.role, REQUEST_ROLES[kind]), f"the {noun} {declared.name}")
-            length = 1 + len(declared.checks)  # the number, and one item for each argument
-            head = bytes((_SHORT_ARRAY + length,)) + cbor.encode(number)
+            argument_count = len(declared.checks)  # each argument has one check
+            length = 1 + argument_count
+            prefix = bytes((_SHORT_ARRAY + length,)) + cbor.encode(number)
             self._by_number[number] = need
-            self._by_head[head] = need
+            self._by_prefix[prefix] = need
 
     def needed_by(self, body: bytes) -> _Need:
-        return self._by_head.get(body[:3]) or self._by_head.get(body[:2]) or self._read_heads(body)
+        """Return the role that the encoded command or query in `body` requires."""
+        need = self._by_prefix.get(body[:3]) or self._by_prefix.get(body[:2])
+        return need or self._parse_and_look_up(body)
 
-    def _read_heads(self, body: bytes) -> _Need:
+    def _parse_and_look_up(self, body: bytes) -> _Need:
         """
-        Return the role that the command or query in `body` requires, without decoding its arguments.
+        Find the command's number by parsing the start of `body`, which is slower, and return the role that it requires.
 
-        This is the slow path, which is used when the command number cannot be recognised from the first few bytes. If
-        the state machine accepts `body`, it finds the same number.
+        If the state machine accepts `body`, it finds the same number, so one command cannot pass for another.
         """
+        # `cbor.heads` yields the type of each item, with its length, or with its value if it is an integer.
         match list(islice(cbor.heads(body), 5)):
             case [(cbor.ARRAY, _), (cbor.UINT, number), *_]:
                 return self._by_number.get(number, self._unknown)
@@ -120,7 +123,7 @@ def _declarations_by_kind() -> dict[int, _Declarations]:
     return {
         RequestKind.COMMAND: _Declarations(RequestKind.COMMAND, commands.COMMANDS),
         RequestKind.QUERY: _Declarations(RequestKind.QUERY, commands.QUERIES),
-        RequestKind.WAIT: _Declarations(RequestKind.WAIT, commands.QUERIES),
+        RequestKind.WAIT: _Declarations(RequestKind.WAIT, commands.QUERIES),  # a query whose answer is delayed
     }
 
 

@@ -68,10 +68,10 @@ def find_reads(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[TableRea
     """Yield each use of a locked table by the query `sql` or its subqueries. A SELECT EXISTS is ignored."""
     keyed_aliases = {lookup.source.alias for lookup in find_lookups(sql, dialect, keys)}
     _outside_selects, *selects = split_queries(sql, dialect)
-    opening = selects[0][:3] if selects else []
-    if opening == ["select", "exists", "("]:
+    first_tokens = selects[0][:3] if selects else []
+    if first_tokens == ["select", "exists", "("]:
         return
-    is_count = opening == ["select", "count", "("]
+    is_count = first_tokens == ["select", "count", "("]
     for tokens in selects:
         sources = list(find_sources(tokens))
         for source in sources:
@@ -109,8 +109,9 @@ def _access_of_select(
 
     The primary key alone is harmless, because it is not a value that the application would change and write back.
     """
-    # Take the select list. The final "" gives its last token a successor, so that the loop visits that token too.
-    words = [*takewhile(lambda token: token != "from", tokens), ""]
+    select_list = takewhile(lambda token: token != "from", tokens)
+    # Visit each word after SELECT together with its two neighbours. The last word's right neighbour is "".
+    words = [*select_list, ""]
     access = None
     for before, word, after in zip(words, words[1:], words[2:], strict=False):
         if not _is_column(before, word, after):
@@ -192,6 +193,7 @@ def find_reading_write(sql: str, dialect: Dialect, keys: TableKeys) -> str:
     if target is None or any(_LOCKING_CLAUSE.search(" ".join(subquery)) for subquery in subqueries):
         return ""
     computes_values = "update" in tokens and "select" in _tokens_before_where(sql, dialect)
+    # `find_write_lookups` recognises the second form: it finds nothing unless the write has a subquery or a join.
     if computes_values or find_write_lookups(sql, dialect, keys):
         return _locked_table(target, keys)
     return ""

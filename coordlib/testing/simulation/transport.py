@@ -1,7 +1,10 @@
 """
 The transport that takes the place of a simulated process's sockets.
 
-It carries *frames*, the byte strings that contain the process's messages. Frames on one wire arrive in order. When a
+A `Wire` is one connection, from the *dialer* that opened it to the *listener* that accepted it. The dialer refers to it
+by a `Link`, which gets a new wire whenever the old one breaks. The listener refers to it by an id, its *route*.
+
+A wire carries *frames*, the byte strings that contain the process's messages, and delivers them in order. When a
 wire breaks, its frames are either lost or arrive late, as if a busy receiver had read an old socket after a new one.
 Duplication, replay and corruption occur below the encryption layer, which must detect them.
 """
@@ -33,7 +36,8 @@ _REDIAL_AFTER_RESET_MS: Final = (20, 120)
 """The shortest and longest delays before a transport dials again, after a failed attempt or a broken connection."""
 
 # `_frame_received(FrameReceived, (connection, route, frame))` creates the same object as calling the class with those
-# fields. It is faster, which matters because it runs for every frame.
+# fields. It is faster, which matters because it runs for every frame. A frame for the listener has the connection 0,
+# and a frame for the dialer has an empty route.
 _frame_received = tuple.__new__
 
 
@@ -136,8 +140,9 @@ class SimulatedTransport:
     # -- frames
 
     def send(self, connection: int, frame: bytes) -> bool:
+        """Send a frame on a link that this process has dialled. Return False if it is down or its queue is full."""
         if self.process.sends_left is not None:
-            self.process.count_send()
+            self.process.count_send()  # raises if the test has planned a crash before this send
         link = self.links.get(connection)
         if link is None:
             return False
@@ -147,6 +152,7 @@ class SimulatedTransport:
         return self._transmit(wire, TO_LISTENER, wire.listener, _frame_received(FrameReceived, (0, wire.route, frame)))
 
     def reply(self, route: bytes, frame: bytes) -> bool:
+        """Send a frame like `send`, but on a wire that this process has accepted."""
         if self.process.sends_left is not None:
             self.process.count_send()
         wire = self.routes.get(route)
@@ -164,10 +170,9 @@ class SimulatedTransport:
             world.counts["frames_refused"] += 1
             return False
         in_transit[direction] += 1
-        world.trace = crc32(event.frame, world.trace)
+        world.trace = crc32(event.frame, world.trace)  # a checksum of all frames, for comparing two runs
+        # One random number serves twice: it picks the delay, and decides whether to interfere with the frame.
         draw = world.network_random.random()
-        # The one number `draw` selects the delay from the table. If it is very small, it also causes the frame to be
-        # duplicated, replayed or corrupted.
         arrival_ms = world.now + self.process.lag_ms
         if wire.is_remote:
             arrival_ms += world.delays[int(draw * QUANTILES)]
@@ -236,11 +241,11 @@ class SimulatedTransport:
     ) -> FrameReceived:
         """Randomly duplicate, replay or corrupt a frame, and return the frame to deliver in place of `event`."""
         world = self.world
-        chance = world.network_random
+        random = world.network_random
         profile = world.network
         counts = world.counts
         # `interference_chance` is the sum of the three chances, so this chooses among them in proportion.
-        draw = chance.random() * world.interference_chance
+        draw = random.random() * world.interference_chance
         extra: bytes | None = None  # a frame that arrives in addition to `event`
         if draw < profile.duplicate_chance:
             counts["frames_duplicated"] += 1
@@ -248,20 +253,20 @@ class SimulatedTransport:
         elif draw < profile.duplicate_chance + profile.replay_chance:
             assert world.replayable_frames is not None
             counts["frames_replayed"] += 1
-            extra = chance.choice(world.replayable_frames[wire.pairs[direction]])
+            extra = random.choice(world.replayable_frames[wire.pairs[direction]])
         else:
             counts["frames_corrupted"] += 1
-            damage = chance.choice(("changed byte", "truncation", "noise", "foreign frame"))
+            damage = random.choice(("changed byte", "truncation", "noise", "foreign frame"))
             frame = event.frame
             if damage == "changed byte":
                 damaged = bytearray(frame)
-                damaged[chance.randrange(len(frame))] ^= chance.randint(1, 255)
+                damaged[random.randrange(len(frame))] ^= random.randint(1, 255)
                 return event._replace(frame=bytes(damaged))
             if damage == "truncation":
-                return event._replace(frame=frame[: chance.randrange(len(frame))])
-            extra = chance.randbytes(chance.randint(1, 200)) if damage == "noise" else _foreign_frame()
+                return event._replace(frame=frame[: random.randrange(len(frame))])
+            extra = random.randbytes(random.randint(1, 200)) if damage == "noise" else _foreign_frame()
         wire.in_transit[direction] += 1
-        world.at(arrival_ms + chance.randint(0, 50), receiver.arrive, wire, direction, event._replace(frame=extra))
+        world.at(arrival_ms + random.randint(0, 50), receiver.arrive, wire, direction, event._replace(frame=extra))
         return event
 
     # -- the rest of `FrameTransport`
