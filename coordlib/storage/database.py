@@ -6,8 +6,8 @@ transactions. Like the log, it is readable only by its owner (mode 0600), makes 
 
 SQLite on its own would fall short in three ways:
 
-* Its pages have no checksums. The `summary` table therefore holds the number of commits, and a checksum that is the sum
-  of that number and the checksums of all rows. A write can update this sum without reading the other rows.
+* Its pages have no checksums. The `summary` table therefore holds the number of commits, and one checksum for the whole
+  database: `commits + sum(checksum of each row)`. A write can update this sum without reading the other rows.
 * It discards a damaged commit in its write-ahead log (WAL), and all later ones, as if they were torn writes. A second
   file, the *counter file*, therefore also counts the commits, and a database that has fewer is damaged. That file is
   written after each commit without an fsync, so it may lag behind after a power cut, but it is never ahead.
@@ -43,7 +43,7 @@ COPY_SIZE_BYTES: Final = 1 << 20
 
 # The errors that indicate damaged content. Others, such as a full disk, imply nothing about the file.
 _DAMAGE_CODES: Final = (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_READONLY)
-_COUNT: Final = struct.Struct("<QI")  # the number of commits, and its checksum
+_COUNTER_FILE: Final = struct.Struct("<QI")  # the number of commits, and a checksum of that number
 
 # Changing the schema changes the disk format, and requires a new VERSION.
 _SCHEMA: Final = """
@@ -69,7 +69,7 @@ class Database:
         self._files = ExitStack()
         # These two are set by `open`.
         self._connection: sqlite3.Connection
-        self._count_file: File
+        self._counter_file: File
 
     def open(self) -> dict[bytes, bytes]:
         """
@@ -102,10 +102,10 @@ class Database:
         """Lock and open the database and its counter file, and leave it to `files` to close them."""
         fs = PosixFileSystem()
         wal_path = f"{self._path}-wal"
-        count_path = f"{self._path}-commits"
+        counter_path = f"{self._path}-commits"
         lock = files.enter_context(closing(system.SqliteLock(self._path)))
-        is_count_missing = not os.path.exists(count_path)
-        self._count_file = files.enter_context(closing(fs.open(count_path, create=is_count_missing)))
+        is_counter_missing = not os.path.exists(counter_path)
+        self._counter_file = files.enter_context(closing(fs.open(counter_path, create=is_counter_missing)))
         if os.path.exists(wal_path):  # rewrite it, for the reason in the module docstring
             with closing(fs.open(wal_path)) as file:
                 for offset in range(0, file.size(), COPY_SIZE_BYTES):
@@ -132,9 +132,9 @@ class Database:
         self._connection.executescript("BEGIN; UPDATE summary SET commits = 0; ROLLBACK")
         items = dict(self._connection.execute("SELECT key, value FROM items"))
         commits = self._verify_summary(items)
-        counted = self._read_count()
-        if commits < counted:
-            raise self._damaged(f"it has only {commits} of {counted} acknowledged writes")
+        acknowledged = self._read_counter_file()
+        if commits < acknowledged:
+            raise self._damaged(f"it has only {commits} of {acknowledged} acknowledged writes")
         return items
 
     def _query_value(self, sql: str) -> Any:
@@ -143,16 +143,16 @@ class Database:
     def _verify_summary(self, items: dict[bytes, bytes]) -> int:
         """Check `items` against the stored checksum, which also covers the number of commits. Return that number."""
         match self._connection.execute("SELECT commits, checksum FROM summary").fetchall():
-            case [(int(commits), checksum)]:
+            case [(int(commits), checksum)]:  # an undamaged table has exactly one row, and its count is an integer
                 if checksum == commits + sum(map(_checksum, items.keys(), items.values())):
                     return commits
         raise self._damaged("it fails its checksum")
 
-    def _read_count(self) -> int:
+    def _read_counter_file(self) -> int:
         """Return the number of commits recorded in the counter file, or 0 if that file is new or damaged."""
-        data = self._count_file.pread(_COUNT.size, 0).ljust(_COUNT.size, b"\0")
-        commits: int = _COUNT.unpack(data)[0]
-        return commits if data == _encode_count(commits) else 0
+        data = self._counter_file.pread(_COUNTER_FILE.size, 0).ljust(_COUNTER_FILE.size, b"\0")
+        commits: int = _COUNTER_FILE.unpack(data)[0]
+        return commits if data == _encode_counter_file(commits) else 0
 
     def _damaged(self, problem: str) -> StorageCorrupt:
         return StorageCorrupt(f"{self._path} is damaged ({problem}); {self._remedy}", path=self._path)
@@ -170,24 +170,25 @@ class Database:
         except sqlite3.Error as error:
             raise StorageFailed(f"{self._path} cannot be written: {error}") from error
         with suppress(OSError):  # the count is allowed to lag behind
-            self._count_file.pwrite(_encode_count(commits), 0)
+            self._counter_file.pwrite(_encode_counter_file(commits), 0)
 
     def _change(self, changes: Mapping[bytes, bytes | None]) -> int:
         """Begin a transaction, apply `changes` without committing, and return the updated commit count."""
-        run = self._connection.execute
+        execute = self._connection.execute
         difference = 0  # the change in the sum of the rows' checksums
-        run("BEGIN")
+        execute("BEGIN")
         for key, value in changes.items():
-            for (old,) in run("SELECT value FROM items WHERE key=?", (key,)).fetchall():
-                difference -= _checksum(key, old)
+            old_rows = execute("SELECT value FROM items WHERE key=?", (key,)).fetchall()  # none if the key is new
+            for (old_value,) in old_rows:
+                difference -= _checksum(key, old_value)
             if value is None:
-                run("DELETE FROM items WHERE key=?", (key,))
+                execute("DELETE FROM items WHERE key=?", (key,))
             else:
-                run("INSERT OR REPLACE INTO items VALUES (?, ?)", (key, value))
+                execute("INSERT OR REPLACE INTO items VALUES (?, ?)", (key, value))
                 difference += _checksum(key, value)
         # The stored checksum includes the number of commits, so it grows by 1 as well as by `difference`.
-        run("UPDATE summary SET commits = commits + 1, checksum = checksum + 1 + ?", (difference,))
-        return int(run("SELECT commits FROM summary").fetchone()[0])
+        execute("UPDATE summary SET commits = commits + 1, checksum = checksum + 1 + ?", (difference,))
+        return int(execute("SELECT commits FROM summary").fetchone()[0])
 
     def close(self) -> None:
         """Close the database. Calling this more than once has no effect."""
@@ -203,5 +204,5 @@ def _checksum(key: object, value: object) -> int:
     return crc32(value, crc32(key, len(key)))
 
 
-def _encode_count(commits: int) -> bytes:
-    return _COUNT.pack(commits, crc32(commits.to_bytes(8, "little")))
+def _encode_counter_file(commits: int) -> bytes:
+    return _COUNTER_FILE.pack(commits, crc32(commits.to_bytes(8, "little")))

@@ -1,5 +1,5 @@
 """
-Two-phase commit for a hosted service that has no database of its own.
+Two-phase commit for a service that has no database of its own.
 
 Such a service implements `Handler`, whose `prepare` returns a *redo*: the bytes that the service needs in order to
 commit or abort. A journal (see `journal`) keeps the redo from the vote until the service has finished::
@@ -11,7 +11,8 @@ The outcome is durable before the handler receives it, and the record is removed
 crash between those steps the handler runs again, so its `commit` and `abort` must be idempotent.
 
 The commit protocol drives a `JournalBranch`, which is one transaction's work in the service. After a failure, recovery
-finds the prepared branches through a `JournalResource`, just as it finds those of a database.
+finds the prepared branches through a `JournalResource`, just as it finds those of a database. A branch is identified by
+its *gtid*, the id of the transaction, and its *bqual*, the name of the branch within that transaction.
 """
 
 from __future__ import annotations
@@ -145,7 +146,7 @@ class JournalResource(Recoverable):
         name = BranchName.unpack(bqual)
         if name is None or not self.journal.id:
             return False
-        return name.evidence == self.journal.id
+        return name.evidence == self.journal.id  # `JournalBranch.prepare` has appended the journal's id to the bqual
 
     def prepared(self) -> list[PreparedBranch]:
         return [
@@ -160,9 +161,10 @@ class JournalResource(Recoverable):
         return None if record is None else record.deadline_ms
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
+        """Record the branch's outcome in the journal, and run the handler. See `deliver_outcome` for the errors."""
         record = self.journal.get(branch.gtid, branch.bqual)
         if record is None:
-            return Finish.ALREADY  # a record is removed only after the handler has finished
+            return Finish.ALREADY  # the branch has finished, because its record is only removed after that
         state = JournalState.COMMITTED if commit else JournalState.ABORTED
         if record.state == JournalState.PREPARED:
             self.journal.decide(branch.gtid, branch.bqual, state)
@@ -203,7 +205,8 @@ class JournalBranch(Branch[None]):
                 "commit() and abort(), or None if nothing was changed"
             )
         self._reserved_redo = redo
-        self.bqual = with_evidence(self.bqual, self._journal.id)  # for `JournalResource.holds`
+        # Append the journal's id to the bqual, so that recovery can tell which journal has the branch.
+        self.bqual = with_evidence(self.bqual, self._journal.id)
         service = self.resource.service
         self._journal.add(
             JournalRecord(service, self._gtid, self.bqual, self._deadline_ms, JournalState.PREPARED, redo)
@@ -221,17 +224,17 @@ class JournalBranch(Branch[None]):
         self._commit_or_roll_back(commit=True)
 
     def rollback(self) -> None:
-        self._commit_or_roll_back(commit=False)
+        if self._journal.get(self._gtid, self.bqual) is not None:
+            self._commit_or_roll_back(commit=False)
+            return
+        # A branch without a record normally has nothing to undo, because it never prepared or has already ended. But if
+        # `prepare` failed to write the record, the handler still has changes reserved.
+        redo, self._reserved_redo = self._reserved_redo, None
+        if redo is not None:
+            self.resource.handler.abort(redo)
 
     def _commit_or_roll_back(self, commit: bool) -> None:
         branch = PreparedBranch(self._gtid, self.bqual, detail="")
-        if not commit and self._journal.get(self._gtid, self.bqual) is None:
-            # There is no record because the branch never prepared, the journal failed to write it, or it has ended.
-            # Only in the second case does the handler still have changes reserved.
-            redo, self._reserved_redo = self._reserved_redo, None
-            if redo is not None:
-                self.resource.handler.abort(redo)
-            return
         finish = self.resource.finish(branch, commit)
         self._reserved_redo = None
         if finish not in (Finish.DONE, Finish.ALREADY):

@@ -1,4 +1,10 @@
-"""The positions of the projections that run in this process, for the metrics."""
+"""
+Reports to the metrics how far each projection that runs in this process has got.
+
+A *projection* applies the cluster's events to a *view*, such as a table of balances. Its *position* says which events
+it has applied. Several processes may run the same projection: the one that holds its lock does the work, and the others
+are *standbys*.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +29,12 @@ PROBE_SECONDS: Final = 1.0
 
 
 class RunningProjections:
-    """The projections that run in this process, including the standbys. Each cluster object has one instance."""
+    """
+    The projections that run in this process, including the standbys.
+
+    Each cluster object has one instance, which `Node.component` creates. That dictates the signatures of the
+    constructor and of `close`.
+    """
 
     def __init__(self, node: Node) -> None:
         self.probes: set[PositionProbe] = set()
@@ -37,9 +48,12 @@ class RunningProjections:
             thread.join(max(0, end - time.monotonic()))
         positions: dict[str, int] = {}
         for probe in probes:
-            if (position := probe.position) is not None:
-                # Projections into different maps may share a name. Report the one that is furthest behind.
-                positions[probe.name] = earliest([position, positions.get(probe.name, position)])
+            position = probe.position
+            if position is None:
+                continue
+            # Projections into different maps may share a name. Report the one that is furthest behind.
+            earliest_so_far = positions.get(probe.name, position)
+            positions[probe.name] = earliest([position, earliest_so_far])
         return positions
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:

@@ -175,7 +175,7 @@ def _describe_owner(node: Node, session: int, owner: str, token: int) -> str:
     view = node.driver.view  # this process's session
     if session != view.session_id:
         return repr(owner) if owner else "a process whose session has ended"
-    holds = []
+    holds = []  # one for each `with` block or call of `acquire()` that is using this grant
     for acquisition in acquisitions_of(view):
         if acquisition.token == token:
             holds += acquisition.holds
@@ -196,17 +196,13 @@ def break_gen(spec: LockSpec, timeout: float | None, force: bool) -> OpGen[bool]
         return (yield from _seize_gen(spec))
     newest_tokens = yield from _revoke_gen(spec)
     for key, token in newest_tokens.items():
-        while True:
-            state = yield from _broken_holder_state_gen(node, key, token)
-            if state is None:
-                break
-            if node.clock() >= deadline_ms:
-                raise CommitTimeout(
-                    f"lock {spec.name!r} is broken, but has not passed on within {timeout:g} s, because "
-                    f"{_BREAK_DELAYS[state]}. Use force=True to pass it on immediately",
-                    lock=spec.name,
-                )
-            yield Pause(BREAK_POLL_SECONDS)
+        remaining_state = yield from _wait_for_broken_holders_gen(node, key, token, deadline_ms)
+        if remaining_state is not None:
+            raise CommitTimeout(
+                f"lock {spec.name!r} is broken, but has not passed on within {timeout:g} s, because "
+                f"{_BREAK_DELAYS[remaining_state]}. Use force=True to pass it on immediately",
+                lock=spec.name,
+            )
     return bool(newest_tokens)
 
 
@@ -230,15 +226,26 @@ def _revoke_gen(spec: LockSpec) -> OpGen[dict[bytes, int]]:
     return newest_tokens
 
 
-def _broken_holder_state_gen(node: Node, key: bytes, token: int) -> OpGen[str | None]:
+def _wait_for_broken_holders_gen(node: Node, key: bytes, newest_token: int, deadline_ms: int) -> OpGen[str | None]:
     """
-    Return the state of the lock's oldest holder, or None once all holders with tokens up to `token` are gone.
+    Wait until all holders with tokens up to `newest_token` are gone, and return None.
 
-    If the query fails, return "broken", so that the caller keeps waiting.
+    If the deadline passes first, return the state of the oldest holder that remains.
     """
-    try:
-        info = yield from _read_info_gen(node, key)
-    except DefiniteError:
-        return "broken"  # raising the error would wrongly tell the caller that the break did not happen
-    # The token is 0 if the lock is free, and greater than `token` if the lock has passed on to a new holder.
-    return info.state if 0 < info.token <= token else None
+    state: str
+    while True:
+        try:
+            info = yield from _read_info_gen(node, key)
+        except DefiniteError:
+            # Raising this error would wrongly tell the caller that the break did not happen. Assume instead that the
+            # holder has not confirmed the break yet.
+            state = "broken"
+        else:
+            is_free = info.token == 0
+            has_new_holder = info.token > newest_token
+            if is_free or has_new_holder:
+                return None
+            state = info.state
+        if node.clock() >= deadline_ms:
+            return state
+        yield Pause(BREAK_POLL_SECONDS)

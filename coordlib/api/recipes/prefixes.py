@@ -94,21 +94,22 @@ class KeyPrefix:
         return Maps.key_equals.part(*self.place(item), value)
 
     def read_gen(self) -> OpGen[tuple[int, Items]]:
-        """Read all items under the prefix, and return them together with the revision at which they were read."""
+        """Read all items under the prefix, and return them together with the log index at which they were read."""
         node = self.node
         start, stop = self.span
         flat: list[bytes] = []  # keys and their records, alternating
-        revision = 0  # the log index at which the first page was read
-        map_revision = None  # from the first page, so that the later pages show the same state
+        first_log_index = 0  # how far the log had been applied when the first page was read
+        map_revision = None  # the map's latest change at that time; later pages ask for it, so they show the same state
         is_more = True
         while is_more:
             scan = Maps.scan.part(self.map, start, stop, revision=map_revision, has_revisions=True)
             question = Transactions.read.encode((), scan)
-            _failed_condition, index, *fields = yield from ask_gen(node, RequestKind.QUERY, question)
+            _failed_condition, log_index, *fields = yield from ask_gen(node, RequestKind.QUERY, question)
             page = ScanPage(*fields)
             map_revision = page.revision
             is_more = page.has_more
-            revision = revision or index
+            if first_log_index == 0:
+                first_log_index = log_index
             flat += page.flat
             if page.flat:
                 last_key = page.flat[-2]
@@ -117,7 +118,7 @@ class KeyPrefix:
         records = flat[1::2]
         # A record begins with the revision that created its key, in big-endian form, so records sort by age.
         oldest_first = sorted(zip(records, keys, strict=True))
-        return revision, {self.item_of(key): record[VALUE_AT:] for record, key in oldest_first}
+        return first_log_index, {self.item_of(key): record[VALUE_AT:] for record, key in oldest_first}
 
     def write_gen(self, changes: Mapping[str, bytes | None], conditions: Sequence[Part] = ()) -> OpGen[bool]:
         """
@@ -223,6 +224,9 @@ class WatchCache:
     """
     A local copy of the keys under a prefix, which is kept up to date by a watch.
 
+    A caller that must see every revision uses `load_gen` and then `step_gen`. One that needs only the latest state uses
+    `follow_gen`. Changes that have been fetched but not yet applied wait in `feed.found`.
+
     Invariant: once the cache is loaded, `items` always matches the state of the prefix at a single revision.
     """
 
@@ -251,7 +255,7 @@ class WatchCache:
         if not self.feed.found:
             yield from self.feed.fill_or_warn_gen(until_ms)
         unapplied = self.feed.found
-        revision: int | None = None  # that of the first change
+        revision: int | None = None  # the revision that is being applied
         changes: dict[str, bytes | None] = {}
         while unapplied:
             change = ChangeRow(*unapplied[0])
@@ -272,9 +276,7 @@ class WatchCache:
 
     def follow_gen(self, until_ms: int = FOREVER_MS, *, may_raise: bool = False) -> OpGen[None]:
         """
-        Advance the cache by one revision, or load it if it is new or has fallen too far behind.
-
-        Because reloading skips revisions, this is only suitable for callers that need just the latest state.
+        Advance the cache by one revision, or load it if it is new or has fallen too far behind, skipping revisions.
 
         Args:
             may_raise: Raise NoQuorum if the cluster does not respond, instead of pausing so that the caller can retry.
@@ -284,7 +286,7 @@ class WatchCache:
                 yield from self.load_gen()
                 return
             if not self.feed.found:
-                # Fetch here, because `step_gen` would only log a NoQuorum, which the caller may want to have raised.
+                # Do not leave the fetching to `step_gen`, which swallows NoQuorum and so would ignore `may_raise`.
                 yield from self.feed.fill_gen(until_ms)
             if self.feed.found:
                 yield from self.step_gen()
@@ -305,7 +307,7 @@ class _ObserverBase(FeedIteratorBase[T]):
 
     def __init__(self, node: Node, prefix: KeyPrefix, show: Callable[[Items], T]) -> None:
         self._cache = WatchCache(prefix)
-        super().__init__(node, self._cache.feed, has_start=True)
+        super().__init__(node, self._cache.feed, has_start=True)  # the cache finds its own starting revision
         self._state_of = show
         # Each of these holds one state or is empty. None cannot stand for "no state", because it is the state of an
         # election without a leader.
@@ -314,20 +316,22 @@ class _ObserverBase(FeedIteratorBase[T]):
 
     @property
     def _found(self) -> deque[T]:
+        """The queue from which the base class takes the next item. It holds a state, instead of the feed's changes."""
         return self._next
 
     def _to_item(self, found: Any) -> Any:
         return found  # `_wait_gen` has already converted it
 
     def _wait_gen(self) -> OpGen[None]:
+        """Wait until there is a state that differs from the last one, or until the iterator is closed."""
         cache = self._cache
         while not self._next and not self._is_closed:
             yield from cache.follow_gen(may_raise=True)
             if cache.is_loaded and not cache.feed.found:  # all fetched changes have been applied
-                present = [self._state_of(cache.items)]
-                if present != self._last:
-                    self._next = deque(present)
-                    self._last = present
+                state = self._state_of(cache.items)
+                if [state] != self._last:
+                    self._next = deque([state])
+                    self._last = [state]
 
 
 class Observer(_ObserverBase[T], FeedIterator[T]):

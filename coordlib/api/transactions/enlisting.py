@@ -2,9 +2,11 @@
 Adding a database to a transaction with `Transaction.enlist`. For ORMs, see `auto_enlisting`.
 
 A *resource* is a database that is registered with the cluster object, and a *branch* is one transaction's work in it.
-The first call for a resource opens a branch (see `opening`), and later calls get the same one.
+The first call for a resource opens a branch (see `opening`), and later calls get the same one. Instead of a resource,
+the application may also pass a `Branch` that it has begun itself, which the transaction then *adopts*.
 
-The parameter `using` is the application's own connection, or `...` if the resource should provide one.
+The parameter `scope` is the transaction's state in this process. `using` is the application's own connection, or `...`
+if the resource should provide one.
 """
 
 from __future__ import annotations
@@ -26,8 +28,8 @@ __all__ = ["aenlist", "enlist"]
 
 def enlist(scope: Scope, resource: Resource[Any] | Branch[Any], using: object) -> object:
     """Add `resource` to the transaction, and return its connection or session. This implements `Transaction.enlist`."""
-    # In a process that has joined another application's transaction, a failure to enlist also prevents the commit,
-    # because the caller might never see the exception.
+    # In a *callee*, which has joined another application's transaction, a `UsageError` here also prevents the commit.
+    # A web framework may turn that error into a response, so the application that commits might never see it.
     with scope.refusing_if_callee():
         if not isinstance(resource, Resource):
             return scope.node.run(_adopt_gen(scope, resource, using))
@@ -68,13 +70,16 @@ def _adopt_gen(scope: Scope, branch: object, using: object) -> OpGen[Branch[Any]
 def _find_enlisted(scope: Scope, resource: Resource[Any], using: object) -> Branch[Any] | None:
     """Check `using`, and return the branch of `resource` if it is already enlisted."""
     ensure_running(scope.node)  # the cluster object may have been closed during the block
-    if using is None:  # which is what Django has in place of a connection that is not open
+    if using is None:  # Django's `connection.connection` is None until Django has connected
         raise UsageError(
             "`using` is None: give an open connection, or leave it out. For Django's ORM, register "
             "coordlib.databases.Django instead"
         )
     branch = branch_of(scope, resource)
-    if branch is not None and using is not ... and using is not _connection_of(scope, branch):
+    if branch is None:
+        return None
+    has_own_connection = using is not ...
+    if has_own_connection and using is not _connection_of(scope, branch):
         raise UsageError(f"{resource!r} is already enlisted, on another connection")
     return branch
 

@@ -5,6 +5,10 @@ None of them can change a decision that is in the log. `resolve --abort` aborts 
 prepared branch. In all other cases, `resolve` only writes a heuristic note, which says that an operator has finished a
 branch manually, or is about to. Recovery follows that note if the log no longer knows the branch, as after a database
 failover. `forget` removes the note.
+
+A *gtid* identifies a transaction. A *branch* is its work in one database, and a *bqual* identifies the branch. A branch
+is *pending* if its transaction has committed but the branch has not yet. It is *in doubt* if it is still prepared after
+a database failover, and waits for an operator's decision.
 """
 
 from __future__ import annotations
@@ -138,7 +142,8 @@ def _branches_to_resolve(state: TxState, bqual: bytes | None) -> list[TxBranch]:
 def _contradicts_decision(state: TxState, bqual: bytes | None, *, is_commit: bool) -> bool:
     """Return True if the operator wants the opposite of what recovery would do."""
     if bqual is not None and state.omits_callee_branch(bqual):
-        return is_commit  # recovery rolls such a branch back, although its transaction has committed
+        # The transaction has committed without this branch of a called service, so recovery would roll the branch back.
+        return is_commit
     if state.status is TxStatus.COMMITTED:
         return not is_commit
     if state.status is TxStatus.ABORTED:
@@ -165,11 +170,11 @@ def run_forget(arguments: argparse.Namespace, client: TxClient) -> int:
 
 def run_skip(arguments: argparse.Namespace, client: TxClient) -> int:
     """
-    Make the outcome of transactions that a restored backup may lack unknown, by raising the cluster's horizon.
+    After a backup has been restored, stop recovery from rolling back transactions that the backup may lack.
 
-    The *horizon* is a transaction time. A transaction from before it that has no record counts as unknown instead of
-    aborted, so recovery does not roll back its branches. It has to be later than every gtid that the original cluster
-    may have committed after the backup was taken.
+    Recovery normally treats a transaction without a record as aborted. But if its gtid has a timestamp before the
+    cluster's *horizon*, the outcome counts as unknown, and recovery leaves its branches alone. This command raises the
+    horizon past every gtid that the original cluster may have committed after the backup was taken.
     """
     clock = client.clock()
     not_before_ms = 0 if arguments.not_before is None else time_ms(arguments.not_before)
@@ -182,6 +187,7 @@ def run_skip(arguments: argparse.Namespace, client: TxClient) -> int:
 
     client.advance_clock(now_ms)  # `skip` refuses a horizon that is too far ahead of the clock
     replies = [client.command(Transactions.skip.encode(new_horizon_ms), shard) for shard in client.shards]
+    # Each shard replies with its resulting horizon, and whether this command has raised it.
     horizon = format_time(max(horizon_ms for horizon_ms, _is_raised in replies))
     if not any(is_raised for _horizon_ms, is_raised in replies):
         show(f"nothing to do: the outcome of unknown transactions from before {horizon} is already unknown")

@@ -2,7 +2,8 @@
 The caller's half of a transaction over HTTP, which the adapters for HTTP clients share.
 
 Before a client sends a request, `Origins.export` registers it with the current transaction, which provides the
-transaction header. Afterwards, `receive_response` passes the callee's vote to that transaction.
+transaction header. The called service, or *callee*, says in a header of its response whether it can commit. That is its
+*vote*, which `receive_response` passes to the transaction.
 """
 
 from __future__ import annotations
@@ -78,13 +79,15 @@ class Origins:
 def _current_transaction(service: str) -> Scope | None:
     """Return the transaction in which a request to `service` takes part, if any."""
     scope = innermost_scope()
-    if scope is None:
-        # A job that a transaction has submitted to a thread pool does not inherit that transaction, so its request
-        # would silently be sent outside it. `check` raises unless that transaction has committed.
-        job = running_job()
-        if job is not None:
-            job.check(f"a request to {service}")
-    return scope
+    if scope is not None:
+        return scope
+    # A job in a thread pool does not inherit the transaction that submitted it. Its request would be sent outside that
+    # transaction, and would take effect even if the transaction aborted. `check` therefore raises while the transaction
+    # is open, waits if it is committing, and returns only if it has committed.
+    job = running_job()
+    if job is not None:
+        job.check(f"a request to {service}")
+    return None
 
 
 def _normalize(url: str) -> str:
@@ -112,10 +115,11 @@ def _path_of(url: str) -> str:
 
 def receive_response(call: ExportedCall, status: int, vote: str | None) -> None:
     """Pass the vote header of a response to `call`. This raises the errors of `ExportedCall.receive`."""
-    call.receive(vote, description=f"with status {status} and {_explain_missing_vote(status, vote)}")
+    description_if_invalid = f"with status {status} and {_explain_missing_vote(status, vote)}"
+    call.receive(vote, description=description_if_invalid)
+    # A vote of no can be an ordinary answer of the application, as with status 404. Only after a server error or a
+    # refusal does it count as a failure, which is logged. `note_callee_failure` does nothing for any other vote.
     if status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.FORBIDDEN:
-        # A server error or a refusal is logged as a failure if the callee voted no. Any other status, such as 404, is
-        # an ordinary answer of the application.
         note_callee_failure(call)
 
 

@@ -53,7 +53,8 @@ class SupervisingClient(Protocol):
     def cluster_uuid(self) -> bytes: ...
 
     @property
-    def view(self) -> SessionView: ...
+    def view(self) -> SessionView:
+        """The client's session with the cluster. Its `session_id` is 0 if there is none."""
 
     @property
     def leader_of_member(self) -> str | None:
@@ -63,7 +64,8 @@ class SupervisingClient(Protocol):
     def mismatch_of_member(self) -> str:
         """Why the client rejects this host's member, such as a different cluster id, or "" if it does not."""
 
-    def connect_to_member(self) -> None: ...
+    def connect_to_member(self) -> None:
+        """Ask the client to connect to this host's member, which has just started listening. This does not wait."""
 
 
 class Supervisor:
@@ -84,7 +86,8 @@ class Supervisor:
             new name at each start, so its actual name may differ.
         settled: Set when a start no longer needs to wait for the member.
         start_error: The reason why the member could not start, if this cluster object was the first to need it.
-        problem: The explanation to show if the member does not answer. It is set even while the member is healthy.
+        problem: The end of the client's message "the member of this host does not answer: ...". While the member is
+            healthy, this is a hint in case it stops answering.
         final_problem: The reason why the member will not be restarted, or "" if it will be.
     """
 
@@ -105,12 +108,14 @@ class Supervisor:
         self._stopped = Flag()
 
     def begin(self, client: SupervisingClient) -> None:
+        """Start the supervisor's thread, without waiting for the member."""
         self._client = client
         thread = CriticalThread(self._main, name="coordlib-supervisor")
         thread.start()
         self._thread = thread
 
     def begin_stop(self) -> None:
+        """Ask the supervisor's thread to release the member and exit, without waiting for it."""
         self.settled.set()
         self._stopping.set()
 
@@ -142,21 +147,15 @@ class Supervisor:
     def _supervise(self) -> None:
         """Check on the member repeatedly, until the supervisor is asked to stop."""
         last_up_ms = monotonic_ms()
-        settle_ms = last_up_ms + SETTLE_MS
+        settle_deadline_ms = last_up_ms + SETTLE_MS
         while not self._stopping.is_set():
             now = monotonic_ms()
-            is_reliable = self._check_member(now)
-            is_up = is_reliable and self._client.leader_of_member is not None
-            if is_up:
-                self._note_member(now)
-            elif is_reliable and self._client.mismatch_of_member:
-                self.problem = self._client.mismatch_of_member
-                self._fail_start(StartError(self.problem))
+            is_up = self._check_member_and_connection(now)
 
             # Once the client has had a session for `SETTLE_MS`, the start no longer waits for this host's member.
             if not self._client.view.session_id:
-                settle_ms = now + SETTLE_MS
-            elif now >= settle_ms:
+                settle_deadline_ms = now + SETTLE_MS
+            elif now >= settle_deadline_ms:
                 self.settled.set()
 
             if is_up and self.settled.is_set():
@@ -168,11 +167,23 @@ class Supervisor:
                 pause_seconds = min(max(CHECK_SECONDS_MIN, down_seconds / 20), CHECK_SECONDS_MAX)
             self._stopping.wait(pause_seconds)
 
+    def _check_member_and_connection(self, now: int) -> bool:
+        """Return True if the member is running and the client is connected. Fail the start if the client rejects it."""
+        if not self._check_member(now):
+            return False
+        is_connected = self._client.leader_of_member is not None
+        if is_connected:
+            self._note_member(now)
+        elif self._client.mismatch_of_member:
+            self.problem = self._client.mismatch_of_member
+            self._fail_start(StartError(self.problem))
+        return is_connected
+
     def _note_member(self, now: int) -> None:
-        """Record that the correct member is running and that the client is connected to it."""
+        """Record that the correct member is running and that the client is connected to it. `now` is for overrides."""
         if self._client.cluster_uuid:  # empty until a cluster has formed
             self.has_run = True
-        self.problem = "does its disk answer?"  # the explanation in case the member stops answering
+        self.problem = "does its disk answer?"  # shown only if the member stops answering
         self.final_problem = ""
         if self._client.leader_of_member:  # the member has a leader, so it has started successfully
             self.start_error = None

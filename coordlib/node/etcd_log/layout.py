@@ -158,7 +158,7 @@ class Archive:
         state/9f3c.../00000000             the first piece
         state/9f3c.../00000001             the second piece
 
-    The previous folder is kept until another one is started, because members may still be reading it.
+    When the content is replaced, the old folder stays until the next replacement, as members may still be reading it.
 
     To read an archive, pass the label from etcd to `load_label`, and then run `read_gen`.
 
@@ -214,16 +214,16 @@ class Archive:
             end = min(first + PIECES_READ_MAX, count)
             get_pieces = GetOp(_piece_key(folder, first), _piece_key(folder, end))
             # Read the label too, which shows whether a missing piece was deleted by the writer of a newer archive.
-            reply = yield Txn((), (GetOp(self._key), get_pieces))
+            reply = yield Txn(conditions=(), operations=(GetOp(self._key), get_pieces))
             found = dict(reply.items)
             for number in range(first, end):
                 key = _piece_key(folder, number)
                 if key not in found and found.get(self._key) != label:
                     return False
                 # If a piece is missing although the label is unchanged, `open` raises `DamagedValue`.
-                piece, is_last = cbor.decode(self._keyring.open(key, found.get(key, b"")))
+                piece, ends_block = cbor.decode(self._keyring.open(key, found.get(key, b"")))
                 block += piece
-                if is_last:
+                if ends_block:
                     on_block(block)
                     block = b""
         return True
@@ -253,27 +253,27 @@ class Archive:
         folder = self._folder
         count = self.count
         size_bytes = self.size_bytes
-        # Each piece waits in `operations` until the next piece is ready. The last piece can therefore share a
-        # transaction with the label, so that a small append takes only one request.
-        operations: list[PutOp | DeleteOp] = []
+        # The operations that are waiting to be sent: at first the deletion of old folders, and then the latest piece.
+        # Holding back a piece lets the last one share a request with the label, so a small append needs only one.
+        unsent: list[PutOp | DeleteOp] = []
         if not is_append:  # start a new folder
             folder = b"%s/%s" % (self._key, self._keyring.random_bytes(8).hex().encode())
             count = 0
             size_bytes = 0
-            kept = [self._folder, folder] if self._folder else [folder]
-            operations += self._delete_other_folders(kept)
+            folders_to_keep = [self._folder, folder] if self._folder else [folder]
+            unsent += self._delete_other_folders(folders_to_keep)
         for block in blocks:
             size_bytes += len(block)
-            for piece, is_last in cut(block, self._piece_size_bytes):
-                if operations:
-                    reply = yield Txn(conditions, tuple(operations))
-                    if not reply.is_done:
+            for piece, ends_block in cut(block, self._piece_size_bytes):
+                if unsent:
+                    reply = yield Txn(conditions, tuple(unsent))
+                    if not reply.is_done:  # a condition has failed
                         return False
                 key = _piece_key(folder, count)
-                operations = [PutOp(key, seal(key, cbor.encode((piece, is_last))))]
+                unsent = [PutOp(key, seal(key, cbor.encode((piece, ends_block))))]
                 count += 1
         label = seal(self._key, cbor.encode((version, folder, count, size_bytes, notes)))
-        reply = yield Txn(conditions, (*operations, PutOp(self._key, label), *also))
+        reply = yield Txn(conditions, (*unsent, PutOp(self._key, label), *also))
         if reply.is_done:
             self.load_label(label)
         return bool(reply.is_done)

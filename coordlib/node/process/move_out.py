@@ -50,21 +50,24 @@ from coordlib.wire.messages import Piece
 __all__ = ["move_out"]
 
 RECORDS_READ_MAX: Final = 128  # the number of log records that one request reads
-_DATA_LOST: Final = b"etcd has lost"  # how the reason begins if the members have found data missing from etcd
+_DATA_LOST: Final = b"etcd has lost"  # how the `closed` key begins if the members have found data missing from etcd
 
 
 def move_out(etcd: StoredCluster, directory: str, node: str, now_ms: int, not_before_ms: int = 0) -> Machine:
     """
     Close the cluster in etcd, and copy its state into the empty `directory` of a new cluster's first member.
 
-    Return the state machine of the new cluster.
+    Return the state machine of the new cluster. `now_ms` is the wall-clock time, and `not_before_ms` is the latest time
+    that the old members' clocks showed, if they were ahead. `restore` needs both so that tokens and ids do not repeat.
     """
-    stored = etcd.read(*HEAD, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL))
+    stored = etcd.read(*HEAD, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL))  # see `layout` for these keys
     target = os.fsencode(f"{directory} of member {node}")
-    reason = b"a move to %s has begun. If it was interrupted, run `coordlib move` there again" % target
+    closing_reason = b"a move to %s has begun. If it was interrupted, run `coordlib move` there again" % target
 
     # 1. Check and read everything before the cluster is changed.
-    _check_movable(etcd, stored, reason)
+    _check_exists_and_is_not_closed(etcd, stored, closing_reason)
+    etcd.keyring.read(stored[CLUSTER])  # load the keys that decrypt all other values
+    _check_stopped(etcd, stored)
     _make_empty_directory(directory)
     machine, events = _load_machine(etcd, stored)
     eventual_blocks: list[bytes] = []
@@ -75,7 +78,7 @@ def move_out(etcd: StoredCluster, directory: str, node: str, now_ms: int, not_be
     # can become leader while the `closed` key exists.
     # In a `Compare`, b"" means that the key does not exist.
     unchanged = [Compare(key, stored.get(key, b"")) for key in (CLOSED, REPLICA, TAIL)]
-    etcd.write_if([*unchanged, Compare(LEADER, b"")], PutOp(CLOSED, reason))
+    etcd.write_if([*unchanged, Compare(LEADER, b"")], PutOp(CLOSED, closing_reason))
 
     # 3. Restore the state into the directory as if it were a backup, and record where the cluster has gone.
     pieces = _backup_pieces(etcd.keyring.cluster_uuid, machine, events, eventual_blocks)
@@ -84,18 +87,23 @@ def move_out(etcd: StoredCluster, directory: str, node: str, now_ms: int, not_be
     return restored
 
 
-def _check_movable(etcd: StoredCluster, stored: dict[bytes, bytes], reason: bytes) -> None:
-    """Load the cluster's keyring, and raise UsageError unless the cluster exists, has stopped, and may be moved."""
+def _check_exists_and_is_not_closed(etcd: StoredCluster, stored: dict[bytes, bytes], closing_reason: bytes) -> None:
+    """
+    Raise UsageError if etcd has no cluster, or has one that is closed.
+
+    A closed cluster is accepted in two cases: an earlier attempt at this same move has closed it with `closing_reason`,
+    or its members have closed it because etcd lost some of its data.
+    """
     stored_reason = stored.get(CLOSED, b"")
-    # A closed cluster may be moved if an earlier attempt at this same move has closed it, or if its members have
-    # closed it because etcd lost some of its data.
-    if stored_reason not in (b"", reason) and not stored_reason.startswith(_DATA_LOST):
+    if stored_reason not in (b"", closing_reason) and not stored_reason.startswith(_DATA_LOST):
         raise etcd.closed_error(stored_reason)
     if CLUSTER not in stored:
         raise UsageError(
             f"etcd has no cluster under {etcd.address.prefix.decode()}: check the address and the cluster's name"
         )
-    etcd.keyring.read(stored[CLUSTER])
+
+
+def _check_stopped(etcd: StoredCluster, stored: dict[bytes, bytes]) -> None:
     if running := members_in(stored, etcd.keyring):
         raise UsageError(
             f"the cluster is running. Nothing was changed. Stop {', '.join(running)}, and wait a few seconds"
@@ -116,14 +124,15 @@ def _load_machine(etcd: StoredCluster, stored: dict[bytes, bytes]) -> tuple[Mach
     """Rebuild the state machine and its events from the snapshot and the log records in etcd."""
     events = MemoryEvents()
     machine = Machine(events=events)
-    records = Records(etcd.keyring)
+    records = Records(etcd.keyring)  # decodes the log's records into entries, which it collects in `committed`
     if STATE in stored:
         sink = machine.begin_restore()
         loader = SnapshotLoader(sink)
         notes = SnapshotNotes(*_read_archive(etcd, STATE, stored, loader.feed))
         loader.install_events(events)
         sink.finish()
-        records.restart(notes.last_index, notes.term, Position(notes.record_number, notes.record_tag))
+        after_snapshot = Position(notes.record_number, notes.record_tag)
+        records.restart(notes.last_index, notes.term, after_snapshot)
 
     # Apply the records after the snapshot, up to the tail of the log.
     page: dict[bytes, bytes] = {}  # the records that the last request to etcd returned
@@ -132,7 +141,8 @@ def _load_machine(etcd: StoredCluster, stored: dict[bytes, bytes]) -> tuple[Mach
         if key not in page:
             end_key = record_key(records.position.number + RECORDS_READ_MAX)
             page = etcd.read(GetOp(key, end_key))
-        if not records.take(page.get(key, b"")):
+        follows_previous_record = records.take(page.get(key, b""))
+        if not follows_previous_record:
             raise damaged(key)
         for entry in records.committed:
             _apply(machine, events, entry.index, entry.data)

@@ -51,15 +51,16 @@ class _MutedLeader(NamedTuple):
 class _ReturningLeader:
     """The state of a `return_leader` fault, which delays replies to a leader until it is elected for a second time."""
 
-    def __init__(self, name: str, late: Sequence[str], until_ms: int) -> None:
+    def __init__(self, name: str, term: int, late: Sequence[str], until_ms: int) -> None:
         self.name = name  # the original leader
+        self.term = term  # the latest term in which the fault has blocked it
         self.late = late  # the members whose replies to it are delayed
         self.until_ms = until_ms  # when the fault gives up
         self.held = [(member, name) for member in late]  # the pairs whose messages are delayed
         self.cut: list[Pair] = []  # the pairs that are blocked until another member leads
         self.should_cut_again = False  # whether to cut it off again once it is re-elected
+        self.is_cut_again = False  # whether that has happened
         self.delay_ms = 0  # after a second cut, how long its successor leads before the late replies arrive
-        self.terms: list[int] = []  # its first term as leader, and also its second once it has been cut off again
 
 
 class NetworkFaults:
@@ -79,9 +80,9 @@ class NetworkFaults:
     def _some_pair(self, chance: RandomStream, target: MemberProcess | None = None) -> tuple[str, str]:
         """Return the names of two random members, one of which is `target` if that is given."""
         one, other = chance.sample(list(self._world.members), 2)
-        if target is not None and target.name != other:
-            one = target.name
-        return one, other
+        if target is None or target.name == other:
+            return one, other
+        return target.name, other
 
     def _cut(self, fault: Fault, pairs: Sequence[Pair]) -> bool:
         """Cut `pairs` for the duration of the fault. Do nothing and return False if no pair has both ends up."""
@@ -105,7 +106,7 @@ class NetworkFaults:
     def mute_leaders(self, fault: Fault, chance: RandomStream) -> bool:
         """Block the outgoing messages of each new leader in turn, so that the members' logs diverge (Raft figure 7)."""
         self._mute_next_leader(fault, self._world.now + fault.duration_ms, [])
-        return False  # counted when a second leader is muted
+        return False  # it takes effect only when `_mute_next_leader` mutes a second leader, and is counted there
 
     def _mute_next_leader(self, fault: Fault, until_ms: int, muted: list[_MutedLeader]) -> None:
         """If there is a new leader, mute it and unmute its predecessor. Repeat this until `until_ms`."""
@@ -139,6 +140,7 @@ class NetworkFaults:
         return self._cut(fault, [(one, other), (other, one)])
 
     def cut_link(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+        """Cut two members off from each other. Unlike `cut_pair`, this spares the applications on their hosts."""
         one, other = self._some_pair(chance, target)
         pairs = [(one, other), (other, one)]
         self._world.cut_all(pairs, spares_applications=True)
@@ -165,11 +167,11 @@ class NetworkFaults:
         return self._cut(fault, [(a, b) for a, b in permutations(names, 2) if (a in side) != (b in side)])
 
     def ring(self, fault: Fault, chance: RandomStream) -> bool:
+        """Arrange the members in a circle, where each reaches only enough of its neighbours to form a majority."""
         names = chance.sample(list(self._world.members), len(self._world.members))
         count = len(names)
-        # Arrange the members in a circle. Each stays connected to `reach` neighbours on either side, which is just
-        # enough for a majority.
-        reach = max(1, (count // 2 + 1) // 2)
+        majority = count // 2 + 1
+        reach = max(1, majority // 2)  # the number of neighbours on either side to which a member stays connected
         pairs = []
         for i, j in permutations(range(count), 2):
             distance = min((i - j) % count, (j - i) % count)
@@ -205,14 +207,16 @@ class NetworkFaults:
         return self._cut(fault, pairs)
 
     def flapping(self, fault: Fault, chance: RandomStream) -> bool:
+        """Cut and restore the connection between two members repeatedly, at random intervals."""
         one, other = self._some_pair(chance)
         pairs = [(one, other), (other, one)] if chance.random() < 0.5 else [(one, other)]
+        frames_min = 1  # count the mark if ending a cut delivers any delayed frame
         at = 0
         while at < fault.duration_ms:
-            length = chance.randint(30, 900)
+            end = at + chance.randint(30, 900)
             self._timeline.later(at, self._world.cut_all, pairs)
-            self._timeline.later(at + length, self._end_block, self._world.uncut_all, pairs, "flapping_mended", 1)
-            at += length + chance.randint(30, 900)
+            self._timeline.later(end, self._end_block, self._world.uncut_all, pairs, "flapping_mended", frames_min)
+            at = end + chance.randint(30, 900)
         return True
 
     def _hold_pairs(self, fault: Fault, pairs: list[Pair]) -> bool:
@@ -284,8 +288,7 @@ class NetworkFaults:
         # In each case, the members that are not late still form a majority.
         late_count = 1 if overwrites_entries else len(others) // 2
         late = chance.sample(others, late_count)
-        state = _ReturningLeader(target.name, late, until_ms=self._world.now + fault.duration_ms)
-        state.terms.append(raft.term)
+        state = _ReturningLeader(target.name, raft.term, late, until_ms=self._world.now + fault.duration_ms)
         state.should_cut_again = fault.strength >= 0.6
         state.delay_ms = chance.randint(0, 300)
         if overwrites_entries:
@@ -302,16 +305,16 @@ class NetworkFaults:
         leader = self._world.leader
         raft = leader.raft if leader is not None else None
 
-        # React if a leader has been elected since the last term that was recorded for the original leader.
-        if leader is not None and raft is not None and raft.term > state.terms[-1]:
-            if len(state.terms) > 1:  # it was re-elected and cut off again, and another member has now taken over
+        if leader is not None and raft is not None and raft.term > state.term:  # there has been an election
+            if state.is_cut_again:  # another member has taken over for the second time, which is the last step
                 self._timeline.later(state.delay_ms, self._release_late, state, "return_leader_burst")
                 return
             world.uncut_all(state.cut)
             state.cut = []
-            if leader.name == state.name and state.should_cut_again:
+            is_re_elected = leader.name == state.name
+            if is_re_elected and state.should_cut_again:
                 self._cut_again(state, raft.term)
-            elif leader.name == state.name:
+            elif is_re_elected:
                 self._release_late(state, "return_leader_burst")
                 return
 
@@ -334,8 +337,8 @@ class NetworkFaults:
 
     def _cut_again(self, state: _ReturningLeader, term: int) -> None:
         """Isolate the re-elected leader, so that another member takes over before the delayed replies are delivered."""
-        state.should_cut_again = False
-        state.terms.append(term)
+        state.is_cut_again = True
+        state.term = term
         others = [name for name in self._world.members if name != state.name and name not in state.late]
         state.cut = _both_ways([state.name], others)
         self._world.cut_all(state.cut)
