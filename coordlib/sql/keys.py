@@ -41,20 +41,22 @@ TableKeys = Mapping[str, Sequence[tuple[str, ...]]]
 PLACEHOLDER: Final = re.compile(r"%\((?P<name>[\w.]+)\)s|(?<!\w)\$(?P<number>\d+)")
 """A parameter in a value of a `Lookup`."""
 
-# The keywords that begin a list of tables, those that end it, and the words that can follow a table without an alias.
-_BEFORE_TABLE: Final = frozenset({"from", "join", "straight_join", "update", "into"})
-_AFTER_TABLES: Final = frozenset({"select", "where", "set", "values", "group", "order", "window", "returning"})
-_NOT_ALIASES: Final = KEYWORDS | _AFTER_TABLES | {"inner", "left", "right", "full", "cross", "natural"}
+_STARTS_TABLE_LIST: Final = frozenset({"from", "join", "straight_join", "update", "into"})
+_ENDS_TABLE_LIST: Final = frozenset({"select", "where", "set", "values", "group", "order", "window", "returning"})
+# The words that can follow a table's name without being its alias.
+_NOT_ALIASES: Final = KEYWORDS | _ENDS_TABLE_LIST | {"inner", "left", "right", "full", "cross", "natural"}
 
 # These patterns match the tokens of one query, joined by single spaces, as in ` where id in ( 1 , $2 ) `.
-_NAME: Final = r'(?:"[^"]*"|[^\W\d]\w*)'
-_COLUMN: Final = rf"{_NAME}(?:\.{_NAME})*"
-_CAST: Final = rf" :: {_COLUMN}(?: \( [\d ,]+ \))?(?: with(?:out)? time zone)?"
-_PLAIN_STRING: Final = r"'[\w.:@-]*'"  # any other string might need escaping
+_NAME: Final = r'(?:"[^"]*"|[^\W\d]\w*)'  # id, or "Order Id"
+_COLUMN: Final = rf"{_NAME}(?:\.{_NAME})*"  # item.id
+_CAST: Final = rf" :: {_COLUMN}(?: \( [\d ,]+ \))?(?: with(?:out)? time zone)?"  # :: numeric ( 10 , 2 )
+_PLAIN_STRING: Final = r"'[\w.:@-]*'"  # 'abc'; any other string might need escaping
+# $1, %(id)s, 7, true or 'abc', with any casts
 _VALUE: Final = rf"(?:\$\d+|%\([\w.]*\)s|\d+|true\b|false\b|{_PLAIN_STRING})(?:{_CAST})*"
-_ROW: Final = rf"\( {_VALUE}(?: , {_VALUE})* \)"
-_ROWS: Final = rf"{_ROW}|\( (?:values )?{_ROW}(?: , {_ROW})* \)"
-_COLUMNS: Final = rf"{_COLUMN}|\( {_COLUMN}(?: , {_COLUMN})* \)"
+_ROW: Final = rf"\( {_VALUE}(?: , {_VALUE})* \)"  # ( 1 , 2 )
+_ROWS: Final = rf"{_ROW}|\( (?:values )?{_ROW}(?: , {_ROW})* \)"  # one row, or ( ( 1 , 2 ) , ( 3 , 4 ) )
+_COLUMNS: Final = rf"{_COLUMN}|\( {_COLUMN}(?: , {_COLUMN})* \)"  # a, or ( a , b )
+
 # A comparison counts only if each side is a whole operand. In `id = 1 + 2`, for example, 1 is not the value of `id`,
 # and a part of an expression can even have another type. So a comparison must follow WHERE, AND, OR, ON or "(", and
 # must be followed by a word, a closing parenthesis, a comma, a semicolon or the end of the text.
@@ -92,8 +94,8 @@ def find_lookups(sql: str, dialect: Dialect, tables: TableKeys) -> Iterator[Look
     declared_names = {name.lower(): name for name in tables}
     for tokens in split_queries(sql, dialect):
         sources = list(find_sources(tokens))
-        only_alias = sources[0].alias if len(sources) == 1 else ""
-        values = _compared_values(tokens, only_alias)
+        default_alias = sources[0].alias if len(sources) == 1 else ""
+        values = _compared_values(tokens, default_alias)
         for source in sources:
             table = declared_names.get(source.table.lower(), "")
             for columns in tables.get(table, ()):
@@ -113,12 +115,14 @@ def find_write_lookups(sql: str, dialect: Dialect, tables: TableKeys) -> list[Lo
     """
     if next(Lexer(sql, dialect), "") not in ("update", "delete", "with"):
         return []
-    tokens, *subqueries = split_queries(sql, dialect)
-    sources = [source.table.lower() for source in find_sources(tokens)]
-    # INTO means that a statement that begins with WITH is not an UPDATE or DELETE, but for example an INSERT.
-    if "into" in tokens or not any(table.lower() in sources for table in tables):
+    outer_tokens, *subqueries = split_queries(sql, dialect)
+    outer_tables = [source.table.lower() for source in find_sources(outer_tokens)]
+    if "into" in outer_tokens:  # not an UPDATE or DELETE after all, but for example WITH ... INSERT INTO
         return []
-    reads_other_rows = subqueries or len(sources) > 1 or "using" in tokens
+    if not any(table.lower() in outer_tables for table in tables):
+        return []
+    has_join = len(outer_tables) > 1 or "using" in outer_tokens  # DELETE FROM a USING b is a join too
+    reads_other_rows = subqueries or has_join
     return list(find_lookups(sql, dialect, tables)) if reads_other_rows else []
 
 
@@ -162,16 +166,20 @@ def split_queries(sql: str, dialect: Dialect) -> list[list[str]]:
 
 def find_sources(tokens: list[str]) -> Iterator[Source]:
     """Yield the tables of one result of `split_queries`."""
-    is_in_list = [False]  # for each level of parentheses, whether its commas separate tables
+    # A comma announces another table in `FROM a, b`, but not in `FROM a JOIN b ON f(x, y)`. So this stack has one entry
+    # for each level of parentheses, which is True while that level is in a list of tables.
+    is_in_list = [False]
     is_table_next = False
     for position, token in enumerate(tokens):
         if token == "(":
-            is_in_list.append(is_table_next)
+            is_in_list.append(is_table_next)  # True for `FROM (a, b)`
             continue
         if token == ")" and len(is_in_list) > 1:
             is_in_list.pop()
-        elif token in _BEFORE_TABLE or token in _AFTER_TABLES:
-            is_in_list[-1] = token in _BEFORE_TABLE
+        elif token in _STARTS_TABLE_LIST:
+            is_in_list[-1] = True
+        elif token in _ENDS_TABLE_LIST:
+            is_in_list[-1] = False
         elif is_table_next and is_name(token):
             schema, table = _split_name(token)
             following = tokens[position + 1 : position + 3]  # [AS] alias
@@ -179,20 +187,20 @@ def find_sources(tokens: list[str]) -> Iterator[Source]:
             has_alias = is_name(candidate) and candidate not in _NOT_ALIASES
             alias = unquote(candidate) if has_alias else table
             yield Source(schema, table, alias.lower())
-        is_table_next = token in _BEFORE_TABLE or (token == "," and is_in_list[-1])
+        is_table_next = token in _STARTS_TABLE_LIST or (token == "," and is_in_list[-1])
 
 
-def _compared_values(tokens: list[str], only_alias: str) -> defaultdict[tuple[str, str], list[str]]:
+def _compared_values(tokens: list[str], default_alias: str) -> defaultdict[tuple[str, str], list[str]]:
     """
     Return the values that each column is compared with, directly or through a join, by alias and column.
 
     Args:
-        only_alias: The alias that unqualified columns belong to, or "" if the query does not have exactly one table.
+        default_alias: The alias that unqualified columns belong to, or "" if the query does not have exactly one table.
     """
 
     def resolve(column: str) -> tuple[str, str]:
         alias, name = _split_name(column.lower())
-        return alias or only_alias, name
+        return alias or default_alias, name
 
     text = f" {' '.join(tokens)} "
     values = defaultdict(list)

@@ -65,7 +65,7 @@ class Impact(Flag):
     ADVISORY_XACT_LOCK = auto()  # an advisory lock that lasts until the end of the transaction
     SETS_LOCAL = auto()  # a setting that lasts until the end of the transaction
     SETS_SESSION = auto()  # a setting that lasts as long as the connection
-    SETS_TRANSACTION = auto()  # the isolation level
+    SETS_TRANSACTION = auto()  # a mode of the whole transaction, such as its isolation level
     SETS_CONSTRAINTS = auto()  # SET CONSTRAINTS, which changes when constraints are checked
     SAVEPOINT = auto()  # it sets or releases a savepoint, or rolls back to one
     UNDOES = auto()  # a rollback to a savepoint
@@ -88,8 +88,9 @@ class Statement(NamedTuple):
     Attributes:
         impact: Everything that it does, or may do.
         settings: The settings that it changes.
-        is_table_query: Whether its impact includes `MAY_WRITE` only because it applies unknown functions to the rows of
-            a table. Unlike a bare call such as `SELECT f()`, such a query is rarely run for its side effects.
+        is_table_query: True for a query like `SELECT f(x) FROM item`, which has `MAY_WRITE` only because it applies an
+            unknown function to a table's rows. It is rarely run for its side effects, unlike a *bare call* such as
+            `SELECT f()` or `CALL p()`.
     """
 
     impact: Impact
@@ -226,8 +227,7 @@ class _ScriptReader:
         self._dialect = dialect
         self._impact = Impact.READS
         self._settings: list[Assignment] = []
-        # True once a statement may write and is not a query of a table, such as `SELECT f()` or `CALL p()`.
-        self._has_bare_call = False
+        self._has_bare_call = False  # see `Statement.is_table_query`
 
     @property
     def statement(self) -> Statement:
@@ -242,6 +242,7 @@ class _ScriptReader:
         return statement
 
     def add(self, tokens: list[str]) -> None:
+        # `executed_part` removes a prefix that runs the rest of the statement, such as EXPLAIN ANALYZE.
         impact = self._read_statement(executed_part(tokens))
         self._impact |= impact
         if Impact.MAY_WRITE in impact and not selects_from_table(tokens):
@@ -254,8 +255,9 @@ class _ScriptReader:
             case [first, *_] if first in QUERY_STARTS or (first == "do" and is_mariadb):
                 # MariaDB's DO evaluates expressions like a SELECT, whereas PostgreSQL's runs a block of code.
                 return self._read_query(tokens)
+            # INSERT, UPDATE and so on, or CREATE TABLE with up to two words in between, such as GLOBAL TEMPORARY.
             case [first, *_] if first in ROW_CHANGES or (first == "create" and "table" in tokens[:4]):
-                # The statement certainly writes, so an unknown function adds nothing. Only advisory locks do.
+                # The statement certainly writes, so its calls only matter if they take or release advisory locks.
                 advisory_locks = self._read_calls(tokens) & Impact.ANY_ADVISORY
                 return Impact.WRITES | advisory_locks
             case ["copy", "(", first, *_]:  # COPY (query) TO STDOUT
@@ -274,13 +276,16 @@ class _ScriptReader:
                 # RESET ALL does not end the transaction on the server, but the adapters refuse it just like COMMIT.
                 return Impact.ENDS_TRANSACTION
             case ["begin", *modes] | ["start", "transaction", *modes] if _TRANSACTION_MODES.issuperset(modes):
-                return Impact.SETS_TRANSACTION if "isolation" in modes or "read" in modes else Impact.NONE
+                sets_mode = "isolation" in modes or "read" in modes  # ISOLATION LEVEL, READ ONLY or READ WRITE
+                return Impact.SETS_TRANSACTION if sets_mode else Impact.NONE
             case ["set" | "reset", *assignments]:
                 return self._read_set(assignments) | self._read_query(assignments)  # a value can be a query
             case ["use", *_]:  # MariaDB's USE counts as a change to a setting called "database"
                 return self._read_set(["database"])
-            case [first, *_] if first in _IMPACT_BY_FIRST_WORD and not (first == "end" and is_mariadb):
-                return _IMPACT_BY_FIRST_WORD[first]  # in MariaDB, END closes a block of code instead of committing
+            case ["end", *_] if is_mariadb:
+                pass  # this END closes a block of code instead of committing, so it counts as not recognised
+            case [first, *_] if first in _IMPACT_BY_FIRST_WORD:
+                return _IMPACT_BY_FIRST_WORD[first]
         return Impact.MAY_WRITE | self._read_calls(tokens)
 
     def _read_code_block(self, arguments: list[str]) -> Impact:
@@ -296,14 +301,16 @@ class _ScriptReader:
     def _read_set(self, tokens: list[str]) -> Impact:
         """Read what follows SET or RESET."""
         is_mariadb = self._dialect is Dialect.MARIADB
-        scope, words = split_scope(tokens)
+        scope, words = split_scope(tokens)  # the scope is "local", "session" or ""
+        # MariaDB's SET SESSION TRANSACTION also applies to later transactions, so it counts as an ordinary setting.
+        is_mariadb_session = is_mariadb and scope != ""
         match words:
             case ["constraints", *_]:
                 return Impact.SETS_CONSTRAINTS
-            # MariaDB's SET SESSION TRANSACTION also applies to later transactions, so it counts as a setting.
-            case ["transaction", *modes] if not (scope and is_mariadb):
+            case ["transaction", *modes] if not is_mariadb_session:
                 if modes in (["read", "only"], ["read", "write"]):
-                    return Impact.SETS_LOCAL  # unlike the isolation level, this lasts only until its savepoint ends
+                    # Unlike the isolation level, this reverts when the enclosing savepoint ends.
+                    return Impact.SETS_LOCAL
                 return Impact.SETS_TRANSACTION
             case ["global" | "password" | "default", *_]:  # these change the server or an account, not the session
                 return Impact.MAY_WRITE
@@ -312,7 +319,7 @@ class _ScriptReader:
         is_local = scope == "local" and not is_mariadb
         for assignment in assignments:
             self._settings.append(safe_assignment(setting_name(assignment, self._dialect), is_local))
-        return Impact.NONE
+        return Impact.NONE  # `_with_settings` adds SETS_LOCAL or SETS_SESSION later
 
     def _read_query(self, tokens: list[str]) -> Impact:
         """Read a query, which can call functions, lock rows, store its result, or contain a write."""
@@ -362,6 +369,6 @@ def _with_set_configs(statement: Statement, calls: Sequence[SetConfigCall], para
     settings = []
     for call in calls:
         name = value_of(call.name, parameters)
-        is_local = _BOOLEANS.get(value_of(call.is_local, parameters))
+        is_local = _BOOLEANS.get(value_of(call.is_local, parameters))  # None if we cannot tell
         settings.append(safe_assignment(name, is_local))
     return _with_settings(statement, settings)

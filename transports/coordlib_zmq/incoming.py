@@ -3,6 +3,10 @@ The listeners of the transport's ROUTER socket, and the connections that peers o
 
 libzmq accepts connections on its own thread, and cannot close a single one of them. The transport therefore follows
 libzmq's reports, and keeps a `RawConnection` for the operating system's socket underneath each connection.
+
+The reports identify a connection by its descriptor, whereas frames carry its *route*, the byte string by which the
+ROUTER socket addresses the peer. The transport links the two when a frame arrives. Until then, the peer is a
+*stranger*, whose connection may be closed to make room.
 """
 
 from __future__ import annotations
@@ -80,9 +84,10 @@ class RouterListeners:
 
     def has_accepted(self, twin: os_socket.socket) -> bool:
         """
-        Return True for a connection to one of our listeners. `twin` is a duplicate of its socket.
+        Return True if `twin`, a duplicate of a descriptor that libzmq has reported, is a connection to our listeners.
 
-        For a listener itself, `getpeername` raises OSError, which `identify` takes to mean that it is no connection.
+        Raises:
+            OSError: It has no peer, for example because it is a listener itself. `identify` then returns None.
         """
         return self.has_address_of(twin) and twin.getpeername() is not None
 
@@ -119,7 +124,8 @@ class IncomingConnections:
         self._counters = counters
         self._by_descriptor: dict[int, RawConnection] = {}
         self.by_route: dict[bytes, RawConnection] = {}  # only those that have sent a frame
-        self._room = Room(0)  # limits their number; a placeholder until `set_descriptor_limit` is called
+        # This tracks the strangers, and chooses which to close. `set_descriptor_limit` replaces it with a usable one.
+        self._room = Room(descriptors=0)
         self._handshake_count = 0  # the number of handshakes that the router has completed
         # The report of a failed handshake does not name its connection, but the report of that connection's end
         # follows it. This holds the reason in between.
@@ -130,15 +136,16 @@ class IncomingConnections:
         self._room = Room(descriptors)
 
     def has_room(self) -> bool:
+        """Return True if a new client may stay connected. Some descriptors are kept for members."""
         return self._room.has_room(len(self._by_descriptor))
 
     def attach_route(self, route: bytes, fd: int) -> RawConnection | None:
         """Record that the connection with descriptor `fd` has `route`. Return it, or None if it has closed."""
         raw = self._by_descriptor.get(fd)
         if raw is not None:
-            self._room.leave(fd)
-            # The last frames of a closed connection may be read after its descriptor has been reused. Its route was
-            # then wrongly associated with this connection, so remove any earlier association.
+            self._room.leave(fd)  # it is no longer a stranger
+            # The last frames of a closed connection may be read after its descriptor has been reused. This
+            # connection was then wrongly given the closed connection's route, so remove any route that it has.
             self.by_route.pop(raw.route, None)
             raw.route = route
             self.by_route[route] = raw
@@ -176,13 +183,16 @@ class IncomingConnections:
             self._handshake_guard.watch(raw, now)
         raw.handshakes_before = self._handshake_count
         self._by_descriptor[fd] = raw
-        excess = self._room.enter(raw, len(self._by_descriptor))
-        if excess is not None and excess.cut():
+        stranger_to_close = self._room.enter(raw, len(self._by_descriptor))
+        if stranger_to_close is None:
+            return
+        was_open = stranger_to_close.cut()  # shuts its socket down, after which libzmq reports the disconnect
+        if was_open:
             self._counters["refused_full"] += 1
 
     def _on_disconnected(self, fd: int, events: list[TransportEvent]) -> None:
         """Forget an incoming connection that has ended, and count and report the reason."""
-        reason, self._failure_reason = self._failure_reason, None
+        reason, self._failure_reason = self._failure_reason, None  # None unless its handshake is known to have failed
         raw = self._by_descriptor.pop(fd, None)
         self._room.leave(fd)
         address = ""

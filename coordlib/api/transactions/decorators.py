@@ -8,7 +8,7 @@ loop, and `_Call` makes the decisions. Before another run, the call waits in the
 * Otherwise, the call joins a cluster-wide *retry queue*, in which conflicting calls take turns. There is one queue for
   each *subject*, which is the thing that the calls conflict over, such as a map key. While a queue is in use, a run
   that reads its subject joins the queue too. See `api.context.retry_queue`.
-* If the call cannot queue, or has a conflict although it has queued, it pauses for a time that grows with each pause.
+* If the call cannot queue, or has a conflict even in its turn, it pauses for a time that grows with each pause.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Transactional:
         is_coroutine = check_function(function, _EXAMPLE, needs_async=self.is_async)
         # If the cause of a conflict is unknown, the call queues behind the other calls of the same function.
         subject: Part = (getattr(function, "__module__", ""), getattr(function, "__qualname__", ""))
-        unwritten: set[Part] = set()
+        unwritten: set[Part] = set()  # shared by all calls of the function; see `_Call`
         new_call = functools.partial(_Call, self, subject, unwritten)
         if is_coroutine:
             return self._wrap_coroutine_function(function, new_call)
@@ -85,10 +85,11 @@ class Transactional:
                 while True:
                     try:
                         with Transaction(call.next_run()):
-                            for node, name, step in call.lock_steps():
-                                node.run(step, "locks.acquire", name)
+                            for node, name, acquire in call.locks_to_acquire():
+                                node.run(acquire, "locks.acquire", name)
                             result = check_result(function, function(*args, **kwargs))
-                        # `finally` does this too, but Ctrl-C could interrupt it there. Of two calls, one completes.
+                        # If Ctrl-C interrupted the only `end()`, other calls would stay queued behind this one. So
+                        # it is called here as well as in `finally`.
                         call.end()
                         return result
                     except Exception as error:
@@ -115,8 +116,8 @@ class Transactional:
                         async with transaction_class(call.next_run()):
                             if not self.is_async:
                                 call.queue_only_between_runs()
-                            for node, name, step in call.lock_steps():
-                                await node.arun(step, "locks.acquire", name)
+                            for node, name, acquire in call.locks_to_acquire():
+                                await node.arun(acquire, "locks.acquire", name)
                             return check_result(function, await cast(Awaitable[Any], function(*args, **kwargs)))
                     except Exception as error:
                         if not call.should_run_again(error):
@@ -135,8 +136,8 @@ class _Call:
     """
     The state of one call of a `@transactional` function, across all its retries.
 
-    For each run, a wrapper calls `next_run` and `lock_steps`. If the run fails, it calls `should_run_again`, and then
-    either `wait_gen` or `give_up`. It always calls `end` last.
+    For each run, a wrapper calls `next_run` and `locks_to_acquire`. If the run fails, it calls `should_run_again`, and
+    then either `wait_gen` or `give_up`. It always calls `end` last.
 
     Args:
         subject: The subject to queue on when the cause of a conflict is unknown, as with a conflict in a database.
@@ -157,14 +158,14 @@ class _Call:
 
         # What the runs so far have left for the next one.
         self._conflict: Exception | None = None  # the error of the most recent conflict
-        self._expires_ms = 0  # the deadline for all runs, or 0 until the first conflict
+        self._expires_ms = 0  # the deadline of the first run, which retries inherit; 0 until there is a retry
         self._spent_ms = 0  # the time that had been used when the latest run began
         self._retries = 0
         self._pauses = 0
         self._locks = LockHistory()
 
-        # `Cluster.close` refuses new work, but waits for each `Activity` in progress. This one covers the pauses
-        # between the runs too, so that a retry is not mistaken for new work.
+        # `Cluster.close` refuses new work, but waits for each `Activity` in progress. The whole call is one activity,
+        # including the pauses between its runs, so that `close` does not refuse a retry as new work.
         expires_ms = self._node.clock() + decorator.options.timeout_ms
         self._activity = Activity(self._node.activities, ActivityKind.APPLICATION, "a transaction", expires_ms)
 
@@ -173,8 +174,8 @@ class _Call:
         self._ticket: RetryTicket | None = None
         if innermost_scope() is None:
             self._ticket = RetryTicket(self._node, decorator.options.timeout_ms, unwritten)
-            # A run that cannot wait at a read may be restarted in order to queue. That counts as a retry, so it is only
-            # allowed if the number of retries is unlimited.
+            # A run must not wait in a queue while it holds something that the call at the head may need. It can be
+            # restarted instead, and queue before the next run. That uses up a retry, so there must be no limit on them.
             self._ticket.may_restart = decorator.retries is None
 
     def next_run(self) -> Lifecycle:
@@ -214,7 +215,7 @@ class _Call:
         if self._initiator is not None:
             self._initiator.scope.buffer.forbid_queueing()
 
-    def lock_steps(self) -> list[tuple[Node, str, OpGen[None]]]:
+    def locks_to_acquire(self) -> list[tuple[Node, str, OpGen[None]]]:
         """Return the node, the name and an acquiring operation for each lock of the earlier runs, ordered by name."""
         if self._initiator is None:
             return []
@@ -243,14 +244,18 @@ class _Call:
 
         fault = fault_of(error) if isinstance(error, TransactionAborted) else None
         has_timed_out = fault is not None and fault.reason == "deadline"
-        # If a retry has timed out, report the earlier conflicts too. The clock is checked because `error` could also be
-        # the timeout of an independent transaction that the function has begun.
-        if has_timed_out and self._conflict is not None and self._node.clock() >= self._expires_ms:
+
+        # A retry has reached the call's deadline: report the conflicts that used up the time. Before that deadline,
+        # `error` can only be the timeout of an independent transaction that the function has begun.
+        is_retry = self._conflict is not None
+        if has_timed_out and is_retry and self._node.clock() >= self._expires_ms:
             raise self._out_of_time(fault)
+
         if not self._node.component(Coordinator).is_conflict(error):
             return False
+        # A single conflict, such as a wait for a lock, has lasted until the deadline. `error` already explains that.
         if has_timed_out and self._node.clock() >= record.expires_ms:
-            return False  # the conflict, such as a wait for a lock, lasted until the deadline, and `error` says so
+            return False
         if not self._locks.may_run_again(record):  # the retries are used up, or an ORM took part
             if self._decorator.retries is None:
                 error.add_note(_NOT_RUN_AGAIN)
@@ -278,12 +283,12 @@ class _Call:
             return  # the next run waits for its locks instead
         buffer = self._initiator.scope.buffer
         subject = buffer.subject_of_conflict or self._subject
-        has_queued = False
+        has_waited_in_queue = False
         if self._ticket is not None:
-            has_queued = yield from self._ticket.take_gen(buffer.shard, subject)
-        if not has_queued:
-            # Either this call cannot queue, or it has queued and still had a conflict, with a writer that does not use
-            # the queue. Back off, to avoid loading the cluster with futile runs.
+            has_waited_in_queue = yield from self._ticket.take_gen(buffer.shard, subject)
+        if not has_waited_in_queue:
+            # Either this call cannot queue, or it was in the queue already and conflicted with a writer that does not
+            # use the queue. Back off, to avoid loading the cluster with futile runs.
             pause_ms = backoff(self._pauses, BACK_OFF_MS, BACK_OFF_MS_MAX)
             self._pauses += 1
             left_ms = self._expires_ms - self._node.clock()
@@ -291,12 +296,12 @@ class _Call:
         if self._node.clock() >= self._expires_ms:
             raise self._out_of_time()
 
-    def _out_of_time(self, timeout: TransactionFault | None = None) -> Exception:
+    def _out_of_time(self, timeout_fault: TransactionFault | None = None) -> Exception:
         """
         Return the error for a call that has run out of time, which is based on its last conflict.
 
         Args:
-            timeout: The fault of the latest run, if that run was itself ended by the timeout.
+            timeout_fault: The reason why the latest run was aborted, if the timeout expired during that run.
         """
         assert self._initiator is not None and self._conflict is not None
         record = self._initiator.record
@@ -308,10 +313,12 @@ class _Call:
         else:
             summary = self._node.component(Coordinator).describe_conflict(record, conflict)
             cause_with_key = ""
-        if timeout is not None and 2 * self._spent_ms < record.timeout_ms:
-            # The earlier runs used less than half of the timeout, so blame what delayed the latest run instead.
-            summary = timeout.summary
+        latest_run_took_most_time = 2 * self._spent_ms < record.timeout_ms
+        if timeout_fault is not None and latest_run_took_most_time:
+            # Blame whatever delayed the latest run, and not the conflicts before it.
+            summary = timeout_fault.summary
             cause_with_key = ""
+
         noun = "conflicts" if self._retries > 1 else "conflict"
         tally = f". @transactional had {self._retries} {noun} in all"
         if cause_with_key:
@@ -335,7 +342,7 @@ class _Call:
         """Clean up after the last run, even if it was interrupted, and unblock any calls queued behind this one."""
         if self._lifecycle is not None:
             self._lifecycle.abandon()
-        # Break the reference cycles: both of these refer back to this object.
+        # Break two reference cycles: the life cycle holds `self._begin`, and the error's traceback holds this object.
         self._lifecycle = None
         self._conflict = None
         self._activity.end()
@@ -350,11 +357,14 @@ class _Call:
         """Record which of the `subjects` this call queued for needlessly, because it committed no write to them."""
         if len(self._unwritten) >= UNWRITTEN_MAX:
             self._unwritten.clear()
-        last_run = self._initiator
         for subject in subjects:
-            if last_run is None or last_run.record.outcome is not State.COMMITTED:
-                self._unwritten.add(subject)
-            elif last_run.scope.buffer.has_written(subject):
+            if self._has_committed_write_to(subject):
                 self._unwritten.discard(subject)
             else:
                 self._unwritten.add(subject)
+
+    def _has_committed_write_to(self, subject: Part) -> bool:
+        last_run = self._initiator
+        if last_run is None or last_run.record.outcome is not State.COMMITTED:
+            return False
+        return last_run.scope.buffer.has_written(subject)

@@ -18,7 +18,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Collection
-from functools import cache
 from typing import Final
 
 from coordlib.api.base import Node
@@ -52,7 +51,7 @@ def finish_abandoned(
             resource's branches is still prepared after `GRACE_MS`.
 
     Raises:
-        WaitTimeout: A branch could not be finished.
+        WaitTimeout: Recovery has not finished a branch in the time that `BranchWait` allows.
     """
     if not names:
         return
@@ -64,7 +63,8 @@ def finish_abandoned(
             # A branch's qualifier (`bqual`) begins with a short tag for the name of its resource.
             if listed.branch.bqual.startswith(resource_tag(name)):
                 waits[listed] = BranchWait(name, listed.branch, began_ms)
-    recovery_of = cache(lambda name: _ResourceRecovery(name, register))  # starts each recovery when it is first needed
+
+    recoveries: dict[str, _ResourceRecovery] = {}  # by resource; each is started when it is first needed
     while waits:
         time.sleep(POLL_SECONDS)
         now_ms = monotonic_ms()
@@ -73,7 +73,9 @@ def finish_abandoned(
         if now_ms < began_ms + GRACE_MS:
             continue
         for listed, wait in list(waits.items()):
-            if not recovery_of(wait.resource).must_wait(listed, wait, now_ms):
+            if wait.resource not in recoveries:
+                recoveries[wait.resource] = _ResourceRecovery(wait.resource, register)
+            if not recoveries[wait.resource].must_wait(listed, wait, now_ms):
                 del waits[listed]
         if overdue := [wait for wait in waits.values() if wait.is_overdue(now_ms)]:
             raise WaitTimeout(_explain(overdue))
@@ -84,7 +86,7 @@ class _ResourceRecovery:
 
     def __init__(self, name: str, register: Callable[[str], Node]) -> None:
         log.warning("the migration is waiting for prepared branches in %r", name, extra={"event": "migration.waiting"})
-        self._error: CoordError | None = None
+        self._error: CoordError | None = None  # if this is set, `_node` and `_driver` may not exist
         try:
             self._node = register(name)
             self._driver = self._node.driver
@@ -101,19 +103,23 @@ class _ResourceRecovery:
         if not self._driver.view.session_id:  # the cluster has not opened a session for this process
             wait.note_error("the cluster is unreachable, or has no quorum")
             return True
-        if listed.cluster != cluster_tag(self._driver.cluster_uuid):
+        is_of_other_cluster = listed.cluster != cluster_tag(self._driver.cluster_uuid)
+        if is_of_other_cluster:
             log.warning(
                 "the prepared branch %s belongs to another cluster, so it is left alone. It may block the migration",
                 listed.branch.detail,
                 extra={"event": "migration.foreign-branch"},
             )
             return False
-        search_error, in_doubt = self._node.component(RecoveryAgent).last_search(wait.resource)
+
+        # Recovery repeatedly searches the database for prepared branches, and remembers those that it could not finish.
+        search_error, unfinished = self._node.component(RecoveryAgent).last_search(wait.resource)
         if search_error:
             wait.note_error(search_error)
         else:
-            wait.note_search(in_doubt, now_ms)
-        return not wait.is_live(now_ms, self._driver.view.ttl_ms)
+            wait.note_search(unfinished, now_ms)
+        # A dead process looks alive until its session expires, so a branch only proves to be live after that long.
+        return not wait.is_live(now_ms, session_ttl_ms=self._driver.view.ttl_ms)
 
 
 def _explain(overdue: list[BranchWait]) -> str:

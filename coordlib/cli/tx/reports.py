@@ -1,4 +1,14 @@
-"""`tx list`, `tx show` and `tx in-doubt`: the actions that report on transactions, and change nothing."""
+"""
+`tx list`, `tx show` and `tx in-doubt`: the actions that report on transactions, and change nothing.
+
+A *gtid* identifies a transaction, and a *bqual* one of its *branches*, which is its work in one database or service.
+The gtid includes the time at which the transaction began (`mint_ms_of`), by the cluster's own clock. Adding
+`client.date_offset_ms` turns that time into a date.
+
+A branch is *pending* if its transaction has committed, but the branch has not yet. A *heuristic note* records that a
+branch did not simply follow the decision, for example because an operator finished it. A note can also say that a
+branch is *in doubt*: it is still prepared after a database failover, and an operator has to decide.
+"""
 
 from __future__ import annotations
 
@@ -98,6 +108,7 @@ def _newest_decisions(client: TxClient, count: int, *, is_only_pending: bool) ->
 
 
 def run_show(arguments: argparse.Namespace, client: TxClient) -> int:
+    # The operator names either a transaction, in which case `bqual` is None, or a prepared branch in a database.
     gtid, bqual = client.parse_name(arguments.transaction)
     state = client.state(gtid, bqual)
     begun_ms = mint_ms_of(gtid) + client.date_offset_ms
@@ -108,18 +119,21 @@ def run_show(arguments: argparse.Namespace, client: TxClient) -> int:
     show(f"transaction {text_of(gtid)}, begun {format_time(begun_ms)}, {format_duration(age_ms)} ago")
     show(f"outcome: {describe_outcome(state)}")
     for branch in state.pending:
-        show(f"unfinished: {describe_branch(branch)}", *client.statements(branch, is_commit=True))
+        sql_to_commit = client.statements(branch, is_commit=True)
+        show(f"unfinished: {describe_branch(branch)}", *sql_to_commit)
     for note in state.notes:
         show(f"{label_of(note)}: {describe_note(note)}")
     for branch in state.in_doubt:
+        name_in_postgresql = postgresql_gid(client.tag(), gtid, branch.bqual)
         show(
-            f"{postgresql_gid(client.tag(), gtid, branch.bqual)} in pg_prepared_xacts waits for your decision. If the "
+            f"{name_in_postgresql} in pg_prepared_xacts waits for your decision. If the "
             "transaction has committed and its database lacks this work, run the following command. Otherwise, as for "
             "a duplicate request, run it with --abort instead of --commit:",
             f"    coordlib tx resolve {text_of(gtid)} --commit --branch {branch.bqual.hex()} --force",
         )
     if len(state.in_doubt) > 1:
         show("branches in the same database may be duplicates of one request: commit at most one of those")
+    # Give advice on the branch that the operator has named, unless it is in doubt and so was covered above.
     if bqual is not None and TxBranch(gtid, bqual) not in state.in_doubt:
         show(_advice_for_prepared_branch(bqual, state))
     return 0

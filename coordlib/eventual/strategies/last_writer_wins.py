@@ -1,4 +1,11 @@
-"""The strategy "last-writer-wins", which is the only one whose values can have a time to live."""
+"""
+The strategy "last-writer-wins", which is the only one whose values can have a time to live.
+
+A *state* is the byte string that a replica stores for one key, or b"" if the key was never written. It holds either a
+value or a *tombstone*, which records a deletion. Its *stamp* identifies the write, by a time and a random number for
+the writing process. Its `live_until_ms` is the time until which this value, or one that it replaced, may still exist on
+some replica. The tombstone is needed until then. `Strategy` documents the methods.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +21,9 @@ __all__ = ["LastWriterWins"]
 _LIVE: Final = 0
 _REMOVED: Final = 1  # greater than _LIVE, so that a deletion wins over a value with the same stamp
 
-# A state consists of this header, followed by the value.
-_HEADER = Struct(">QQBQQ")  # time, run, _LIVE or _REMOVED, time to live in ms (0 for none), `live_until_ms`
+# A state consists of this header, followed by the value. The fields are the stamp's `time` and `run`, the status
+# (_LIVE or _REMOVED), the time to live in ms (0 for none), and `live_until_ms`.
+_HEADER = Struct(">QQBQQ")
 
 # The positions of the header's fields, so that one can be read without unpacking the others.
 _TIME: Final = slice(0, 8)
@@ -30,7 +38,8 @@ class LastWriterWins(Strategy):
     """
     The merge strategy that keeps the value with the latest timestamp.
 
-    Each encoded state starts with its stamp in big-endian order, so the greater byte string is the later write.
+    The numbers in a state are big-endian, so they can be compared as byte strings. The stamp comes first, so the
+    greater state is the later write.
 
     A merge keeps the later `live_until_ms` of the two states, even if that is the loser's. For example, suppose that a
     value with a time to live of an hour is replaced by one that lives for a second. The tombstone of the second value
@@ -42,13 +51,14 @@ class LastWriterWins(Strategy):
     name = "last-writer-wins"
 
     def merge(self, local: bytes, received: bytes) -> bytes:
-        # The local state needs no check, because this replica has already accepted it.
+        # The local state needs no check, because this replica has already accepted it. b"" is valid too.
         if received and (len(received) < _HEADER.size or received[_STATUS.start] > _REMOVED):
             raise RemoteProtocolError("not a state of last-writer-wins")
         winner, loser = (local, received) if local >= received else (received, local)
         loser_until_ms = loser[_LIVE_UNTIL_MS]
         if loser_until_ms <= winner[_LIVE_UNTIL_MS]:
             return winner
+        # Return the winner, but with the loser's `live_until_ms`.
         return winner[: _LIVE_UNTIL_MS.start] + loser_until_ms + winner[_LIVE_UNTIL_MS.stop :]
 
     def live_until_ms(self, state: bytes) -> int:
@@ -61,11 +71,12 @@ class LastWriterWins(Strategy):
         return int.from_bytes(state[_TIME], "big")
 
     def tombstone_of(self, state: bytes) -> bytes:
-        # The tombstone keeps the value's stamp, so it wins over that value but loses to any later write.
+        """Discard a value, as when it has expired. The tombstone keeps its stamp, so it loses to any later write."""
         time, run, *_ = _HEADER.unpack_from(state)
         return _HEADER.pack(time, run, _REMOVED, 0, self.live_until_ms(state))
 
     def remove(self, state: bytes, stamp: Stamp) -> bytes:
+        """Return the tombstone for a deletion by the application, which is a new write with its own stamp."""
         live_until_ms = max(self.live_until_ms(state), milliseconds_of(stamp.time))
         return _HEADER.pack(*stamp, _REMOVED, 0, live_until_ms)
 

@@ -62,19 +62,20 @@ class _LookupLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         super().__init__()
-        self._abandoned_lookups: dict[tuple[Any, Any], Future[Any]] = {}  # by host and port
+        self._abandoned_lookups: dict[tuple[Any, Any], Future[Any]] = {}  # those that timed out, by host and port
 
     async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
+        abandoned_lookup = self._abandoned_lookups.pop((host, port), None)
+        lookup: Future[Any] = abandoned_lookup or Future()
+
         def look_up() -> None:
             try:
                 lookup.set_result(socket.getaddrinfo(host, port, **options))
             except Exception as error:
                 lookup.set_exception(error)
 
-        lookup = self._abandoned_lookups.pop((host, port), None) or Future()
-        is_new = not (lookup.running() or lookup.done())
-        if is_new:
-            lookup.set_running_or_notify_cancel()  # so that a caller's timeout does not cancel the lookup
+        if abandoned_lookup is None:
+            lookup.set_running_or_notify_cancel()  # a running future is not cancelled when its caller times out
             try:
                 CriticalThread(look_up, name="coordlib-etcd-lookup").start()
             except RuntimeError:  # Python 3.12 cannot start threads during shutdown
@@ -267,6 +268,7 @@ class EtcdClient:
             await asyncio.sleep(STATUS_EVERY_SECONDS)
 
     async def _fetch_status(self, server: EtcdConnection) -> None:
+        # A status request has no fields, so any empty message will do, such as a `Number` without a value.
         get_status = partial(server.call, "Maintenance/Status", pb.Number(), pb.Status, REQUEST_SECONDS)
         try:
             await server.ensure_ready()

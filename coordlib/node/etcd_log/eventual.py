@@ -2,22 +2,25 @@
 Stores the eventual maps in etcd, so that they survive the loss of all members. This module performs no I/O.
 
 Each member has its own copy of the maps, called its *replica*, and the members exchange their changes directly, by
-gossip. In addition, the leader's `EtcdLog` saves its replica to an `Archive`, which is a list of blocks in etcd. The
-archive's *label* is a single value that changes with every write. Every new member, and every new leader, first merges
-the archive into its own replica.
+gossip. A replica numbers its changes in order, and `replica.log.last` is the latest *change number*.
+
+In addition, the leader's `EtcdLog` saves its replica to an `Archive`, which is a list of *blocks* in etcd. A block is
+stored as one or more *pieces*, each under its own etcd key. The archive's *label* is a single value that changes with
+every write. Every new member, and every new leader, first merges the archive into its own replica.
 
 A deletion must be remembered for days, so that a stale copy of the key cannot bring the key back. The *horizon* is the
-time before which deletions may have been forgotten. A *checkpoint* records which changes existed at a certain time, and
-so shows which deletions have become old enough. A member may live for only minutes, so the archive carries the horizon
-and the checkpoints from one member to the next.
+time before which deletions may have been forgotten. A *checkpoint* is a time and the latest change number at that time,
+so it shows which deletions have become old enough. A member may live for only minutes, so the archive carries the
+horizon and the checkpoints from one member to the next.
 
-Invariant: no replica has a higher horizon than the archive. A replica refuses changes from a peer with a lower horizon,
-so a client that outlives all the members would otherwise refuse those of their replacements.
+Invariant: no replica has a higher horizon than the archive. Otherwise, if all members were replaced, the new members
+would start with a lower horizon than a client that is still running. That client would then refuse all their changes,
+because a replica accepts none from a peer with a lower horizon.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from coordlib import cbor
@@ -31,10 +34,10 @@ from coordlib.wire.layout import INT_MAX
 __all__ = ["StoredMaps", "rows_of"]
 
 ADDED_PIECES_MIN: Final = 100
-"""The archive is rewritten from scratch once it has grown to twice its size plus this number of pieces."""
+"""An archive that was written with n pieces is rewritten once appends have grown it to 2 * n + this many pieces."""
 
-# A replica records the place in a peer's changes from which each change came. This made-up place stands for etcd.
-_ETCD: Final = Place(1, 1)
+# `replica.merge` needs the peer that the changes came from, to avoid sending them back. This made-up peer is etcd.
+_ETCD: Final = Place(run=1, number=1)
 
 
 def rows_of(block: bytes) -> list[list[bytes]]:
@@ -44,7 +47,7 @@ def rows_of(block: bytes) -> list[list[bytes]]:
 
 
 class _Write(NamedTuple):
-    """The circumstances of a write to the archive. While they stay the same, further changes can be appended."""
+    """A write to the archive. The next write can be an append only if all these fields are still the same."""
 
     guard: Compare  # the condition that this member is the leader, which differs for each term
     label: bytes  # the archive's label after the write
@@ -70,30 +73,34 @@ class StoredMaps:
         self._merged_label = b""  # the archive's label when the replica last contained all of it
         self._last_write: _Write | None = None
         self._pieces_max = 0  # the number of pieces at which the archive is rewritten
-        gossip.saved_in_etcd(0)  # nothing is saved yet, but `gossip` must know that it saves to etcd
+        gossip.saved_in_etcd(0)  # nothing is saved yet, but this tells `gossip` that the maps are kept in etcd
 
     @property
     def is_current(self) -> bool:
         """True if there is nothing to load from the archive or to save to it."""
         replica = self.replica
-        if self._merged_label != self.archive.label or self.saved != replica.log.last:
-            return False
+        if self._merged_label != self.archive.label:
+            return False  # the archive has changes to load
+        if self.saved != replica.log.last:
+            return False  # the replica has changes to save
         if self._gossip.wanted_horizon_ms > replica.horizon_ms:
-            return False  # the new horizon must be saved before the replica may adopt it
+            return False  # a higher horizon is due, and must be saved before the replica may adopt it
         if not self.saved or self._last_write is None:
-            return True  # no changes were saved, so no checkpoints are needed
+            return True  # this member has saved no changes, so it has no checkpoints to save either
         return self._last_write.checkpoints == self._gossip.horizon.checkpoints
 
     def load_gen(self) -> EtcdGen[bool]:
         """Merge the archive into the replica. Return False if the archive was replaced while it was being read."""
         label = self.archive.label
         replica = self.replica
-        last_before_load = self.replica.log.last
-        (horizon_ms,) = self.archive.notes or [0]  # the label's only note; 0 if there is no archive yet
-        if not last_before_load:  # an empty replica has missed no deletions
+        last_change_before_load = replica.log.last
+        # `save_gen` stores the archive's horizon in the label's `notes`, which are empty if there is no archive yet.
+        (horizon_ms,) = self.archive.notes or [0]
+        if not last_change_before_load:  # an empty replica has missed no deletions
             replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
-        # A replica that is behind the archive's horizon may have keys whose deletion the archive has forgotten. To find
-        # them, a full reload gives every key in the archive a new change number, even if the key is unchanged.
+
+        # A replica that is behind the archive's horizon may have keys whose deletion the archive has forgotten. A full
+        # reload gives every key in the archive a new change number, so the keys that keep an old number are not in it.
         is_full_reload = horizon_ms > replica.horizon_ms
         checkpoints: list[tuple[int, int]] = []
 
@@ -103,6 +110,7 @@ class StoredMaps:
                 checkpoints.append((content, replica.log.last))
             else:
                 replica.merge(content, _ETCD, is_resync=is_full_reload)
+                # Make gossip pass the merged changes on to the peers.
                 replica.has_news = True
                 self._gossip.reschedule()
 
@@ -112,11 +120,11 @@ class StoredMaps:
                 return False
             if is_full_reload:
                 # Delete the keys that the archive did not contain and that were written before its horizon.
-                replica.sweep(last_before_load, horizon_ms)
+                replica.sweep(last_change_before_load, horizon_ms)
                 replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
             if not self.is_loaded:
                 self._gossip.horizon.inherit(checkpoints)
-            self._gossip.reschedule()
+            self._gossip.reschedule()  # makes gossip recompute when its next work is due
         self._merged_label = label
         self.is_loaded = True
         return True
@@ -134,7 +142,8 @@ class StoredMaps:
         is_loaded = yield from self.load_gen()
         if not is_loaded or self._merged_label != archive.label:
             return False
-        last = replica.log.last
+
+        last_change = replica.log.last
         checkpoints = gossip.horizon.checkpoints
         horizon_ms = max(replica.horizon_ms, gossip.wanted_horizon_ms)
         # Append only if this leader made the last write, and the horizon and the checkpoints are still the same.
@@ -148,13 +157,14 @@ class StoredMaps:
         is_written = yield from archive.write_gen(guard, blocks, notes=[horizon_ms], is_append=is_append)
         if not is_written:
             return False
+
         if not is_append:
             self._pieces_max = 2 * archive.count + ADDED_PIECES_MIN
-        self.saved = last
+        self.saved = last_change
         self._merged_label = archive.label
         self._last_write = _Write(guard, archive.label, horizon_ms, checkpoints)
         replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
-        gossip.saved_in_etcd(last)
+        gossip.saved_in_etcd(last_change)
         return True
 
     def _blocks(self, since: int, checkpoints: Iterable[tuple[int, int]]) -> Iterator[bytes]:
@@ -164,13 +174,18 @@ class StoredMaps:
         A block is either a list of [map, key, state] rows, or the time of a checkpoint that covers all earlier blocks.
         This format is stored in etcd, so it must not change.
         """
-        # A checkpoint is a time and the last change that it covers. For each checkpoint, yield those changes and then
-        # the time. A final pair without a time yields the changes after the last checkpoint.
-        for time_ms, end in (*checkpoints, (None, INT_MAX)):
-            is_complete = False
-            while since < end and not is_complete:
-                rows, up_to, is_complete = self.replica.unsaved(since, REPLY_SIZE_BYTES)
-                since = min(up_to, end)
-                yield cbor.encode([(map_id, key, state) for map_id, key, number, state in rows if number <= end])
-            if time_ms is not None:
-                yield cbor.encode(time_ms)
+        encoded_up_to = since
+        for time_ms, last_covered_change in checkpoints:
+            encoded_up_to = yield from self._row_blocks(encoded_up_to, last_covered_change)
+            yield cbor.encode(time_ms)
+        yield from self._row_blocks(encoded_up_to, INT_MAX)  # all the remaining changes
+
+    def _row_blocks(self, since: int, end: int) -> Generator[bytes, None, int]:
+        """Yield blocks with the changes after number `since`, up to and including `end`. Return the number reached."""
+        reached = since
+        is_exhausted = False
+        while reached < end and not is_exhausted:
+            rows, read_up_to, is_exhausted = self.replica.unsaved(reached, REPLY_SIZE_BYTES)
+            reached = min(read_up_to, end)
+            yield cbor.encode([(map_id, key, state) for map_id, key, number, state in rows if number <= end])
+        return reached

@@ -1,7 +1,8 @@
 """
 The keys that encrypt and authenticate everything a cluster stores in etcd. This module performs no I/O.
 
-To *seal* a value is to encrypt and authenticate it, and to *open* it is the reverse. Two kinds of key are involved:
+To *seal* a value is to encrypt and authenticate it, and to *open* it is the reverse. An *etcd key* is only the name
+under which a value is stored. Two kinds of cryptographic key are involved:
 
 * A *secret* is what the operator gives to each member. A member has several while the secret is being changed.
 * A *data key* is a random key that seals the values in etcd. New values use the newest data key, and the older ones are
@@ -68,9 +69,8 @@ class Keyring:
         self.cluster_uuid = b""
         self.secret_ids = keys.epoch_ids
         self.random_bytes = random_bytes
-        # By the id of each secret: the key that seals its copy of the data keys. `ClusterKeys` calls each secret an
-        # epoch.
-        self._secrets = {
+        # The key that is derived from each of this member's secrets, by id. `ClusterKeys` calls a secret an epoch.
+        self._keys_of_secrets = {
             epoch.epoch_id: hkdf(epoch.handshake_psk, salt=b"", info=b"coordlib 1 etcd", size=_KEY_SIZE)
             for epoch in keys.epochs
         }
@@ -102,7 +102,7 @@ class Keyring:
                     "the cluster under this prefix in etcd has another secret or another name. Give this member the "
                     "same as the others. To change the secret, start the members with [new, old] first"
                 )
-            content = _open(self._secrets[secret_id], secret_id, copies[secret_id])
+            content = _open(self._keys_of_secrets[secret_id], secret_id, copies[secret_id])
             self.cluster_uuid, self._data_keys = cbor.decode(content)
         except (cbor.CBORError, InvalidTag, TypeError, ValueError):
             raise damaged(b"cluster") from None
@@ -111,32 +111,38 @@ class Keyring:
 
     def generate(self, cluster_uuid: bytes) -> bytes:
         """Return the encoded keyring for a new cluster, containing one random data key."""
-        return self._encode(cluster_uuid, [self.random_bytes(_KEY_SIZE)], others={})
+        return self._encode(cluster_uuid, [self.random_bytes(_KEY_SIZE)], kept_copies={})
 
     def revised(self, secrets_of_members: Collection[Collection[bytes]]) -> bytes:
         """
         Return the encoded keyring, updated to reflect the secrets that the members currently use.
 
-        `secrets_of_members` holds the secret ids of each member. Any of this member's secrets can decrypt the result.
-        Once no member uses an old secret, the data keys encrypted with it are removed and a new data key is added, so
-        that the old secret cannot decrypt later values.
-        """
-        own = set(self.secret_ids)
-        in_use = own.union(*secrets_of_members)
-        has_unused_secret = not in_use.issuperset(self._copies)
-        # A keyring with a new data key has copies only for this member's secrets, because this member cannot seal
-        # one for any other. So it may only be written if every member shares a secret with this one.
-        if has_unused_secret and all(own.intersection(ids) for ids in secrets_of_members):
-            return self._encode(self.cluster_uuid, [*self._data_keys, self.random_bytes(_KEY_SIZE)], others={})
-        if own.issubset(self._copies):
-            return self.value
-        return self._encode(self.cluster_uuid, self._data_keys, others=self._copies)
+        Once no member uses an old secret, its copy is removed and a new data key is added, so that the old secret
+        cannot open later values. In any case, the result has a copy for each of this member's secrets.
 
-    def _encode(self, cluster_uuid: bytes, data_keys: list[bytes], others: dict[bytes, bytes]) -> bytes:
-        """Encode a keyring with a new copy for each of this member's secrets, in addition to the copies in `others`."""
+        Args:
+            secrets_of_members: For each member, the ids of its secrets.
+        """
+        own_ids = set(self.secret_ids)
+        ids_in_use = own_ids.union(*secrets_of_members)
+        has_unused_copy = not ids_in_use.issuperset(self._copies)
+        # A new data key replaces all the copies, and this member can only seal new ones with its own secrets. A member
+        # that shares no secret with it would be locked out, so in that case the unused copy stays for now.
+        if has_unused_copy and all(own_ids.intersection(member_ids) for member_ids in secrets_of_members):
+            data_keys = [*self._data_keys, self.random_bytes(_KEY_SIZE)]
+            return self._encode(self.cluster_uuid, data_keys, kept_copies={})
+        has_all_own_copies = own_ids.issubset(self._copies)
+        if has_all_own_copies:
+            return self.value
+        return self._encode(self.cluster_uuid, self._data_keys, kept_copies=self._copies)
+
+    def _encode(self, cluster_uuid: bytes, data_keys: list[bytes], kept_copies: dict[bytes, bytes]) -> bytes:
+        """Encode a keyring with `kept_copies`, and a new copy for each of this member's secrets."""
         content = cbor.encode((cluster_uuid, data_keys))
-        own = {secret_id: self._seal(secret, secret_id, content) for secret_id, secret in self._secrets.items()}
-        return bytes([FORMAT_VERSION]) + cbor.encode(others | own)
+        own_copies = {
+            secret_id: self._seal(base_key, secret_id, content) for secret_id, base_key in self._keys_of_secrets.items()
+        }
+        return bytes([FORMAT_VERSION]) + cbor.encode(kept_copies | own_copies)
 
     def seal(self, key: bytes, data: bytes) -> bytes:
         """
@@ -176,8 +182,12 @@ class Keyring:
         therefore cannot be moved elsewhere.
         """
         salt = self.random_bytes(_SALT_SIZE)
-        return salt + AESGCM(MACKey(base_key).mac(salt)).encrypt(_NONCE, data, context)
+        aes_key = MACKey(base_key).mac(salt)
+        return salt + AESGCM(aes_key).encrypt(_NONCE, data, context)
 
 
 def _open(base_key: bytes, context: bytes, sealed: bytes) -> bytes:
-    return AESGCM(MACKey(base_key).mac(sealed[:_SALT_SIZE])).decrypt(_NONCE, sealed[_SALT_SIZE:], context)
+    """Reverse `Keyring._seal`. Raise `InvalidTag` if the key or the context is wrong, or `sealed` was modified."""
+    salt = sealed[:_SALT_SIZE]
+    aes_key = MACKey(base_key).mac(salt)
+    return AESGCM(aes_key).decrypt(_NONCE, sealed[_SALT_SIZE:], context)
