@@ -16,13 +16,14 @@ then. The triggers are:
 
 * `CREATION` and `START`, when a cluster object is created and started;
 * `TRANSACTION`, when a middleware is set up or a transaction is about to be begun or joined;
-* `VIEW_BATCH`, when a projection is about to apply events to a database;
+* `VIEW_BATCH`, when a projection, which keeps a database's tables up to date from events, is about to run its handlers;
 * `MAY_BE_CALLEE`, at any sign that this process may serve calls as part of another process's transaction;
 * `SERVING_CALL`, when it does serve such a call.
 
-Importing a module of this package only declares its patches. They are installed through `TABLE`, or by
-`defer_until_commit`. Even so, the modules are *preloaded*, which means imported while the application starts. By the
-time of the first transaction, a deployment may have replaced the installed files with those of another version.
+Importing a module of this package only declares its patches. They are installed later, through `TABLE` or by
+`coordlib.defer_until_commit`. The modules are nevertheless *preloaded*, which means imported while the application
+starts. If they were imported at the first transaction, a deployment might have replaced the files by then, and the
+process would mix two versions of coordlib.
 """
 
 from __future__ import annotations
@@ -93,44 +94,45 @@ _ADAPTERS: Final = (
 def register() -> None:
     """Connect the table to its triggers, without importing or patching anything. `coordlib` calls this once."""
     task_detectors.append(is_task)
-    for trigger, module, function in TABLE:
-        trigger.add(module, partial(_call, module, function))
+    for trigger, library, function in TABLE:
+        trigger.add(library, partial(_call, library, function))
+    # Warn a callee that uses a task queue, unless it has said whether its tasks should wait for the commit.
     for queue in ("celery", "dramatiq", "huey", "rq"):
         SERVING_CALL.add(queue, partial(_call, queue, "queues:warn_if_undecided", queue))
     # Preload `_ADAPTERS` before the modules of `TABLE`. An ORM's adapter imports more of that ORM, possibly including a
     # module that a row of `TABLE` is waiting for.
-    for adapter, modules in _ADAPTERS:
-        _preload_at_start(adapter, modules)
-    for _, module, function in TABLE:
+    for our_module, libraries in _ADAPTERS:
+        _preload_at_start(our_module, libraries)
+    for _, library, function in TABLE:
         our_module = function.partition(":")[0]
-        _preload_at_start(f"integrations.{our_module}", [module])
+        _preload_at_start(f"integrations.{our_module}", [library])
 
 
-def _preload_at_start(adapter: str, modules: list[str]) -> None:
-    """Arrange for `adapter` to be imported while the application starts, if that has imported all of `modules`."""
+def _preload_at_start(our_module: str, libraries: list[str]) -> None:
+    """Arrange for `our_module` to be imported while the application starts, if it has imported all of `libraries`."""
     for trigger in (CREATION, START, MAY_BE_CALLEE):
-        for module in modules:
-            trigger.add(module, partial(_preload, adapter, modules))
+        for library in libraries:
+            trigger.add(library, partial(_preload, our_module, libraries))
 
 
-def _preload(adapter: str, modules: list[str]) -> None:
-    if all(module in sys.modules for module in modules):
+def _preload(our_module: str, libraries: list[str]) -> None:
+    if all(library in sys.modules for library in libraries):
         # The import fails if the library's version is not supported. That must not stop a program that only takes
         # locks, so the error is left to be raised again by the code that needs the adapter.
         with suppress(Exception):
-            import_module(f"coordlib.{adapter}")
+            import_module(f"coordlib.{our_module}")
 
 
-def _call(module: str, function: str, *arguments: str) -> object:
-    """Import and call our set-up `function` for the library `module`. Turn a failed import into `ConfigError`."""
+def _call(library: str, function: str, *arguments: str) -> object:
+    """Import and call our set-up `function` for `library`. Turn a failed import into `ConfigError`."""
     try:
         return resolve_name(f"{__name__}.{function}")(*arguments)
     except ImportError as error:
         if (error.name or "").startswith("coordlib."):  # one of our own files is at fault, not the library
             raise ConfigError(
-                f"coordlib cannot load its adapter for {module}: {error}. If coordlib was replaced while this process "
+                f"coordlib cannot load its adapter for {library}: {error}. If coordlib was replaced while this process "
                 "was running, restart the process"
             ) from error
-        why = f"coordlib does not support the installed {module}: {error}. Upgrade coordlib, or use a tested version"
+        why = f"coordlib does not support the installed {library}: {error}. Upgrade coordlib, or use a tested version"
         logging.getLogger("coordlib").warning("%s", why, extra={"event": "patch.misfit"})
         raise ConfigError(why) from error

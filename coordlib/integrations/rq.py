@@ -11,7 +11,8 @@ After `_HeldJob` and its helpers, the module has three groups of patches:
 3. Those that redirect the methods of a held job to its copy.
 
 Each `_wrap_*` function receives one of RQ's methods, and returns its replacement. A `Scope` is coordlib's state of the
-caller's transaction. `Scope.refuse` prevents the commit, and returns the error to raise.
+caller's transaction. `Scope.refuse` prevents the commit, and returns the error to raise. `should_defer` is true in a
+transaction, unless the application has exempted the queue, or its whole class, with `coordlib.independent`.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ class _HeldJob:
     def latest_result(self, job: Job, timeout: int = 0) -> None:
         # A held job has no result. With a timeout, RQ would wait for one, which cannot arrive before the commit.
         if timeout:
-            check_not_deferred(job.id)
+            check_not_deferred(job.id)  # raises for a held job
 
     def save(self, job: Job, *_: object, **__: object) -> None:
         self._saved = _snapshot(job)
@@ -132,7 +133,7 @@ def _hold(job: Job, status: JobStatus, send: Callable[[Job], object], *, is_uniq
     if is_unique and (job.id in _held_jobs() or job.exists(job.id, job.connection)):
         raise exceptions.DuplicateJobError(f"Job with ID '{job.id}' already exists")
     held = _HeldJob(job, status, send)
-    defer(str(job.func_name), held.publish, [job.id])
+    defer(str(job.func_name), held.publish, ids=[job.id])
     _held_jobs()[job.id] = held
     return job
 
@@ -231,7 +232,7 @@ def _wrap_schedule(schedule: Function) -> Function:
 @DEFERRAL.wrapper("rq.registry", "BaseRegistry.requeue", reason="Defers jobs.")
 def _wrap_requeue(requeue: Function) -> Function:
     def requeue_or_defer(registry: Any, /, job_or_id: Job | str, *arguments: Any, **options: Any) -> Any:
-        # A registry only knows the name of its queue, so we can only ask whether all queues are marked as independent.
+        # A registry knows only the name of its queue, so only an exemption of the whole class `Queue` can apply.
         if not should_defer(Queue):
             return requeue(registry, job_or_id, *arguments, **options)
         job = job_or_id
@@ -239,7 +240,7 @@ def _wrap_requeue(requeue: Function) -> Function:
             job = registry.job_class.fetch(job, connection=registry.connection, serializer=registry.serializer)
         if job not in registry:
             raise exceptions.InvalidJobOperation
-        defer(str(job.func_name), partial(requeue, registry, job, *arguments, **options), [job.id])
+        defer(str(job.func_name), partial(requeue, registry, job, *arguments, **options), ids=[job.id])
         return job
 
     return requeue_or_defer
@@ -253,9 +254,9 @@ def _wrap_requeue(requeue: Function) -> Function:
 )
 def _wrap_enqueue_call(enqueue: Function) -> Function:
     # Depending on its commit mode, django-rq postpones a job until the end of Django's atomic() block or of the
-    # request, and returns None instead of the job. Neither suits a coordlib transaction. That always looks like an
-    # atomic() block, so the sender would never get its job, and a request may end before the outcome is known. So we
-    # call `original_enqueue_call`, with which django-rq queues a job at once, and the patches above then hold the job.
+    # request, and returns None instead of the job. A coordlib transaction looks like an atomic() block, so in the first
+    # mode the sender would always get None. In the second, the job could be sent before the outcome is known. So we
+    # bypass both modes with django-rq's `original_enqueue_call`, and the patches above then hold the job.
     def enqueue_call(queue: Any, /, *arguments: Any, **options: Any) -> Any:
         if is_deferring() and not _waits_for_atomic_block(queue):
             return queue.original_enqueue_call(*arguments, **options)
@@ -307,7 +308,7 @@ def _refuse_withdrawal(queue: object, job: Job | str, connection: Any, pipeline:
 
 
 def _wrap_withdrawal(replacement: Function, withdraw: Function) -> Function:
-    """Like `_wrap_job_method`, but refuse the call for a job that is already in Redis."""
+    """Return a method that calls `replacement` for a held job, and `withdraw` for any other unless that is refused."""
 
     def check_and_withdraw(job: Job, /, pipeline: object = None, *arguments: Any, **options: Any) -> Any:
         _refuse_withdrawal(Queue, job, job.connection, pipeline)
@@ -346,7 +347,7 @@ def _wrap_job_method(replacement: Function, method: Function) -> Function:
 
     def call(job: Job, /, *arguments: Any, **options: Any) -> Any:
         if is_deferring():
-            check_poll(job.id)
+            check_poll(job.id)  # raises after the transaction's timeout, to end a loop that waits for a held job
             held = _held_jobs().get(job.id)
             if held is not None:
                 return replacement(held, job, *arguments, **options)

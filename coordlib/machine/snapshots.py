@@ -31,15 +31,15 @@ BLOCK_BYTES_MAX = 64 * 1024 * 1024  # far larger than any record, but still safe
 _BLOCKS_MAX = 64  # the most blocks that one call to `next` produces, however small they are
 
 KindView: TypeAlias = tuple[bytes, Sequence[tuple[Any, TableView | LedgerView | HistoryView]]]
-"""A frozen view of one kind of state, consisting of its KIND block and its named tables."""
+"""A frozen view of one *kind*, a part of the state such as the locks: its encoded KIND block, and its named tables."""
 
 
 class Block(IntEnum):
     """The type of a block. The comments list the fields that follow it."""
 
-    HEADER = 0  # applied index, elapsed time and offset of the date in ms, limits
-    KIND = 1  # name, fields; the tables that follow belong to this kind
-    TABLE = 2  # name, [key, record, ...] or the records of a ledger
+    HEADER = 0  # the state machine's `applied_index`, `elapsed_ms`, `date_offset_ms` and `limits`
+    KIND = 1  # name, a dict of the kind's attributes; the tables that follow belong to this kind
+    TABLE = 2  # name, a chunk of its content: [key, record, ...], or the records of a `LedgerView`
     END = 3  # number of blocks before it
 
 
@@ -59,12 +59,12 @@ def pack_all(header: bytes, kinds: Sequence[KindView]) -> Iterator[bytes]:
     """Yield all blocks of a snapshot."""
     yield header
     count = 1
-    for kind, tables in kinds:
-        yield kind
+    for kind_block, tables in kinds:
+        yield kind_block
         count += 1
-        for table, view in tables:
+        for table_name, view in tables:
             for records in view.chunks():
-                yield pack_block(Block.TABLE, table, records)
+                yield pack_block(Block.TABLE, table_name, records)
                 count += 1
     yield pack_block(Block.END, count)
 
@@ -211,6 +211,7 @@ class SnapshotSink:
             raise RemoteProtocolError("bytes after the end of a snapshot")
 
     def _take(self, block: Block, fields: list[Any]) -> None:
+        """Load one decoded block or, if it is the END block, check that no block is missing."""
         if self._state is _SinkState.COMPLETE:
             raise RemoteProtocolError("blocks after the end of a snapshot")
         if block is Block.END:

@@ -48,6 +48,23 @@ def _entry_term(entry: Entry) -> int:
     return entry.term
 
 
+def _reconcile(snapshot: SnapshotMeta, entries: Sequence[Entry]) -> tuple[int, int, list[Entry]]:
+    """Return the `start_index`, the `start_term` and the entries with which a recovered log begins."""
+    if not entries:
+        return snapshot.index, snapshot.term, []
+    first = entries[0]
+    invariant(first.index <= snapshot.index + 1, "log begins at %d, snapshot is at %d", first.index, snapshot.index)
+    if first.index > snapshot.index:  # the entries begin immediately after the snapshot
+        return snapshot.index, snapshot.term, list(entries)
+    offset = snapshot.index - first.index  # where in `entries` the snapshot's last entry would be
+    agrees_with_snapshot = offset < len(entries) and entries[offset].term == snapshot.term
+    if not agrees_with_snapshot:
+        return snapshot.index, snapshot.term, []
+    # The log must know the term just before its first entry. The term before `first` is unknown, so `first` only
+    # supplies the starting position, and is not kept.
+    return first.index, first.term, list(entries[1:])
+
+
 class RaftLog:
     """
     The log entries since the last compaction, and the metadata of the state machine's newest snapshot.
@@ -85,22 +102,7 @@ class RaftLog:
         self.decode_configuration = decode_configuration
         self._counters = counters
         self.snapshot = snapshot
-        self.start_index = snapshot.index
-        self.start_term = snapshot.term
-        kept: list[Entry] = []
-        if entries:
-            first = entries[0].index
-            invariant(first <= snapshot.index + 1, "log begins at %d, snapshot is at %d", first, snapshot.index)
-            offset = snapshot.index - first  # where in `entries` the last entry that the snapshot covers would be
-            if offset < 0:  # the entries begin immediately after the snapshot
-                kept = list(entries)
-            elif offset < len(entries) and entries[offset].term == snapshot.term:
-                # The entries overlap the snapshot and agree with it. `start_term` must be the term just before the
-                # first kept entry, and the term before `entries[0]` is unknown. So `entries[0]` only supplies that
-                # starting position, and is not kept.
-                self.start_index = first
-                self.start_term = entries[0].term
-                kept = list(entries[1:])
+        self.start_index, self.start_term, kept = _reconcile(snapshot, entries)
         index = self.start_index
         term = self.start_term
         for entry in kept:
@@ -118,7 +120,8 @@ class RaftLog:
         self.rewrites = 0
         self.commit_index = snapshot.index
         self.applying_index = snapshot.index
-        self.restored: SnapshotMeta | None = None  # a leader's snapshot that has yet to be handed to the caller
+        # The snapshot that `restore` has received, until `RawNode` hands it to its caller to be installed.
+        self.restored: SnapshotMeta | None = None
         # The snapshot's configuration, followed by those of the later entries in log order.
         self._configurations = [_LoggedConfiguration(snapshot.index, snapshot.configuration)]
         # The newest configuration in the log, which takes effect as soon as it is appended (Thesis §4.1).
@@ -222,8 +225,8 @@ class RaftLog:
         """
         Add the leader's entries that this log lacks. They must follow an entry that both logs have.
 
-        The log is truncated only at a real conflict, and never just because the message ends before the log does (CCF
-        #5674).
+        The log is truncated only at a real conflict, and never just because the message ends before the log does.
+        Otherwise a late message could remove entries that this node has already acknowledged.
 
         Returns:
             False if an entry contradicts a committed one, which means that safety was violated elsewhere. The log is
@@ -235,15 +238,18 @@ class RaftLog:
                 if self.term_at(index) not in (-1, entry.term):  # -1 if it has been compacted
                     self._counters["conflicts_with_committed"] += 1
                     return False
-            elif index > self.last_index or self.term_at(index) != entry.term:
-                if index <= self.last_index:
-                    self._counters["truncated"] += 1
-                    self._truncate(index)
-                self._entries.extend(entries[position:])
-                self.last_index = entries[-1].index
-                self.last_term = entries[-1].term
-                self._note_configurations(entries[position:])
-                break
+                continue
+            if index <= self.last_index:
+                if self.term_at(index) == entry.term:
+                    continue  # the log already has this entry
+                self._counters["truncated"] += 1
+                self._truncate(index)
+            # The log now ends just before `entry`, so it lacks all the remaining entries.
+            self._entries.extend(entries[position:])
+            self.last_index = entries[-1].index
+            self.last_term = entries[-1].term
+            self._note_configurations(entries[position:])
+            break
         return True
 
     def _note_configurations(self, entries: Sequence[Entry]) -> None:

@@ -4,7 +4,8 @@ The messages that Raft nodes exchange, and the entries of the log. This module c
 The messages are NamedTuples, which are immutable, cheap to create, compared by value, and directly encodable as CBOR
 arrays. A message does not include its sender, because the receiver gets that from the authenticated connection.
 
-Most fields are those of the Raft paper's Figure 2. Two terms come from the extensions:
+Most fields are those of the Raft paper's Figure 2. Two terms come from the extensions in Ongaro's dissertation,
+"Consensus: Bridging Theory and Practice", which is cited as *Thesis*:
 
 * A *pre-vote* is a trial election, which changes no node's term or vote. A node holds one before it campaigns, so that
   it does not disrupt the group with an election that it cannot win.
@@ -148,7 +149,7 @@ class HeartbeatReply(NamedTuple):
 
 class InstallSnapshot(NamedTuple):
     """
-    The message passed to a follower's `RawNode` once all chunks of a snapshot have arrived and are durable.
+    The message passed to a follower's Raft core once all chunks of a snapshot have arrived and are durable.
 
     The chunks themselves are transferred outside the Raft core, through the queue for bulk data.
     """
@@ -158,7 +159,7 @@ class InstallSnapshot(NamedTuple):
 
 
 class SnapshotStatus(NamedTuple):
-    """The outcome of a snapshot transfer to a follower, which the leader's own node reports to its `RawNode`."""
+    """The outcome of a snapshot transfer to a follower, which the leader's own node reports to its Raft core."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not used
     is_success: bool

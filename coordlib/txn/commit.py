@@ -7,6 +7,11 @@ block ends. These generators do no I/O themselves, but yield each step and recei
 The *participants* are the initiator's own databases, and the services and applications that it has called. The
 transaction's work in one database is a *branch*. Its writes to the cluster's own data, such as maps, are in
 `tx.change`. DECIDE is the entry in the replicated log that applies those writes, and so commits the transaction.
+RESOLVE is the entry that aborts it, unless DECIDE came first. A *gtid* is the id of a transaction, and a *bqual* is the
+id of a branch.
+
+A participant answers PREPARE with its *vote*. Unless it refuses, `participant.prepared` then lists the branches that it
+has prepared. If it has written nothing, it votes READ_ONLY and ends at once, and the list is empty.
 
 There are three ways to commit::
 
@@ -203,10 +208,10 @@ def _end_after_view_error_gen(tx: TransactionRecord, context: CommitContext) -> 
         "that response, catch this error in your middleware, or begin the transaction in the view"
     )
     if not tx.change.writes:
-        # A database that cannot prepare cannot vote. It may have written, so fall through to the abort below.
         with suppress(ResourceNotTwoPhase):
+            # This raises for a database that cannot vote. It may have written, so continue with the abort below.
             check_all_can_prepare(tx.participants)
-            note_failed_request(tx.participants)
+            note_failed_request(tx.participants)  # so that an ORM does not prepare merely to keep its row locks
             try:
                 yield from _prepare_gen(tx, context)
             except TransactionAborted as error:
@@ -217,6 +222,8 @@ def _end_after_view_error_gen(tx: TransactionRecord, context: CommitContext) -> 
                 raise
             if not _prepared_branches(tx):
                 return (yield from _commit_state_only_gen(tx, context))
+
+    # The transaction has written, or may have.
     ended = []
     if tx.state is State.PREPARING:  # the participants have voted, and those that were read-only have ended
         ended = [participant for participant in tx.participants if not participant.prepared]
@@ -304,8 +311,9 @@ def _commit_state_only_gen(tx: TransactionRecord, context: CommitContext) -> OpG
     if there is nothing to write or check.
     """
     yield from _pin_and_check_locks_gen(tx, context)
-    # The change's conditions, that the values that were read are unchanged, protect the writes that may depend on them.
-    # Any participants have voted READ_ONLY, so the conditions then matter only if the change has writes or guards.
+    # `has_effect` means that the change has writes, or locks to check. `is_needed` also counts its *conditions*, which
+    # check that the values read from maps are unchanged. Participants that voted READ_ONLY have written nothing that
+    # depends on those values, so they need no entry just for the conditions.
     needs_entry = tx.change.has_effect if tx.participants else tx.change.is_needed
     if not needs_entry:
         context.count("read_only")
@@ -315,10 +323,11 @@ def _commit_state_only_gen(tx: TransactionRecord, context: CommitContext) -> OpG
     context.count("state_only")
     context.count("log_entries")
     tx.become(State.DECIDING)
-    # No participant needs a record of the outcome. But if calls were made, a duplicate of one may have prepared without
-    # our knowledge. The process that served it would send RESOLVE, which would record this committed transaction as
-    # aborted if the log did not know the gtid.
-    gtid = tx.gtid if tx.is_exported or tx.services else _UNRECORDED
+    # The log need not record the outcome, unless a call may have been delivered twice. The duplicate could have
+    # prepared without our knowledge, and its process would send RESOLVE. If the log did not know the gtid, it would
+    # then record this committed transaction as aborted.
+    may_have_made_calls = tx.is_exported or bool(tx.services)
+    gtid = tx.gtid if may_have_made_calls else _UNRECORDED
     step = Request(RequestKind.COMMAND, _decide_body(tx, gtid), _reply_deadline_ms(tx, context))
     try:
         with MeasuredRound(context, "decide"):
@@ -343,7 +352,7 @@ def _commit_state_only_gen(tx: TransactionRecord, context: CommitContext) -> OpG
 
 def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     """
-    Ask all participants to prepare, in parallel. One that has written nothing votes READ_ONLY and ends at once.
+    Ask all participants to prepare, in parallel.
 
     Raises:
         TransactionAborted: A participant could not prepare, or may have missed another one's writes. All were rolled
@@ -358,14 +367,14 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
         # If some work may have been committed, report that in preference to any other error. After an error such as a
         # conflict, the caller would retry the transaction and do that work twice.
         error = next(filter(_is_partial_commit, errors), errors[0])
-        yield from _abort_after_no_vote_gen(tx, context, votes, error)
+        yield from _abort_and_raise_gen(tx, context, votes, error)
     if tx.is_read_only:
         writer = next(filter(written_by, tx.participants), None)
         if writer is not None:
             yield from abort_gen(tx, context, ended=[voter for voter, vote in votes if not vote.prepared])
             raise not_read_only_error(writer.label)
-    # A call cannot see the uncommitted writes of another call or of this process. The votes show which databases each
-    # of them has used, so check now whether one may have missed such a write.
+    # A called service cannot see uncommitted rows that this process or another call has written to the same database.
+    # The votes show who has used which database, so check now whether a read may have missed such a write.
     local = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
     missed_write = tx.calls.explain_missed_write(local)
     if missed_write:
@@ -373,7 +382,7 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
         raise aborted_error(tx, context, "doomed", missed_write)
 
 
-def _abort_after_no_vote_gen(
+def _abort_and_raise_gen(
     tx: TransactionRecord, context: CommitContext, votes: Sequence[tuple[Participant, PrepareResult]], error: Exception
 ) -> OpGen[None]:
     """Roll back because one of the `votes` is `error`, and raise the error that explains this to the application."""
@@ -491,7 +500,7 @@ def _resolve_gen(tx: TransactionRecord, context: CommitContext, cause: CoordErro
     """
     Determine the outcome of a transaction after the reply to DECIDE was lost.
 
-    This sends RESOLVE, which aborts the transaction unless DECIDE was applied first.
+    This sends RESOLVE to all shards, which aborts the transaction unless DECIDE was applied first.
     """
     context.count("resolved")
     context.count("log_entries")
@@ -602,15 +611,15 @@ def _send_outcome_once_gen(
     if not finished:
         return waiting
     branches = [(tx.gtid, bqual) for bqual in finished]
-    # The cluster tracks the branches that a pin or a committed DECIDE has listed, until they are reported as finished.
+    # Report the finished branches to the log. `unpin_request` does that at once, and `forget` with the next batch.
     if tx.has_pins:
         yield unpin_request(branches)  # locks on other shards are waiting for the report, whatever the outcome
     elif commit:
-        # The report is urgent if DECIDE has pinned locks, or has appended events, whose consumers wait for the rows.
+        # Until the report arrives, the log holds back the transaction's locks and events.
         if _guards(tx) or tx.change.has_events:
             yield unpin_request(branches)
         else:
-            context.forget(branches)  # it can wait for the next batch
+            context.forget(branches)
     return waiting
 
 

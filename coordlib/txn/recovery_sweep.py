@@ -1,12 +1,17 @@
 """
 The sweep: recovery that starts from the replicated log, and looks for branches that were never reported as finished.
 
+A *branch* is a transaction's work in one *resource*: a database, or the journal file of a service. It is identified by
+a pair (gtid, bqual), the ids of the transaction and of the branch.
+
 The log keeps track of a branch in two ways until it receives that report. It lists each branch of a committed
 transaction as *pending*. A branch also *pins* its transaction's locks, so that they do not pass to their next holders.
 If the process that should send the report dies, a sweep checks the branch and sends the report instead.
 
-Besides the branches in databases and journals, a sweep handles `Listener` branches. A listener is an empty branch that
-exists only in a callee's memory, so that the callee is sent the outcome.
+A sweep also handles `Listener` branches. A *callee*, an application that has joined the transaction, is only sent the
+outcome if it has a branch. If it has written nothing, it adds a listener: an empty branch that exists only in memory.
+
+The destinations `ALL_*` send a query to every shard of the cluster, and merge the replies.
 """
 
 from __future__ import annotations
@@ -65,7 +70,7 @@ def sweep_gen(
 
     Args:
         resources: This process's resources, by name.
-        process_name: The name under which decisions list this process.
+        process_name: The name under which the log lists this process's branches.
 
     Raises:
         CoordError: The cluster is currently unreachable.
@@ -73,8 +78,11 @@ def sweep_gen(
     reachable = {**resources, LISTENERS.name: LISTENERS}  # a resource that hangs is removed from this
     pending = yield from _list_pending_gen(reachable, process_name, recovery)
     for branch in pending:
-        was_pending_before = (branch.gtid, branch.bqual) in previously_pending
-        if not was_pending_before or recovery.is_live(branch.gtid) or branch.resource.name not in reachable:
+        if (branch.gtid, branch.bqual) not in previously_pending:
+            continue
+        if recovery.is_live(branch.gtid):
+            continue  # this process is still working on the transaction
+        if branch.resource.name not in reachable:
             continue
         has_hung = yield from _sweep_branch_gen(branch, process_name, recovery)
         if has_hung:
@@ -112,12 +120,15 @@ def _sweep_branch_gen(swept: _SweptBranch, process_name: str, recovery: Recovery
     if swept.resource is LISTENERS and was_prepared_elsewhere:
         is_listening = yield from is_listening_gen(swept.bqual, recovery)
         if is_listening:
-            return False  # the callee is only slow, and would take a missing record to mean that it must roll back
+            # The callee is alive, but slow. If its listener disappeared from the log, it would conclude that its vote
+            # was never counted, and would tell its hooks of a rollback.
+            return False
     branch = PreparedBranch(swept.gtid, swept.bqual, detail="pending")
+    commit = True  # only committed transactions have pending branches
     began_ms = recovery.clock()
     try:
-        # A pending branch is always decided as committed, and `finish` is idempotent.
-        finish: Finish = yield Do(partial(swept.resource.finish, branch, True))
+        # `finish` is harmless if the branch has committed already.
+        finish: Finish = yield Do(partial(swept.resource.finish, branch, commit))
     except Exception:
         recovery.count("retries")  # it stays pending, and the next sweep tries again
         return recovery.clock() - began_ms >= HANG_MS
@@ -174,7 +185,7 @@ def _sweep_pins_gen(
         else:
             continue
         if has_finished:
-            recovery.forget([key])
+            recovery.forget([key])  # queues the report, which removes the pin
 
 
 def _can_unpin_listener_gen(gtid: bytes, bqual: bytes, recovery: Recovery) -> OpGen[bool]:

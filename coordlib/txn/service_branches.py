@@ -16,6 +16,16 @@ called a *database branch*. A branch goes through these states::
 
 A *callee* that joins a transaction for a single request, for example over HTTP, has a branch too. It receives no CALL
 or PREPARE, but votes at the end of the request.
+
+These terms are used below:
+
+* A *gtid* is the id of a transaction, and a *bqual* is the name of a database branch.
+* A branch's own *participants* are its database branches, and the services and callees that it has called.
+* A vote of *YES* is a reply with the status VOTED. A *doomed* branch is still running, but can only vote against the
+  commit. Its *veto* is the first refusal by coordlib or by a callee, which leads any error message.
+* The *hooks* are the application's functions that wait for the outcome, such as those of `on_commit`.
+* A service that the initiator calls directly gets its branch number from the initiator. Any other branch, such as a
+  callee's, `has_random_number`. Its request may be delivered twice, and the number tells the two executions apart.
 """
 
 from __future__ import annotations
@@ -325,7 +335,7 @@ class ServiceBranches:
             if is_late or branch.has_conflict:
                 branch.doom(failure or "its timeout expired")
             if failure:
-                note_failed_request(branch.participants)
+                note_failed_request(branch.participants)  # so that an ORM does not prepare merely to keep its row locks
             vote = yield from self._prepare_gen(branch)
 
             if vote.status == Status.READ_ONLY:
@@ -470,13 +480,13 @@ class ServiceBranches:
         waiting, finished, heuristics = yield from finish_all_gen(branch.participants, commit, deadline_ms)
         if branch.has_pins and finished:
             yield unpin_request([(branch.gtid, bqual) for bqual in finished])
-        is_unprepared_service = branch.state is BranchState.ACTIVE and not branch.has_random_number
-        if is_unprepared_service and any(not participant.is_remote for participant in waiting):
-            # The rollback has failed in a database, which may have prepared although the service never voted YES. The
-            # initiator is told that this branch has ended, so it will not record the abort in the log. Record it here,
-            # so that recovery can roll the database back at once. Otherwise the rows would stay locked for a
-            # transaction's maximum lifetime, because recovery learns the actual deadline only from the bquals of a
-            # branch that has a random number.
+        is_unprepared_direct_call = branch.state is BranchState.ACTIVE and not branch.has_random_number
+        if is_unprepared_direct_call and any(not participant.is_remote for participant in waiting):
+            # A database has failed to roll back, and may have prepared although this branch never voted YES. Recovery
+            # can only roll it back once the log says that the transaction has aborted, so record the abort now.
+            # Otherwise the rows would stay locked for a transaction's maximum lifetime: the initiator records nothing,
+            # because it is told that this branch has ended, and recovery does not know the actual deadline, because a
+            # bqual contains it only if the branch has a random number.
             body = Transactions.resolve.encode(branch.gtid)
             yield Request(RequestKind.COMMAND, body, is_detached=True, to=ALL_OUTCOMES)
         return waiting, finished, heuristics
@@ -504,11 +514,11 @@ class ServiceBranches:
             removed = self.live.pop(branch.key, None)
             invariant(removed is branch, "a service branch ended twice")
             self._ended.remember(branch.key, EndedBranch(is_committed, branch.last_seq, reply))
-        branch.reservations.release()
+        branch.reservations.release()  # gives back the capacity that the branch was granted
         # A read-only branch ends before the decision, so it does not know whether the transaction has committed.
         branch.conclude(has_committed=is_committed and reply.status != Status.READ_ONLY)
         if branch.locks is not None:
-            branch.locks.abandon()
+            branch.locks.abandon()  # releases them without blocking
 
     # -- background work, for branches whose initiator has fallen silent
 
@@ -570,9 +580,11 @@ class ServiceBranches:
                 return
             branch.schedule_next_question(self._recovery.clock())
             if not branch.is_decided and branch.is_left_to_recovery:
+                # An earlier call of `_end_unlisted_gen` could not end the branch. Recovery may have finished it since.
                 yield from self._end_unlisted_gen(branch)
                 return
-            # After a commit, the log shows whether remote participants that do not answer have finished.
+            # `decision` is None until the outcome is known, and then True for a commit. After a commit, keep asking the
+            # log, because it shows whether remote participants that do not answer have finished.
             awaits_remote_commit = branch.decision and any(participant.is_remote for participant in branch.participants)
             if branch.decision is None or awaits_remote_commit:
                 outcome = yield from self._ask_log_gen(branch)
@@ -597,7 +609,8 @@ class ServiceBranches:
 
         The log's record of a commit *lists* the database branches of the votes that the initiator has received, until
         they are reported as finished. If a request was executed twice, only the execution whose vote reached the
-        initiator may commit. A branch with a random number therefore commits only if the log lists it.
+        initiator may commit. A branch with a random number may be the other execution, so it commits only if the log
+        lists it.
         """
         if outcome.status is TxStatus.COMMITTED:
             listed = [participant for participant in branch.participants if _is_listed(participant, outcome)]
@@ -613,8 +626,8 @@ class ServiceBranches:
         if branch.decision is True or outcome.is_committed is True:
             yield from self._apply_decision_and_report_gen(branch, commit=True)
         elif branch.is_abort_requested:
-            # ABORT arrived while the branch was busy, and may not be sent again. The flag cannot mean that a session
-            # has ended: preparing clears it, and `check_callers_gen` sets it only while ACTIVE, under the same lock.
+            # ABORT arrived while the branch was busy, and may not be sent again. A caller's death also sets this flag,
+            # but only on an ACTIVE branch, and `_prepare_gen` clears it. So here it always comes from the initiator.
             yield from self._apply_decision_and_report_gen(branch, commit=False)
         elif outcome.is_committed is False:
             if branch.has_random_number:
@@ -654,9 +667,9 @@ class ServiceBranches:
                 branch.is_left_to_recovery = True
                 return
 
-        # A *listener* is an empty database branch that votes YES, so that a branch that wrote nothing still receives
-        # the outcome for its hooks. Rolling it back reveals nothing, but its session does: no other process removes a
-        # listener from the log while that session is open. If it is still open, reason 2 is therefore ruled out.
+        # A branch that has written nothing has no database to reveal which reason applies. It has a *listener* instead:
+        # an empty database branch that votes YES, so that the hooks receive the outcome. No other process removes a
+        # listener from the log while its owner's session is open. So if that session is still open, reason 1 applies.
         listener_bquals = {each.bqual for each in database_branches if each.resource is LISTENERS}
         was_never_listed = False
         if listener_bquals:

@@ -8,6 +8,11 @@ or rolled back. A prepared branch keeps its rows locked, so some process must fi
 `RecoveryAgent` only schedules that work, whose logic is in `coordlib.txn.recovery` and `coordlib.txn.service_branches`.
 `finish_later` takes over a commit that this process could not complete. The other jobs are periodic: once a second, the
 agent's thread hands those that are due to a pool, so that a database that hangs does not delay anything else.
+
+* A *search* lists the prepared branches in one resource, and finishes those whose outcome the log knows.
+* A *sweep* starts from the log, which lists each committed branch as *pending* until it is told to *forget* it.
+* An *inquiry* concerns this process's work in another application's transaction. It asks the log for the outcome of
+  prepared work, and rolls back unprepared work that has timed out or lost its caller.
 """
 
 from __future__ import annotations
@@ -178,8 +183,9 @@ class RecoveryAgent:
         return process_name_of(self._node.driver.view.session_id)
 
     def forget(self, branches: Sequence[tuple[bytes, bytes]]) -> None:
-        """Arrange for finished branches, given as (gtid, bqual), to be removed from the log. See `forgetting`."""
-        if self._forget_queue.add(branches):
+        """Queue finished branches, given as (gtid, branch id), to be removed from the log with the next batch."""
+        is_batch_due = self._forget_queue.add(branches)
+        if is_batch_due:
             self._flush_forget_queue()
         elif self._thread is None:
             self.start()  # the thread flushes the queue once a second
@@ -189,7 +195,11 @@ class RecoveryAgent:
             self._forget_queue.flush()
 
     def finish_later(self, unfinished: Unfinished) -> None:
-        """Take over a commit or rollback that this process could not complete, unless that is already happening."""
+        """
+        Take over a commit or rollback that this process could not complete, unless that is already happening.
+
+        Its branches are *abandoned* first, which detaches them from the application's connections.
+        """
         gtid = unfinished.gtid
         if gtid in self._finishing:
             return
@@ -260,7 +270,8 @@ class RecoveryAgent:
         """
         Start the agent's thread, or wake it if it is already running.
 
-        A process that runs a cluster member always calls this, so that some process always sweeps.
+        A process that runs a cluster member calls this even if it has no resources, because a sweep also releases the
+        locks of dead processes that had joined a transaction without using a database.
         """
         with self._lock:
             if self._thread is None and not self._is_closed:
@@ -269,7 +280,11 @@ class RecoveryAgent:
         self._wake.put(None)
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
-        """Stop the agent. Any unfinished transactions are left to other processes that have the same resources."""
+        """
+        Stop the agent. Any unfinished transactions are left to other processes that have the same resources.
+
+        `run` runs an operation to its end. It is used to send the branches that are still queued to be forgotten.
+        """
         deadline_ms = self.clock() + round(timeout_seconds * 1000)
         with self._lock:
             self._is_closed = True
@@ -296,9 +311,6 @@ class RecoveryAgent:
                 self._wake.get(timeout=POLL_SECONDS)
 
     # -- inquiries, about the work that this process does in the transactions of other applications
-    #
-    # An *inquiry* asks the log for the outcome of prepared work, and rolls back unprepared work that has timed out or
-    # lost its caller.
 
     def _start_due_inquiries(self, branches: ServiceBranches) -> None:
         """Start the inquiries that are due, and a check whether the callers of unprepared work are still alive."""

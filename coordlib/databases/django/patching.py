@@ -2,7 +2,8 @@
 Installing the patches of Django's classes, and the other uses of its internals that need no particular connection.
 
 A *patch* is the replacement of a method, and is declared in `catalogue`. It *fits* if the installed version of Django
-has everything that the patch relies on.
+has everything that the patch relies on. `fits` checks that for the method itself, and `require` for other attributes.
+Neither raises: they log a warning, record the misfit for `coordlib.patches.check`, and return False.
 """
 
 from __future__ import annotations
@@ -70,10 +71,10 @@ def connect_driver(alias: str, connect: Callable[..., T]) -> T:
 
 def guard_durable_blocks(is_allowed: Callable[[Connection], bool]) -> None:
     """
-    Patch Django so that `atomic(durable=True)` can begin inside a branch, if `is_allowed` returns True.
+    Patch Django so that `atomic(durable=True)` can begin in a coordlib transaction, if `is_allowed` returns True.
 
-    Django refuses a durable block inside any other block, so the branch's own block is hidden while the durable one
-    begins.
+    The transaction's work on a connection, its *branch*, runs in an outermost `atomic()` block. Django refuses a
+    durable block inside any other block, so the branch's block is hidden while the durable one begins.
     """
 
     def wrap(enter: Callable[[Any], None]) -> Callable[[Any], None]:
@@ -96,7 +97,8 @@ def replace_lookup(look_up: Callable[[str], Connection]) -> None:
     """
     Patch Django so that `connections[alias]` calls `look_up`.
 
-    `connections.all()` still returns the current thread's own connections.
+    `connections.all()` is patched to bypass `look_up`, and return the current thread's own connections. Django calls it
+    for housekeeping, which would otherwise add every database to the current transaction.
     """
 
     def get(handler: ConnectionHandler, alias: str) -> BaseDatabaseWrapper:
@@ -144,7 +146,8 @@ def wrap_views(decorate: ViewDecorator, *, is_inside: bool = False) -> None:
         return make_view
 
     patch = catalogue.DJANGO_ATOMIC_VIEW
-    # The patch relies on two private attributes. Create a sample view and a sample block to check that they exist.
+    # Check two private attributes on a sample view and a sample block. `make_view` reads the first, and
+    # `Connection.atomic_depth` reads the second.
     exempt_view = transaction.non_atomic_requests(lambda: None)
     if patch.require(exempt_view, "_non_atomic_requests") and patch.require(transaction.atomic(), "_from_testcase"):
         patch.install(wrap)

@@ -29,7 +29,7 @@ __all__ = [
 ]
 
 UNKNOWN: Final = 0
-"""Stands for a system identifier, a timeline or an LSN that is not known. Branches store it in their evidence."""
+"""Stands for a system identifier, a timeline or an LSN that is not known. It is stored, so it must not change."""
 
 FUNCTION_REFUSED: Final = ("0A", "42", "55", "P0", "XX")
 """
@@ -59,13 +59,18 @@ def select_with_identity_gen(connection: DriverConnection, select: str) -> Flow[
     """
     Return the single row of `select`, with as much of the server's identity as it is willing to provide.
 
-    Ask for the system identifier and the timeline first, then only for the former, and finally for neither. Checking
-    privileges would not be enough, because some providers replace these functions with ones that raise an error.
+    The identity is appended to `select` as three more columns. Each time that the server refuses, the query is repeated
+    with NULL in place of more of them. Checking privileges would not be enough, because some providers replace these
+    functions with ones that raise an error.
+
+    This is a generator, so that it works with both blocking and asynchronous drivers. See `flows`.
     """
     needs_savepoint = connection.status == TransactionStatus.INTRANS  # a refusal must not abort the transaction
     if needs_savepoint:
         yield from connection.execute("SAVEPOINT coordlib_identity")
-    for identity in (f"{_SYSTEM_IDENTIFIER}, {WAL_COLUMNS}", f"{_SYSTEM_IDENTIFIER}, {NO_WAL_COLUMNS}"):
+    full_identity = f"{_SYSTEM_IDENTIFIER}, {WAL_COLUMNS}"
+    only_system = f"{_SYSTEM_IDENTIFIER}, {NO_WAL_COLUMNS}"
+    for identity in (full_identity, only_system):
         try:
             (row,) = yield from connection.execute(f"{select}, {identity}")
             break
@@ -74,7 +79,7 @@ def select_with_identity_gen(connection: DriverConnection, select: str) -> Flow[
                 raise
         if needs_savepoint:
             yield from connection.execute("ROLLBACK TO coordlib_identity")
-    else:  # the server has refused both
+    else:  # the server has refused both queries, so do without its identity
         (row,) = yield from connection.execute(f"{select}, NULL, {NO_WAL_COLUMNS}")
     if needs_savepoint:
         yield from connection.execute("RELEASE coordlib_identity")

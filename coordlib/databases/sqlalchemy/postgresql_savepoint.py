@@ -1,6 +1,10 @@
 """
 Provisional commits on PostgreSQL. See `savepoints` for the idea and the interface.
 
+The *branch*, a distributed transaction's work in this database, really commits only after its *vote* in the two-phase
+commit. Until then, the application's commit moves a savepoint forward, and its rollback returns to that savepoint. An
+`Impact` is a set of flags for what some statements do or may do.
+
 A real COMMIT also checks deferred constraints and ends *local* settings, such as those of SET LOCAL. A provisional
 commit therefore checks the constraints too, and sets each local setting back to its earlier value. *Session* settings,
 such as those of a plain SET, outlast a commit.
@@ -79,27 +83,33 @@ class PostgreSQLSavepoint:
     """
 
     EXCLUSIVE: ClassVar[Impact] = Impact.NONE
+    """PostgreSQL adds nothing to the kinds of work that keep other sessions from sharing a connection."""
 
     def __init__(self, adapter: PostgreSQLBase, connection: Any) -> None:
         self._adapter = adapter
         self._dbapi_connection = connection
         self._connection = adapter.wrap(connection)
 
+        self._branch: PostgreSQLBranch  # set by `begin`
         self._has_savepoint = False
         self._owes_rollback = False  # whether a rollback has been put off
-        self._prefetched_rows: Rows = []  # what `begin` has read for the first call of `before`
+        self._committed_impact = Impact.NONE  # of the statements that have been committed provisionally
+        self._isolation: str | None = None  # None until `has_repeatable_reads` has read it
 
-        # The settings, and what is known about them.
+        # What a commit needs in order to restore the settings.
+        self._prefetched_rows: Rows = []  # the settings as `begin` has read them, until `_record_settings` takes them
         self._expected_identity: str | None = None  # None if it has to be read again
         self._changed_settings: _SettingChanges | None = None  # None until a statement changes a setting
-        self._committed_impact = Impact.NONE  # of the statements that have been committed provisionally
+
+        # Settings that cannot be restored are harmless until a commit should have restored them. From then on,
+        # `_has_unknown_settings` is set, and statements are refused. The causes are a stored function that has changed
+        # the identity, `_changed_settings.is_uncertain`, and `_has_adopted_settings`.
+        self._has_unknown_settings = False
+        self._has_adopted_settings = False  # see `adopt`; these cannot be restored by a rollback either
+
+        # Deferred triggers.
         self._has_switched_tenant = False  # whether committed changes may have been made under another tenant
-        self._has_unsafe_triggers = False  # whether deferred triggers could therefore run under the wrong tenant
-        # Whether settings were changed before the savepoint, in a database transaction that `adopt` has taken over.
-        # Their earlier values are unknown, so the next commit or rollback sets `_has_unknown_settings`.
-        self._has_adopted_settings = False
-        self._has_unknown_settings = False  # whether the settings may be wrong, so that statements are refused
-        self._isolation: str | None = None  # None until `has_repeatable_reads` has read it
+        self._has_unsafe_triggers = False  # whether that is so, and the database has deferred triggers
 
     @property
     def is_in_transaction(self) -> bool:
@@ -114,10 +124,12 @@ class PostgreSQLSavepoint:
         return self._connection.is_in_block
 
     def read_tenant(self) -> object:
+        """Return a value that identifies the connection's database, search path and role."""
         return self._run(f"SELECT current_database()::text, {_IDENTITY}")
 
     def inspect(self, impact: Impact) -> Impact:
-        # The text of the statements only suggests changes and cursors, so replace them with what the server reports.
+        """Return the real impact of the connection's earlier use, given the one that the statements' text suggests."""
+        # The text cannot prove a change or an open cursor, so replace those flags with what the server reports.
         actual = impact & ~(Impact.CHANGES | Impact.STREAMS)
         if impact & Impact.CHANGES and self._run(_IS_CUSTOMIZED) == ["true"]:
             actual |= Impact.SETS_SESSION
@@ -132,9 +144,11 @@ class PostgreSQLSavepoint:
         return actual
 
     def adopt(self, impact: Impact) -> None:
+        """Take over an open database transaction. If it has changed settings, their earlier values are unknown."""
         self._has_adopted_settings = bool(impact & Impact.SETS) and self.is_in_transaction
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> PostgreSQLBranch:
+        """Begin the branch. If possible, the same message reads the settings for the `first` statement."""
         sql = "" if first.impact & _NEEDS_PLAIN_BEGIN else self._read_settings_sql(first)
         self._branch, self._prefetched_rows = self._adapter.enlist_managed(
             self._dbapi_connection, gtid, bqual, remaining_s, sql
@@ -148,12 +162,13 @@ class PostgreSQLSavepoint:
         return query if self._has_savepoint else f"{SET_SAVEPOINT}; {query}"
 
     def before(self, statement: Statement) -> None:
+        """Prepare for one of the application's statements, or refuse it if it could run with the wrong settings."""
         if self._has_unknown_settings:
             raise TransactionRefused(_UNKNOWN_SETTINGS, reason="unsupported")
         if self._owes_rollback:
             self.rollback(is_urgent=True)
-        # Three kinds of statement must not be preceded by the query below. The first is a rollback to one of the
-        # application's savepoints: the database transaction may have failed, and then accepts nothing else.
+        # Three kinds of statement must not be preceded by a query for the settings. The first is a rollback to one of
+        # the application's savepoints: the database transaction may have failed, and then accepts nothing else.
         if statement.impact & Impact.UNDOES:
             if self._changed_settings:
                 self._changed_settings.note_partial_rollback()
@@ -169,6 +184,10 @@ class PostgreSQLSavepoint:
             return
         if self._expected_identity is not None and not statement.settings:
             return  # the usual case: the savepoint is set, the identity is known, and no setting will change
+        self._record_settings(statement)
+
+    def _record_settings(self, statement: Statement) -> None:
+        """Set the savepoint if necessary, and record the identity and the values that `statement` will overwrite."""
         if self._prefetched_rows:
             identity, *current_values = self._prefetched_rows.pop()
         else:
@@ -187,6 +206,7 @@ class PostgreSQLSavepoint:
         return self._expected_identity is not None and identity != self._expected_identity
 
     def has_new_writes(self) -> bool:
+        """Return False if it is certain that nothing has been written since the savepoint."""
         return self._run(_HAS_NEW_WRITES) == ["true"]
 
     def has_repeatable_reads(self) -> bool:
@@ -195,6 +215,13 @@ class PostgreSQLSavepoint:
         return self._isolation in ("repeatable read", "serializable")
 
     def commit(self, impact: Impact, *, keeps_settings: bool) -> None:
+        """
+        Check the deferred constraints, end the local settings, and move the savepoint past the latest statements.
+
+        Args:
+            impact: The combined impact of those statements.
+            keeps_settings: If true, local settings stay in effect until the next commit.
+        """
         self._has_unknown_settings |= self._has_adopted_settings
         if not self._has_savepoint:
             return
@@ -210,7 +237,7 @@ class PostgreSQLSavepoint:
                 restorations = ", ".join(changes.restorations())
 
         sql = _commit_sql(impact, restorations, asks_for_triggers=has_switched_tenant)
-        # This also reads the facts that the branch needs for its vote.
+        # Run `sql`. To save a round trip at the vote, the branch adds columns of its own, and removes them again.
         identity, has_triggers = self._branch.select_with_evidence(sql, savepoint="coordlib")
 
         if self._was_changed_by_function(identity) or (changes and changes.is_uncertain):
@@ -222,6 +249,7 @@ class PostgreSQLSavepoint:
             self._forget_changes()
 
     def rollback(self, *, is_urgent: bool) -> None:
+        """Return to the savepoint. Unless `is_urgent`, this is put off until the next statement or the vote."""
         self._has_unknown_settings |= self._has_adopted_settings
         self._owes_rollback = self._has_savepoint and not is_urgent
         if self._has_savepoint and is_urgent:
@@ -235,6 +263,7 @@ class PostgreSQLSavepoint:
         self._changed_settings = None
 
     def before_vote(self) -> None:
+        """Raise `UsageError` if the real commit could run deferred triggers under the wrong tenant."""
         if self._owes_rollback:
             self._branch.defer(ROLL_BACK_TO_SAVEPOINT)  # this is sent together with the vote
         if self._has_unsafe_triggers:
@@ -244,6 +273,7 @@ class PostgreSQLSavepoint:
             )
 
     def is_reusable(self, *, is_rolled_back: bool) -> bool:
+        """Return True if the connection has the settings the application expects, now that the branch has ended."""
         # The real rollback has also undone session settings that the application believes it has committed.
         has_lost_settings = is_rolled_back and bool(self._committed_impact & Impact.SETS_SESSION)
         return not (has_lost_settings or self._has_adopted_settings or self._has_unknown_settings)
@@ -298,8 +328,8 @@ class _SettingChanges:
     def note(self, statement: Statement, current_values: list[str]) -> None:
         """Record the settings that `statement` is about to change, given their current values as SQL literals."""
         for (name, is_local), value in zip(statement.settings, current_values, strict=True):
-            is_set_both_ways = (name, not is_local) in statement.settings
-            if name == UNKNOWN_SETTING or is_set_both_ways:
+            is_both_local_and_session = (name, not is_local) in statement.settings
+            if name == UNKNOWN_SETTING or is_both_local_and_session:
                 self.is_uncertain = True
             if is_local:
                 self._local_names.add(name)

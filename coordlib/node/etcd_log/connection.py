@@ -106,6 +106,9 @@ class EtcdConnection:
     Call `ensure_ready` first. `execute` then runs a request, by means of `call`, which makes a single gRPC call. Wrap
     either of the two in `retry_after_login` to renew an expired auth token, and pass any exception to `handle_error`.
 
+    Args:
+        number: The index of this server in `address.servers`.
+
     Attributes:
         status: The server's last status, or {"problem": text} after a failure, or empty if it is unknown. Other threads
             read this dictionary, so it is always replaced rather than modified.
@@ -120,7 +123,8 @@ class EtcdConnection:
         self._host_and_port = address.servers[number]
         self._id_check = id_check
         self._channel: Channel | None = None
-        self._token: str | None = None if address.user else ""  # None: must log in; "": no login is needed
+        # The auth token to send with each request. It is None while a login is due, and empty if none is needed.
+        self._token: str | None = None if address.user else ""
         self._ready_task: asyncio.Task[None] | None = None
 
     @property
@@ -230,7 +234,7 @@ class EtcdConnection:
                     if error.status is not Status.NOT_FOUND:  # NOT_FOUND means that the lease has already expired
                         raise
                 return LeaseReply(lease, 0)
-        # The lease was granted or renewed. If it had already expired, etcd reports a TTL of 0 or less.
+        # Only `GrantLease` and `RenewLease` get here. For a lease that has expired, etcd reports a TTL of 0 or less.
         return LeaseReply(reply.lease, max(0, reply.ttl_seconds))
 
     async def _watch(self, watch: WatchRange, on_reply: Callable[[EtcdReply], None]) -> Failed:
@@ -257,25 +261,31 @@ class EtcdConnection:
 
     def handle_error(self, error: Exception) -> Failed:
         """
-        Convert an exception into a `Failed` reply with a helpful message.
+        Convert an exception into a `Failed` reply with a helpful message, and record any problem in `status`.
 
         The connection is also closed, unless the exception is an error response from the server.
         """
-        is_final = isinstance(error, _WrongSetting | ssl.SSLCertVerificationError)
         if isinstance(error, GRPCError):
-            text = error.message or error.status.name
-            for error_text, advice in _ADVICE_BY_ERROR.items():
-                if error_text in text:
-                    return Failed(advice.format(prefix=self._address.prefix.decode()), is_final=True)
-            if "database space exceeded" in text:
-                return Failed(_NO_SPACE, is_full=True)
-            if error.status is Status.NOT_FOUND:  # a lease has expired, which is not a fault of this server
-                return Failed(text)
-        else:
-            text = self._describe_failure(error)
-            self.disconnect()
+            return self._handle_error_response(error)
+        is_wrong_setting = isinstance(error, _WrongSetting | ssl.SSLCertVerificationError)
+        text = self._describe_failure(error)
+        self.disconnect()
         self.status = {"problem": text}
-        return Failed(f"etcd at {self.name}: {text}", is_final)
+        return Failed(f"etcd at {self.name}: {text}", is_final=is_wrong_setting)
+
+    def _handle_error_response(self, error: GRPCError) -> Failed:
+        text = error.message or error.status.name
+        # Any server would give these three answers, so they do not count as a problem of this one.
+        for error_text, advice in _ADVICE_BY_ERROR.items():
+            if error_text in text:
+                return Failed(advice.format(prefix=self._address.prefix.decode()), is_final=True)
+        if "database space exceeded" in text:
+            return Failed(_NO_SPACE, is_full=True)
+        if error.status is Status.NOT_FOUND:  # a lease has expired
+            return Failed(text)
+
+        self.status = {"problem": text}
+        return Failed(f"etcd at {self.name}: {text}")
 
     def _describe_failure(self, error: Exception) -> str:
         """Describe a failure that is not an error response from the server, with advice where there is any."""
@@ -306,15 +316,15 @@ def _tls_context(address: EtcdAddress) -> ssl.SSLContext:
 
     The files are read again for each connection, so renewed certificates take effect without a restart.
     """
-    files = f"ca_file {address.ca_file}"
+    being_loaded = f"ca_file {address.ca_file}"
     try:
         context = ssl.create_default_context(cafile=address.ca_file or None)
         if address.cert_file:
-            files = f"cert_file {address.cert_file} or its key_file"
+            being_loaded = f"cert_file {address.cert_file} or its key_file"
             # Without a password argument, OpenSSL would prompt on the terminal if the key is encrypted.
             context.load_cert_chain(address.cert_file, address.key_file or None, password="")
     except OSError as error:
-        raise _WrongSetting(f"cannot use {files}: {error.strerror}. Give an unencrypted PEM file") from error
+        raise _WrongSetting(f"cannot use {being_loaded}: {error.strerror}. Give an unencrypted PEM file") from error
     context.set_alpn_protocols(["h2"])
     return context
 

@@ -6,7 +6,7 @@ until no intact copy is left. The log and the snapshot need no such checks, beca
 soon replaced. An event is identified by its *position*, a sequence number that starts at 1. A `file` is identified by
 the position of its first event.
 
-The kernel calls `Scrubber.tick`, which does two jobs in small steps, so that it never blocks the node thread for long:
+The member's main loop calls `Scrubber.tick`, which does two jobs in small steps, so as not to hold up that loop:
 
 * Checking. The member slowly rereads all its events, over and over. One such reading is a *pass*. The storage lists
   each file that it finds damaged in `EventStorage.damage`.
@@ -68,6 +68,7 @@ class Scrubber:
     It is also the `EventSource` through which queries and backups read events.
 
     Args:
+        out: Receives the messages to send and the lines to log.
         peers: Returns the names of the other members that are connected.
     """
 
@@ -78,13 +79,13 @@ class Scrubber:
         self._peers = peers
         # Checking.
         self._position = 0  # the next event to check, or 0 before the first pass
-        self._check_ms = 0  # when the next step of checking is due
+        self._check_due_ms = 0
         self._is_hurried = False  # an operator is waiting for this pass
         self._checks = 0  # the number of passes that operators have requested
         # Repairing.
         self._repaired = 0  # the number of files repaired
         self._repair: _Repair | None = None
-        self._repair_ms = 0  # when the next step of repairing is due
+        self._repair_due_ms = 0
         self._retry_ms: dict[int, int] = {}  # when to try again, for each file whose repair has failed
         self._reported: set[tuple[int, str]] = set()  # (file, name of the log message) for `_log_once`
 
@@ -109,7 +110,8 @@ class Scrubber:
             if file is None:
                 raise  # the error concerns no particular file, so there is nothing to repair
             self.schedule()
-            if file not in self._retry_ms:
+            has_repair_failed = file in self._retry_ms
+            if not has_repair_failed:
                 raise EventUnavailable from error
             raise EventDamaged(f"{self._events.damage[file]}. {_REMEDY}") from error
 
@@ -122,22 +124,22 @@ class Scrubber:
         Call this regularly, because code that reads the storage directly may have found damage, too.
         """
         if self._events.damage:
-            self.timer.set(min(self._check_ms, self._repair_ms))
+            self.timer.set(min(self._check_due_ms, self._repair_due_ms))
         else:
-            self.timer.set(self._check_ms)
+            self.timer.set(self._check_due_ms)
 
     def tick(self, group: ConsensusGroup, now: int, wall_ms: int) -> None:
         """Check the next batch of events, and advance the repair of any damaged file."""
-        if now >= self._check_ms:
+        if now >= self._check_due_ms:
             streams = group.machine.kind(Streams)
             self._check(max(streams.first, self._events.first), streams.next, now, wall_ms)
-        if self._events.damage and now >= self._repair_ms:
+        if self._events.damage and now >= self._repair_due_ms:
             repair = self._repair or self._begin_repair(now)
             if repair is not None:
                 self._continue_repair(repair, now)
-                # If the wanted event is past retention, the other members may have deleted it, and the repair would
-                # never finish. In that case take a snapshot, after which this member no longer needs the event either.
-                group.release_events(repair.wanted + 1)
+                # If the wanted event has expired, the other members may have deleted it, and the repair would never
+                # finish. In that case only, this call takes a snapshot, so that this member can delete the event too.
+                group.release_events(before=repair.wanted + 1)
         self.schedule()
 
     # -- checking
@@ -145,7 +147,7 @@ class Scrubber:
     def check_all(self) -> None:
         """Start checking all events at full speed, and retry all failed repairs."""
         self._position = 1
-        self._check_ms = 0
+        self._check_due_ms = 0
         self._is_hurried = True
         self._checks += 1
         self.link_up()  # retries the failed repairs
@@ -159,7 +161,7 @@ class Scrubber:
         position = max(self._position, first)
         if position >= end:  # the pass is complete
             self._position = 1
-            self._check_ms = now + PAUSE_MS
+            self._check_due_ms = now + PAUSE_MS
             self._is_hurried = False
             return
         try:
@@ -167,7 +169,7 @@ class Scrubber:
         except StorageCorrupt:
             self._position = self._events.end_of(position)  # the repair reads the rest of this file
         pause_ms = 1 if self._is_hurried else STEP_EVERY_MS
-        self._check_ms = now + pause_ms
+        self._check_due_ms = now + pause_ms
 
     # -- repairing
 
@@ -175,14 +177,14 @@ class Scrubber:
         """Retry failed repairs immediately, because a newly connected peer may have the missing events."""
         self._retry_ms.clear()
         if self._repair is None:
-            self._repair_ms = 0
+            self._repair_due_ms = 0
         self.schedule()
 
     def _begin_repair(self, now: int) -> _Repair | None:
         """Start repairing the damaged file that is due first. Return None if all of them are waiting for a retry."""
         due_ms, file = min((self._retry_ms.get(file, 0), file) for file in self._events.damage)
         if due_ms > now:
-            self._repair_ms = now + STEP_EVERY_MS  # another damaged file may be found in the meantime
+            self._repair_due_ms = now + STEP_EVERY_MS  # another damaged file may be found in the meantime
             return None
         self._log_once(logging.WARNING, "events.damaged", file, "It is being repaired. Check the disk")
         self._repair = _Repair(file)
@@ -196,7 +198,7 @@ class Scrubber:
         """
         file = repair.file
         storage = self._events
-        self._repair_ms = now + 1  # continue almost at once, unless this step has to wait for a peer
+        self._repair_due_ms = now + 1  # continue almost at once, unless this step has to wait for a peer
         if file not in storage.damage:  # the file has been dropped
             self._end_repair(file)
             return
@@ -204,12 +206,13 @@ class Scrubber:
             storage.cancel_repair()
             self._postpone_repair(file, now)
             return
-        # The result is the position of an event that must be fetched from a peer, or 0 if none is needed at present.
-        wanted = storage.repair(file, repair.wanted, events)
+        # Copy one batch of intact events to a new file, which replaces the damaged one when it is complete. The result
+        # is the position of an event that must be fetched from a peer, or 0 if none is needed at present.
+        wanted = storage.repair(file, position=repair.wanted, events=events)
         if wanted != repair.wanted:
             repair.wanted = wanted
             repair.asked = []
-        if file not in storage.damage:
+        if file not in storage.damage:  # that was the last batch
             self._end_repair(file)
             self._repaired += 1
             self._out.log(logging.INFO, "events.repaired", f"repaired the file that begins with event number {file}")
@@ -219,7 +222,7 @@ class Scrubber:
                 self._postpone_repair(file, now)
             else:
                 repair.asked.append(peer)
-                self._repair_ms = now + REPLY_MS
+                self._repair_due_ms = now + REPLY_MS
                 self._out.send(peer, EventsQuery(wanted))
 
     def _end_repair(self, file: int) -> None:

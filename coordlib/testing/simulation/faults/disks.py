@@ -6,7 +6,8 @@ Many of these faults make a member stop with an error, and rightly so. Such a fa
 repairs the disk and starts the member again.
 
 A cluster cannot survive every loss of data, so the faults that destroy data have preconditions. `_may_damage` keeps a
-majority of the disks intact. `_has_no_unique_data` is for losses that the member itself may not notice.
+majority of the disks intact. A member that loses data without noticing keeps voting, so such a fault waits until the
+other members have all of that data (`_has_no_unique_data`).
 
 `kinds.FAULT_KINDS` describes each kind of fault.
 """
@@ -41,8 +42,8 @@ class DiskFaults:
     The faults of disks.
 
     Each public method applies the kind of fault with its name, and returns True if the fault has taken effect. A fault
-    that takes effect only later returns False, and is counted at that time. See `FaultInjector.apply` for the
-    arguments.
+    that takes effect only later returns False, and is counted at that time. It hits the member `target` if one is
+    given, and otherwise a random one. `fault.strength`, a number from 0 to 1, selects its severity or its variant.
     """
 
     def __init__(self, world: World, timeline: FaultTimeline, restarter: Restarter) -> None:
@@ -50,11 +51,11 @@ class DiskFaults:
         self._timeline = timeline
         self._restarter = restarter
 
-    def _expect_failure(self, fault: Fault, member: MemberProcess, *more: type[StartError]) -> None:
-        """Declare that `fault` will stop the member with `StorageFailed`, or with one of the errors in `more`."""
+    def _expect_failure(self, fault: Fault, member: MemberProcess, *other_errors: type[StartError]) -> None:
+        """Declare that `fault` will stop the member with `StorageFailed`, or with one of `other_errors`."""
         self._restarter.pending_faults[member.name] = fault.kind
         self._restarter.downtime_ms[member.name] = fault.duration_ms
-        self._world.expect(member.name, StorageFailed, *more)
+        self._world.expect(member.name, StorageFailed, *other_errors)
 
     def _fail_operation(
         self, fault: Fault, chance: RandomStream, operation: str, target: MemberProcess | None = None
@@ -140,10 +141,10 @@ class DiskFaults:
         """Kill a member and damage one of the files that it reads when it starts again."""
         member = self._restarter.some_member(chance)
         if member is not None:
-            self._attempt_rot(fault, chance, member, POLL_ATTEMPTS)
+            self._try_bit_rot(fault, chance, member, POLL_ATTEMPTS)
         return False  # counted when the damage is done
 
-    def _attempt_rot(self, fault: Fault, chance: RandomStream, member: MemberProcess, attempts: int) -> None:
+    def _try_bit_rot(self, fault: Fault, chance: RandomStream, member: MemberProcess, attempts_left: int) -> None:
         """
         Carry out `bit_rot` if that is safe now, and otherwise try again shortly.
 
@@ -153,8 +154,8 @@ class DiskFaults:
         if not member.is_up or not self._may_damage(member.name):
             return
         if member.is_paused or not self._has_no_unique_data(member):
-            if attempts:
-                self._timeline.later(POLL_INTERVAL_MS, self._attempt_rot, fault, chance, member, attempts - 1)
+            if attempts_left:
+                self._timeline.later(POLL_INTERVAL_MS, self._try_bit_rot, fault, chance, member, attempts_left - 1)
             return
         self._timeline.applied[fault.kind] += 1
         name = member.name
@@ -199,23 +200,25 @@ class DiskFaults:
         if member is None or not self._may_damage(member.name):
             return False
         name = member.name
-        # The other members recognise a wiped disk only if they have recorded the id of this member's original disk.
-        if not all(p.name == name or p.kernel.membership.disks.get(name) for p in world.up_members):
-            return False  # the cluster formed without it, and accepts any disk
+        others = [other for other in world.up_members if other.name != name]
+        is_disk_id_recorded = all(other.kernel.membership.disks.get(name) for other in others)
+        if not is_disk_id_recorded:
+            return False  # the cluster formed without this member, and would accept any disk as its first
         self._take_disk(member, SimulatedFileSystem())
         world.expect(name, StartError)
+        # With `is_impostor`, the simulation checks that the process has no effect on the cluster.
         process = world.try_start_member(name, is_impostor=True)
         if process is not None:
             self._restarter.on_restart(process)
         self._timeline.later(fault.duration_ms, self._return_disks, [name])
         return True
 
-    def _take_disk(self, member: MemberProcess, other: SimulatedFileSystem) -> None:
-        """Stop a member and replace its disk with `other`, keeping its own disk for `_return_disks`."""
+    def _take_disk(self, member: MemberProcess, substitute: SimulatedFileSystem) -> None:
+        """Stop a member and give it the disk `substitute`. Its own disk is kept in `own_disks` until it is returned."""
         name = member.name
         self._restarter.end_without_restart(name)
         self._restarter.own_disks[name] = member.fs
-        self._world.disks[name] = other
+        self._world.disks[name] = substitute
 
     def _return_disks(self, names: Sequence[str]) -> None:
         """Restore the members' own directories, as an operator would do after reading the error."""
@@ -249,23 +252,27 @@ class DiskFaults:
         if member is not None and member.name not in self._restarter.damaged_disks:
             copy = member.fs.clone()
             copy.capacity = None  # the copy must not inherit a `disk_full` fault
-            self._timeline.later(fault.duration_ms, self._attempt_copy, fault, member, copy, POLL_ATTEMPTS)
+            self._timeline.later(fault.duration_ms, self._try_to_install_copy, fault, member, copy, POLL_ATTEMPTS)
         return False  # counted when the disk is replaced
 
-    def _attempt_copy(self, fault: Fault, member: MemberProcess, copy: SimulatedFileSystem, attempts: int) -> None:
+    def _try_to_install_copy(
+        self, fault: Fault, member: MemberProcess, copy: SimulatedFileSystem, attempts_left: int
+    ) -> None:
         """Replace the member's disk with `copy` if no data would be lost to the cluster, or else try again shortly."""
         name = member.name
         if not member.is_up or name in self._restarter.damaged_disks or name in self._restarter.own_disks:
             return
         if member.is_paused or not self._has_no_unique_data(member):
-            if attempts:
-                self._timeline.later(POLL_INTERVAL_MS, self._attempt_copy, fault, member, copy, attempts - 1)
+            if attempts_left:
+                self._timeline.later(
+                    POLL_INTERVAL_MS, self._try_to_install_copy, fault, member, copy, attempts_left - 1
+                )
             return
         self._timeline.applied[fault.kind] += 1
         self._restarter.downtime_ms[name] = 0
         member.kill()
         self._world.disks[name] = copy
-        self._restarter.changed_disks.add(name)
+        self._restarter.changed_disks.add(name)  # so that the checks at its restart allow for the lost data
 
     @property
     def _damaged_max(self) -> int:
