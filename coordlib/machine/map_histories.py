@@ -11,11 +11,16 @@ Data leaves in three ways:
 * A change is *dropped* from the replicated history, at the same log entry on every member. Commands no longer see it.
 * A change that was dropped because of the shared size limit may stay for a while in this member's *overflow*, so that
   watches can still fetch it. Only queries read the overflow. A change is *freed* when it leaves the overflow too.
-* A whole history is *forgotten*, or discarded. That can only happen to a *defunct* history, whose map has neither keys
-  nor custom limits.
+* A whole history is *forgotten*. That can only happen to a *defunct* history, whose map has neither keys nor custom
+  limits.
 
-A discarded history leaves no trace of its map. So if a map has no history, it has either never changed, or last changed
-no later than the newest revision in any discarded history. `MapHistories.forgotten` is that revision.
+Two revisions say how far back the changes of a map are known: all changes after them are available. If a map has no
+history, we cannot tell whether it never changed or its history was forgotten. All such maps therefore share two
+revisions, which advance as histories are forgotten::
+
+                                       a map with a history    a map without one
+    for commands (replicated)          `History.compacted`     `MapHistories.forgotten`
+    for queries (with the overflow)    `History.oldest`        `MapHistories.unreadable`
 """
 
 from collections.abc import Container
@@ -52,17 +57,16 @@ class MapHistories:
     def __init__(self, context: Context, maps: Container[bytes]) -> None:
         self.by_name: dict[bytes, History] = {}  # including those of maps that are now empty
         self.size_bytes = 0  # of all histories together
-        self.forgotten = 0  # the latest revision in any history that has been discarded
-        # What `forgotten` is to commands, this is to queries. It can be lower, because it ignores the discarded
-        # histories that can still be read from the overflow.
-        self.unreadable = 0
+        self.forgotten = 0  # the newest revision in any forgotten history
+        self.unreadable = 0  # the newest revision in any forgotten history that is not in the overflow either
         self.overflow = Overflow(context)
         self.gaps: Gaps = []  # the ranges of revisions that were lost by restoring a backup
         self._context = context
         self._maps = maps
-        self._by_size = Ranking()  # the names of the maps, by the size of their history
-        self._by_due_time = Ranking()  # the same, by the time at which their history next has changes to drop
-        self._unranked: set[bytes] = set()  # the histories that have changed since `_rank` last ran
+        # The `entries` of a ranking are (score, map name) pairs, with the lowest score first.
+        self._by_size = Ranking()  # scored by the size of the history
+        self._by_due_time = Ranking()  # scored by the time at which the history next has changes to drop
+        self._unranked: set[bytes] = set()  # the maps whose scores are out of date until `_rank` runs
 
     def readable(self, name: bytes) -> History | None:
         """Return the history from which queries read a map's changes, if there is one."""
@@ -81,7 +85,7 @@ class MapHistories:
             history = self._begin(name)
         self.size_bytes += history.add(context.index, context.date_ms, context.now_ms, key, new, old)
         self._unranked.add(name)
-        if history.count >= history.count_due:
+        if history.count >= history.count_due:  # a little above `changes_max`, so that changes are dropped in batches
             self._drop_due(name)
         self._shrink()
 
@@ -129,7 +133,7 @@ class MapHistories:
         return min(times, default=None)
 
     def tidy(self) -> None:
-        """Drop one batch of the changes that exceed the shared size limit, and then of those beyond a map's limits."""
+        """Enforce the shared size limit, and then each map's own limits. One call drops only a batch of changes."""
         self._shrink()
         self._shrink_overflow()
         self._rank()
@@ -187,15 +191,15 @@ class MapHistories:
         """Start the history of a map that has none. It continues the map's overflow, if this member still has one."""
         if len(self.by_name) >= _TOTAL_FACTOR * self._context.limits.maps_max:
             self._forget_oldest_defunct()
-        # The map may have had an earlier history that was discarded, so the new one is not complete from revision 0.
-        # It is complete after `unreadable` for queries, and after `forgotten` for commands (`History.compacted`).
+        # The map may have had an earlier history that was forgotten. If the new one began at revision 0, a reader would
+        # miss those changes without an error. So `oldest` starts at `unreadable`, and `compacted` at `forgotten`.
         history = self.overflow.by_name.get(name) or History(self.unreadable, *self._default_limits)
         history.compacted = self.forgotten
         self.by_name[name] = history
         return history
 
     def _forget_oldest_defunct(self) -> None:
-        """Make room for new histories by discarding a batch of the defunct ones that changed longest ago."""
+        """Make room for new histories by forgetting a batch of the defunct ones that changed longest ago."""
         defunct = [(history.revision, name) for name, history in self.by_name.items() if self._is_defunct(name)]
         batch_size = 1 + self._context.limits.maps_max // 16  # many at once, because the search above is slow
         for _, name in nsmallest(batch_size, defunct):
@@ -207,21 +211,22 @@ class MapHistories:
         return self._context.limits.history_changes_max, self._context.limits.history_age_ms_max
 
     def _is_defunct(self, name: bytes) -> bool:
-        """Return True if the map has neither keys nor custom settings, so that only its history remains."""
+        """Return True if the map has neither keys nor custom limits, so that only its history remains."""
         history = self.by_name[name]
         return name not in self._maps and (history.changes_max, history.age_ms_max) == self._default_limits
 
     def _forget(self, name: bytes) -> None:
-        """Discard a defunct history. If its newest change is in the overflow, queries can continue to read it there."""
+        """Remove a defunct history from the replicated state, and advance `forgotten` past its changes."""
         history = self.by_name[name]
         if history.count:
-            # The newest changes are being discarded, and the older ones in the overflow are useless without them.
+            # Its replicated changes are lost now. The older ones in the overflow are useless without them.
             self._free_overflow(name)
             self.unreadable = max(self.unreadable, history.revision)
         elif not history.overflow_bytes:
-            # All changes have been freed already, up to the revision `oldest`.
+            # All its changes have been freed already, and `oldest` is the revision of the last one.
             self.unreadable = max(self.unreadable, history.oldest)
-        # Otherwise the overflow has the newest change, and `_shrink_overflow` advances `unreadable` when it is freed.
+        # Otherwise all its remaining changes are in the overflow, where queries can still read them. `_shrink_overflow`
+        # advances `unreadable` once they have been freed.
         self.forgotten = max(self.forgotten, history.revision)
         self.size_bytes -= history.size_bytes
         del self.by_name[name]
@@ -230,7 +235,7 @@ class MapHistories:
         self._by_due_time.set(name, None)
 
     def _rank(self) -> None:
-        """Update `_by_size` and `_by_due_time`. A write only adds to `_unranked`, because few writes need them."""
+        """Update `_by_size` and `_by_due_time`. Doing so on demand keeps the sorting out of most writes."""
         for name in self._unranked:
             history = self.by_name[name]
             self._by_size.set(name, history.size_bytes)
@@ -263,14 +268,15 @@ class MapHistories:
             count = history.count_covering(self.size_bytes - target_bytes)
             self.size_bytes -= history.drop(count)
             self._unranked.add(name)
-            # The overflow keeps only what the history would hold if there were no other maps.
+            # Even if this were the only map, it could keep no more than `target_bytes`. Its history and its overflow
+            # together get no more than that either.
             self._free_overflow(name, keep_bytes=target_bytes - history.size_bytes)
             if not history.count and self._is_defunct(name):
                 self._forget(name)
         self._shrink_overflow()
 
     def _shrink_overflow(self) -> None:
-        """Enforce the overflow's limits, and advance `unreadable` past any discarded history that is now gone."""
+        """Enforce the overflow's limits, and advance `unreadable` past forgotten histories that have left it."""
         for name, history in self.overflow.shrink().items():
             if name not in self.by_name:
                 self.unreadable = max(self.unreadable, history.oldest)

@@ -12,8 +12,9 @@ waits for that, and uses a `BranchWait` to decide when to stop waiting for a bra
 * The branch is *overdue*: recovery has had `PATIENCE_MS` and has not finished it. The migration fails.
 
 A *callee*, such as an application that has joined the transaction over HTTP, prepares at the end of its request, so its
-branch may rightly stay prepared for the transaction's whole timeout. Unless the cluster has answered, such a branch is
-therefore only overdue once that timeout has passed too.
+branch may rightly stay prepared for the transaction's whole timeout. Such a branch therefore gets a *grace period* of
+that length, during which it is not overdue. The grace period ends early if recovery reports that the branch is stuck
+for any reason other than a missing decision.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class BranchWait:
         self.branch = branch
         self.why = ""
         self._patience_ends_ms = now_ms + PATIENCE_MS
-        self._may_be_live_until_ms = now_ms + _timeout_ms_of(branch) + MARGIN_MS
+        self._grace_ends_ms = now_ms + _timeout_ms_of(branch) + MARGIN_MS
         self._undecided_since_ms: int | None = None
 
     def note_error(self, why: str) -> None:
@@ -56,17 +57,19 @@ class BranchWait:
         self.why = why
 
     def note_search(self, in_doubt: Iterable[InDoubt], now_ms: int) -> None:
-        """Update the wait from recovery's latest search of the database, which could not finish those `in_doubt`."""
+        """Record recovery's latest search of the database. `in_doubt` lists the branches that it could not finish."""
         reasons = {(doubt.branch.gtid, doubt.branch.bqual): doubt.why for doubt in in_doubt}
         why = reasons.get((self.branch.gtid, self.branch.bqual))
         self.why = why or "recovery has not reached it"
+        if why is None:
+            return
         if why == UNDECIDED:
-            # Recovery must wait for the initiator, so this time does not count towards `PATIENCE_MS`.
+            # Recovery can do nothing until the initiator has decided, so its `PATIENCE_MS` start again.
             self._patience_ends_ms = now_ms + PATIENCE_MS
             if self._undecided_since_ms is None:
                 self._undecided_since_ms = now_ms
-        elif why is not None:
-            self._may_be_live_until_ms = now_ms  # the cluster has answered, and the branch is stuck for another reason
+        else:
+            self._grace_ends_ms = now_ms  # the branch is stuck, and is not merely waiting for its initiator
 
     def is_live(self, now_ms: int, session_ttl_ms: int) -> bool:
         """Return True if the branch is waiting for an initiator that has provably survived."""
@@ -75,8 +78,8 @@ class BranchWait:
         return now_ms >= self._undecided_since_ms + session_ttl_ms + MARGIN_MS
 
     def is_overdue(self, now_ms: int) -> bool:
-        """Return True if recovery has had enough time, and the branch can no longer be live."""
-        return now_ms >= max(self._patience_ends_ms, self._may_be_live_until_ms)
+        """Return True if recovery has had enough time, and the branch's grace period is over."""
+        return now_ms >= max(self._patience_ends_ms, self._grace_ends_ms)
 
 
 def _timeout_ms_of(branch: PreparedBranch) -> int:

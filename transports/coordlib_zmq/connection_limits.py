@@ -23,8 +23,8 @@ STRANGERS_MAX: Final = 256  # the most connections that may be open without havi
 HANDSHAKE_BYTES_MAX: Final = 4096
 """The most that a peer may send before it is admitted. The greeting, HELLO and INITIATE take about 600 bytes."""
 
-# Our greeting and WELCOME take 234 bytes, and an ERROR 12 more. Only READY brings the total to this number, so a peer
-# whose TCP stack has acknowledged this number of bytes has been admitted.
+# Our greeting and WELCOME take 234 bytes, and an ERROR 12 more. We send 256 bytes or more only if we send READY,
+# so a peer whose TCP stack has acknowledged that many has been admitted.
 _ADMITTED_BYTES_MIN: Final = 256
 
 # The interval between checks of unfinished handshakes. It grows with each watched connection, so that the checks take
@@ -42,15 +42,15 @@ class Room:
     connections are never closed to make room.
 
     Args:
-        descriptors: The number of files that this process can open. Strangers may use at most an eighth of them, and
-            all connections together three quarters. New clients are turned away at one half: see `has_room`.
+        descriptors: The number of files that this process can open.
     """
 
     __slots__ = ("_clients_max", "_connections_max", "_strangers", "_strangers_max")
 
     def __init__(self, descriptors: int) -> None:
+        self._connections_max = descriptors * 3 // 4  # including strangers
+        # Clients are refused earlier, so that they cannot take the descriptors that other members need to connect.
         self._clients_max = descriptors // 2
-        self._connections_max = descriptors * 3 // 4
         self._strangers_max = min(STRANGERS_MAX, descriptors // 8)
         self._strangers: dict[int, RawConnection] = {}  # by descriptor, oldest first
 
@@ -68,8 +68,9 @@ class Room:
         return strangers.pop(next(iter(strangers)))  # the newcomer itself, if it is the only stranger
 
     def has_room(self, connections: int) -> bool:
-        """Return True if the `connections`, apart from strangers, are within the limit. The rest is for members."""
-        return connections - len(self._strangers) <= self._clients_max
+        """Return True if a new client may stay. `connections` is the total number, including the new client's."""
+        authenticated = connections - len(self._strangers)
+        return authenticated <= self._clients_max
 
     def leave(self, fd: int) -> None:
         """Stop treating a connection as a stranger, because it has closed or has sent its first frame."""

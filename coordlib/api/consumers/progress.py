@@ -83,25 +83,28 @@ def read_groups(shards: Sequence[Ask]) -> list[GroupProgress]:
     lags = _Lags(shards)
     groups = []
     for ask in shards:
-        keys = _read_group_keys(ask)
+        items_by_group = _read_group_items(ask)
         parked = _count_parked(ask)
-        for name in sorted({*keys, *parked}):
-            items = keys.get(name, {})
+        for name in sorted({*items_by_group, *parked}):
+            items = items_by_group.get(name, {})
             workers = sum(item.startswith(WORKER_PREFIX) for item in items)
             has_claims = any(partition in items for partition in ALL_PARTITIONS)
             if has_claims:
-                position = earliest(Claim.of(items.get(partition)).position for partition in ALL_PARTITIONS)
+                # The group is as far behind as its slowest partition. One that was never claimed has read nothing.
+                claims = (Claim.of(items.get(partition)) for partition in ALL_PARTITIONS)
+                position = earliest(claim.position for claim in claims)
                 groups.append(GroupProgress(name, workers, parked[name], lags.after(position)))
             elif parked[name]:
                 groups.append(GroupProgress(name, workers, parked[name], Lag()))
     return groups
 
 
-def _read_group_keys(ask: Ask) -> dict[str, Items]:
+def _read_group_items(ask: Ask) -> dict[str, Items]:
     """
-    Return the keys of each group on one shard, by the group's name. There is a key for each claim and for each worker.
+    Return {group name: {item: value}} for one shard.
 
-    Projections keep keys in the same map, so the result has entries for them too. Those entries contain no claims.
+    Each key of the map consists of a group's name and an *item*, which names either a partition or a worker. The value
+    of a partition is its claim. Projections use the same map, so they are in the result too, but without any claims.
     """
     groups: dict[str, Items] = defaultdict(dict)
     start = b""
@@ -133,7 +136,8 @@ def _count_parked(ask: Ask) -> Counter[str]:
                 counts[name] += 1
                 if counts[name] == PARKED_COUNTED_MAX:  # skip this group's other keys
                     _, end_of_group = key_range(prefix_of(name))
-                    start = end_of_group or start
+                    assert end_of_group is not None  # the range of a prefix always has an end
+                    start = end_of_group
                     has_more = True  # the rest of this page is not read, and may have held other groups
                     break
     return counts
@@ -157,10 +161,11 @@ class _Lags:
         for index, span in enumerate(self._spans):
             part = part_of(position, index)
             # Restoring a backup leaves gaps in the positions. `without_gaps` turns a position into a count of events.
-            dropped = without_gaps(span.gaps, span.oldest) - 1
-            # Events that the cluster no longer keeps can never be read, so they do not count as lag.
-            passed = max(without_gaps(span.gaps, part), dropped)
-            events = without_gaps(span.gaps, span.newest) - passed
+            total_count = without_gaps(span.gaps, span.newest)
+            read_count = without_gaps(span.gaps, part)
+            dropped_count = without_gaps(span.gaps, span.oldest) - 1  # the events before the oldest that is kept
+            # Dropped events can never be read, so they do not count as lag.
+            events = total_count - max(read_count, dropped_count)
             if events > 0:
                 yield Lag(events, _age_ms_after(self._shards[index], part))
 

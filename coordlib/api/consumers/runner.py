@@ -1,10 +1,11 @@
 """
 The supervisor that runs the worker of a projection or a consumer group, on a thread or in a task.
 
-The public classes of both inherit `run`, `start` and `close` from `ThreadRunner` or `TaskRunner`. A runner executes the
-rounds of a `Worker` in a loop, and backs off after an error, while a monitor thread watches for a hung handler (see
-`hung_calls`). While the worker is stuck for either reason, the runner reports that in `error`, in the log, and in the
-cluster object's `StuckConsumers`, which feeds the metrics.
+The public classes of both inherit `run`, `start` and `close` from `ThreadRunner` or `TaskRunner`. In one *round*, a
+`Worker` passes the next events to the application's handler, or waits briefly for some to arrive. A runner executes
+rounds in a loop, and backs off after an error, while a monitor thread watches for a hung handler (see `hung_calls`).
+While an error or a hung handler holds the worker up, the runner reports that in `error`, in the log, and in the cluster
+object's `StuckConsumers`, which feeds the metrics.
 """
 
 from __future__ import annotations
@@ -210,13 +211,13 @@ class Runner:
         Set the returned event to stop the thread.
         """
         has_ended = threading.Event()
-        stalls = root_of(self._node).component(StuckConsumers)
+        stuck_consumers = root_of(self._node).component(StuckConsumers)
         self._monitored = (worker, has_ended)
 
         def watch() -> None:
-            stalls.sources[worker] = (self._kind, self.name, lambda: self.error)
+            stuck_consumers.sources[worker] = (self._kind, self.name, lambda: self.error)
             self._hung_calls.watch(worker, has_ended, self._blocked_seconds, self._warn)
-            del stalls.sources[worker]
+            del stuck_consumers.sources[worker]
 
         DaemonThread(watch, name=f"coordlib-monitor-{self.name}").start()
         return has_ended
@@ -236,15 +237,17 @@ class Runner:
                 yield
         finally:
             activity.end()
-            if not activities.accepts(activity.kind):  # the shutdown has stopped the worker, so let `error` say so
+            is_shutting_down = not activities.accepts(activity.kind)
+            if is_shutting_down:
                 self._failure = ClusterClosed(f"{activity.name} has stopped together with its cluster object")
 
     def _wait_for_cluster_shutdown_gen(self) -> OpGen[None]:
         """
         If the cluster object is closing, wait until its work in progress has finished, or this runner is closed.
 
-        A program usually ends when `run` returns, which would cut that work short. But code that closes this runner
-        may be part of that work, and may be waiting for `run` to return.
+        A program usually exits when `run` returns, which would interrupt the work on its other threads or tasks.
+        Closing the runner ends the wait to avoid a deadlock: the cluster object may be waiting for the very code that
+        has called `close` and is now waiting for `run` to return.
         """
         return self._node.activities.wait_until_drained_gen(lambda: self._is_closed)
 
@@ -265,6 +268,7 @@ class ThreadRunner(Runner):
         self._worker = worker
         if not self._is_closed:
             self._work(worker)
+            # The node's own method for running operations would raise if the cluster object is closed, so bypass it.
             run(self._node, self._wait_for_cluster_shutdown_gen())
 
     def start(self) -> None:
@@ -293,11 +297,14 @@ class ThreadRunner(Runner):
         thread = self._thread
         if self._worker is not None:
             self._worker.stop()
-        # A handler that calls `close` must not wait for its own thread. Nor may one of coordlib's own threads wait,
-        # on which the garbage collector can run this method.
-        if thread is not None and thread is not threading.current_thread() and may_wait():
-            while thread.is_alive() and self._hung_calls.error is None:
-                thread.join(CHECK_SECONDS)
+        if thread is None:
+            return
+        if thread is threading.current_thread():  # called by a handler, which must not wait for itself
+            return
+        if not may_wait():  # called by the garbage collector, on a thread that coordlib needs to serve the worker
+            return
+        while thread.is_alive() and self._hung_calls.error is None:
+            thread.join(CHECK_SECONDS)
 
     def __enter__(self) -> Self:
         self.start()
@@ -352,6 +359,7 @@ class TaskRunner(Runner, AsyncBlock):
         is closed, once its work in progress has finished.
         """
         await self._ensure_task()
+        # The node's own method for running operations would raise if the cluster object is closed, so bypass it.
         await arun(self._node, self._wait_for_cluster_shutdown_gen())
 
     async def close(self) -> None:
@@ -367,7 +375,7 @@ class TaskRunner(Runner, AsyncBlock):
             while not task.done() and self._hung_calls.error is None:
                 await asyncio.wait([task], timeout=CHECK_SECONDS)
         finally:
-            task.cancel()
+            task.cancel()  # the task is still running if a handler hangs, or if this call was itself cancelled
         if task.done() and not task.cancelled():
             task.result()  # raises the task's exception, if any
 

@@ -1,7 +1,8 @@
 """
 The callee's half of a transaction over HTTP, which the middlewares for ASGI, WSGI and Django share.
 
-A middleware joins the request's transaction, runs the handler, and calls `note_response` before the transaction votes.
+The *callee* is the service that receives the request. Its middleware joins the caller's transaction, runs the handler,
+and calls `note_response`. It then adds a *vote* to the response's headers, which says whether the caller may commit.
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ def prepare_callee() -> None:
 
 def join_request(cluster: Cluster, environ: dict[str, Any], refusal: str) -> CalleeTransaction:
     """
-    Join the transaction of a WSGI or Django request, and mark its header with `JOINED_PREFIX`.
+    Join the transaction of a WSGI or Django request.
+
+    The transaction header gets `JOINED_PREFIX`, so that if the handler copies it into a call to another service, that
+    service refuses the call. If it joined instead, its vote would never reach the caller.
 
     `refusal` is the result of `JoinablePaths.explain_refusal`. Unless it is "", this raises `TransactionAborted` with a
     vote against the commit. See `Cluster.join_transaction` for the other errors.
@@ -66,9 +70,9 @@ def original_header(header: str) -> str:
     """
     Return a transaction header as the caller sent it, without `JOINED_PREFIX`.
 
-    That prefix is expected if an outer middleware has already joined this request. Otherwise, the header is a copy from
-    another request, and this raises `AuthenticationError`.
+    Raise `AuthenticationError` if a handler has copied the header from another request.
     """
+    # The prefix is legitimate only if an outer middleware has joined this same request, which gives it a scope.
     if header.startswith(JOINED_PREFIX) and request_scope() is None:
         raise AuthenticationError(
             f"the {HEADER} header was copied from another request, so nothing was done. To call a service from a "
@@ -91,6 +95,7 @@ def abort_on_server_error(transaction: CalleeTransaction | AsyncCalleeTransactio
     of the work. `note_response` undoes this precaution when it sees a status below 500.
     """
     if method.upper() not in SAFE_METHODS:
+        # While the advice is set, any failure votes no, and the advice is appended to the vote's reason.
         set_abort_advice(transaction, _SERVER_ERROR_ADVICE)
 
 
@@ -115,4 +120,4 @@ def note_response(
     if status >= HTTPStatus.BAD_REQUEST:
         transaction.fail(f"it answered with status {status}")
     if status < HTTPStatus.INTERNAL_SERVER_ERROR:
-        set_abort_advice(transaction, "")  # undoes `abort_on_server_error`
+        set_abort_advice(transaction, "")  # clearing the advice undoes `abort_on_server_error`

@@ -55,9 +55,9 @@ def lock_tables(names: object, aliases: Sequence[str]) -> None:
 
     _lockable.update(lockable)
     _tables.update(dict.fromkeys(db.connections.settings, LockedTables(keys, parents)))
-    connection_created.connect(_add_wrapper)
+    connection_created.connect(_add_execute_wrapper)
     for alias in _tables:
-        _add_wrapper(Connection.peek(alias).wrapper)  # it may already be open
+        _add_execute_wrapper(Connection.peek(alias).wrapper)  # it may already be open
     for model in _all_models():
         if _tables_of(model) & keys.keys():
             post_init.connect(_note_object, model)
@@ -137,25 +137,28 @@ def _keys_of(meta: Any) -> list[tuple[str, ...]]:
     return [tuple(meta.get_field(name).column for name in key) for key in keys]
 
 
-def _add_wrapper(connection: Any, **_: object) -> None:
+def _add_execute_wrapper(connection: Any, **_: object) -> None:
     if _lock_and_execute not in connection.execute_wrappers:
         # Insert at the front, because Django's `execute_wrapper()` block removes the last wrapper when it ends.
         connection.execute_wrappers.insert(0, _lock_and_execute)
 
 
 def _lock_and_execute(execute: Callable[..., Any], sql: object, parameters: Any, many: bool, context: Any) -> Any:
+    """Execute a statement. In a locking block, first lock the rows that it reads by key, or refuse an unsafe write."""
     block = current_block.get()
-    wrapper = context["connection"]
-    tables = None if wrapper.alias in independent_aliases else _tables.get(wrapper.alias)
+    django_connection = context["connection"]
+    alias = django_connection.alias
+    tables = None if alias in independent_aliases else _tables.get(alias)
     if block is not None and tables is not None and isinstance(sql, str):
         if many and isinstance(parameters, Iterator):
             parameters = list(parameters)  # both the locks and the statement may need them
-        tables.before_statement(block, _OrmConnection(Connection.of(wrapper)), sql, parameters, is_many=many)
+        connection = _OrmConnection(Connection.of(django_connection))
+        tables.before_statement(block, connection, sql, parameters, is_many=many)
     return execute(sql, parameters, many, context)
 
 
 def _note_object(sender: Any, instance: Any, **_: object) -> None:
-    """Remember a new object if it may come from a query that could not lock its table. See `_check_object`."""
+    """Remember a model instance for `_check_object` if the latest statement was an unlocked read of its table."""
     block = current_block.get()
     if block is not None and block.last_unlocked_tables and block.last_unlocked_tables & _tables_of(sender):
         block.unlocked_objects[id(instance)] = instance
@@ -173,21 +176,22 @@ def _check_object(sender: Any, instance: Any, using: str, **_: object) -> None:
         return
     if instance._state.adding or instance.pk is None:
         del block.unlocked_objects[id(instance)]  # saving it inserts a new row, which erases nothing
-    elif block.unlocked_tables.isdisjoint(_tables_of(sender)) and not db.connections.settings[using]["ATOMIC_REQUESTS"]:
-        # While the table is still in `block.unlocked_tables`, the check of statements refuses the write, so this is
-        # only needed once the table has been read again. With ATOMIC_REQUESTS, that second read is accepted, so that a
-        # view can refresh and save an object that a middleware has loaded.
-        raise UsageError(
-            f"this {sender.__name__} was read in autocommit mode or from a replica, where a row cannot stay locked, so "
-            "saving it could erase another request's change. Load it in the atomic() block or the transaction that "
-            "saves it, with get() rather than refresh_from_db(). This is required for locked tables"
-        )
+        return
+    if not block.unlocked_tables.isdisjoint(_tables_of(sender)):
+        return  # the table has not been read again with a lock, so `_lock_and_execute` will refuse the write
+    if db.connections.settings[using]["ATOMIC_REQUESTS"]:
+        return  # a middleware may have loaded the object, and the view must be able to refresh it and save it
+    raise UsageError(
+        f"this {sender.__name__} was read in autocommit mode or from a replica, where a row cannot stay locked, so "
+        "saving it could erase another request's change. Load it in the atomic() block or the transaction that "
+        "saves it, with get() rather than refresh_from_db(). This is required for locked tables"
+    )
 
 
 class _OrmConnection(NamedTuple):
     """The implementation of `coordlib.databases.locking_queries.OrmConnection` for Django."""
 
-    connection: Connection
+    connection: Connection  # its `wrapper` is Django's own connection, a `DatabaseWrapper`
     has_numbered_parameters: bool = False
 
     @property
@@ -200,6 +204,7 @@ class _OrmConnection(NamedTuple):
 
     @property
     def transaction(self) -> object | None:
+        """The current database transaction, or None where no lock can be kept: in autocommit mode, or on a replica."""
         return self.connection.transaction if self.connection.wrapper.alias in _lockable else None
 
     @property
@@ -210,5 +215,6 @@ class _OrmConnection(NamedTuple):
         with self.connection.wrapper.cursor() as cursor:
             cursor.execute(sql, parameters)
             if not self.is_distributed:
-                self.connection.locked_table = table  # explains why a later transaction cannot use this connection
+                # These locks keep a later distributed transaction from using the connection. Its error names the table.
+                self.connection.locked_table = table
             return list(cursor.fetchall())

@@ -54,8 +54,9 @@ _SessionId = NewType("_SessionId", object)
 """
 A marker for the SQLAlchemy session that a transaction belongs to.
 
-Two transactions have the same marker only if a query in the later one refreshes the objects that the earlier one has
-loaded. For that, they must belong to one session, which must expire its objects when it commits.
+`_is_refreshed` compares markers to tell whether reading a row again has updated the object that an earlier transaction
+loaded. SQLAlchemy does that only within one session, and only with `expire_on_commit`. Without that option, each
+transaction gets a marker of its own.
 """
 
 _session_ids: Final[WeakKeyDictionary[object, _SessionId]] = WeakKeyDictionary()  # by SQLAlchemy's transaction
@@ -163,10 +164,10 @@ class UnlockedWriteCheck:
             unprotected = _find_unprotected(history.reads[table], statement, access, written_rows)
             for stack in dict.fromkeys(read.stack for read in unprotected):  # each place only once, in order
                 self._reporter.report_write(request, table, stack, current_stack(with_views=True))
-        # The statement may also read rows itself, in a subquery.
-        target = find_reading_write(statement.sql, statement.dialect, statement.keys)
-        if target and not statement.locks:
-            self._reporter.report_reading_write(request, target, current_stack(with_views=True))
+        # The write may also depend on rows that it reads itself, in a subquery or a join. Any lock will do for those.
+        written_table = find_reading_write(statement.sql, statement.dialect, statement.keys)
+        if written_table and not statement.locks:
+            self._reporter.report_reading_write(request, written_table, current_stack(with_views=True))
 
 
 # -- recording reads and their transactions --------------------------------------------------------
@@ -175,24 +176,24 @@ class UnlockedWriteCheck:
 def _record_reads(
     history: _History, query: _Statement, tables_just_locked: frozenset[str], session: _SessionId | None
 ) -> None:
-    for use in find_reads(query.sql, query.dialect, query.keys):
+    for table_read in find_reads(query.sql, query.dialect, query.keys):
         # Outside a database transaction, the locks of a FOR UPDATE clause end with the query.
-        is_locked_by_query = use.has_locking_clause and query.transaction is not None
-        is_locked_by_coordlib = use.table in tables_just_locked
+        is_locked_by_query = table_read.has_locking_clause and query.transaction is not None
+        is_locked_by_coordlib = table_read.table in tables_just_locked
         locked_rows: Rows | None = None
         if is_locked_by_query or is_locked_by_coordlib:
-            locked_rows = query.rows_in(use.table)
+            locked_rows = query.rows_in(table_read.table)
         read = _Read(
-            access=use.access,
+            access=table_read.access,
             locked_rows=locked_rows or frozenset(),
             # coordlib only locks the rows that a query selects by key, so any other use of the table is unlocked.
-            is_locked=is_locked_by_query or (is_locked_by_coordlib and use.is_by_key),
+            is_locked=is_locked_by_query or (is_locked_by_coordlib and table_read.is_by_key),
             transaction=query.transaction,
             locks=query.locks,
             session=session,
             stack=current_stack(with_views=True),
         )
-        history.reads[use.table].append(read)
+        history.reads[table_read.table].append(read)
 
 
 def _session_of(connection: OrmConnection) -> _SessionId | None:
@@ -208,7 +209,6 @@ def _watch_sessions() -> None:
 
     @event.listens_for(orm.Session, "after_begin")
     def record_session(session: orm.Session, _: object, connection: Any) -> None:
-        # Without `expire_on_commit`, a later transaction does not refresh the objects, so each gets a unique value.
         identity = ref(session) if session.expire_on_commit else object()
         _session_ids[connection.get_transaction()] = _SessionId(identity)
 
@@ -220,9 +220,9 @@ def _transaction_of(connection: OrmConnection) -> object:
     That is normally the ORM's transaction. In a distributed transaction it is that transaction's scope, because the
     locks then remain after the ORM's session has committed.
     """
-    block = current_context.get().block
-    if block is not None and connection.is_distributed:
-        return block.scope
+    transaction_block = current_context.get().block
+    if transaction_block is not None and connection.is_distributed:
+        return transaction_block.scope
     return connection.transaction
 
 
@@ -248,12 +248,12 @@ def _find_unprotected(
         if read.is_locked and is_same_transaction:
             is_protected = True  # the read's locks are still held
         elif read.is_locked and reads_still_locked:
-            # The read's locks ended with an earlier transaction, but the writing transaction has made locked reads
-            # too. We report only if we know of a written row that those have not refreshed.
+            # The request has locked and read rows, committed, and then locked and read again before writing. The old
+            # read is harmless if the written rows were reloaded. If we do not know those rows, we assume so.
             is_protected = written_rows is None or _is_refreshed(read, written_rows, reads_still_locked)
         elif read.access is Access.LOAD and write_access is Access.OVERWRITE:
-            # Values that were loaded may be written back. The writing transaction must therefore have locked all the
-            # written rows no later than this read. We report unless we know that it has.
+            # The write may store values that this read has loaded, and so erase a change made in between. That is
+            # impossible if the written rows were already locked at the read. If we do not know those rows, we report.
             is_protected = written_rows is not None and written_rows.issubset(rows_locked_so_far)
         else:
             # For a count, an insert or a deletion, any lock that was held at both the read and the write will do.

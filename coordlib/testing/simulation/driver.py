@@ -28,7 +28,12 @@ POLL_SECONDS: Final = 0.005  # the simulated time between checks while a node is
 
 
 class SimulatedDriver:
-    """An adapter through which an application's threads and cluster object use a simulated process."""
+    """
+    An adapter through which an application's threads and cluster object use a simulated process.
+
+    It implements three protocols, which document its attributes and methods: `ThreadHost` for the scheduler of the
+    application's threads, `Guest` for the simulated process, and `NodeDriver` for the cluster object.
+    """
 
     def __init__(self, scheduler: ThreadScheduler, process: ClientProcess) -> None:
         self.name = process.host
@@ -71,7 +76,7 @@ class SimulatedDriver:
 
     @contextmanager
     def visited(self) -> Iterator[None]:
-        """Attribute the block to this process, while the simulation's own thread runs the application's callbacks."""
+        """Make the block count as this process's code. The simulation's own thread runs callbacks in such a block."""
         scheduler = self._scheduler
         previous_host = scheduler.callback_host
         scheduler.callback_host = self
@@ -102,16 +107,23 @@ class SimulatedDriver:
         self._is_stopping = True
         process = self._process
         kernel = process.kernel
+
+        # Let the kernel leave the cluster in an orderly way.
         now = process.clock()
-        kernel.begin_close(now, now + max(0, round(timeout_seconds * 1000)))
+        deadline_ms = now + max(0, round(timeout_seconds * 1000))
+        kernel.begin_close(now, deadline_ms)
         process.wake()
         while process.is_up and not kernel.has_left(process.clock()):
             self._scheduler.wait(POLL_SECONDS)
             process.wake()
+
+        # Fail the requests that are still waiting, and end the process. The application's threads keep running.
         self.has_left = True
         process._deliver(kernel.fail(ClusterClosed("the node is closed")))
         process.end()
-        for member in self._others_on_host():  # a member stops when its last cluster object is closed
+
+        # As in production, a member stops when its last cluster object is closed.
+        for member in self._others_on_host():
             member.leave()
             while member.is_up:
                 self._scheduler.wait(POLL_SECONDS)
@@ -162,8 +174,10 @@ class SimulatedDriver:
         return self._process.fresh_ms
 
     def stats(self) -> dict[str, Any]:
+        """Return the status of this host's member with the client's under "client", or else only the client's."""
         own = _status(self._process)
-        if self._process.host == self._process.name:  # a client that has a host of its own, without a member
+        # A client that does not share a member's host runs on a host that is named after the client.
+        if self._process.host == self._process.name:
             return own
         members = self._others_on_host()
         member_status = _status(members[0]) if members else {}
