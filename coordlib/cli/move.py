@@ -7,7 +7,6 @@ quorum has done so, a member with the newest log among them copies its state to 
 the cluster in etcd, and copies its state into the directory of a new cluster's first member.
 
 This module only checks the arguments and reports the result. `move_in` and `move_out` in `node.process` do the work.
-`values` holds the member's settings.
 """
 
 from __future__ import annotations
@@ -56,49 +55,56 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 @reporting_file_errors()
 def run(arguments: argparse.Namespace) -> int:
-    values, not_before_ms = load_settings(arguments)
-    directory = values["data_dir"]
-    if values["shards"] > 1:
+    settings, not_before_ms = load_settings(arguments)
+    directory = settings["data_dir"]
+    if settings["shards"] > 1:
         raise UsageError("a log in etcd has no shards. Nothing was changed")
     check_owner(directory)
-    with stored_cluster(arguments.to or arguments.source, values["cluster"], values.get("secret")) as stored:
+    with stored_cluster(arguments.to or arguments.source, settings["cluster"], settings.get("secret")) as etcd:
         if arguments.source:
-            with fork.importing_extra("etcd"):
-                from coordlib.node.process.move_out import move_out
-
-            machine = move_out(stored, directory, values["node"], wall_ms(), not_before_ms)
-            show(f"moved into {directory}. No member starts with {stored.address} any more")
-            print_next_steps(values, machine)
+            _move_from_etcd(etcd, settings, not_before_ms)
             return 0
-        awaited = _move_to_etcd(stored, values, not_before_ms, arguments.timeout)
+        remaining_members = _move_to_etcd(etcd, settings, not_before_ms, arguments.timeout)
     show(f"{directory} is closed: no member starts there any more")
-    if awaited:
+    if remaining_members:
         show(
-            f"The move is NOT complete yet. Now run the same command at {' or '.join(awaited)}, "
+            f"The move is NOT complete yet. Now run the same command at {' or '.join(remaining_members)}, "
             "even if it ran there before"
         )
     else:
         show(
-            f"The move is complete. All locks are free. Start the applications with the log {stored.address}, "
+            f"The move is complete. All locks are free. Start the applications with the log {etcd.address}, "
             "without data_dir"
         )
     return 0
 
 
-def _move_to_etcd(stored: StoredCluster, values: dict[str, Any], not_before_ms: int, timeout: float) -> list[str]:
+def _move_from_etcd(etcd: StoredCluster, settings: dict[str, Any], not_before_ms: int) -> None:
+    """Copy the cluster into this member's empty directory, and print what the operator has to do next."""
+    with fork.importing_extra("etcd"):
+        from coordlib.node.process.move_out import move_out
+
+    directory = settings["data_dir"]
+    new_state = move_out(etcd, directory, settings["node"], wall_ms(), not_before_ms)
+    show(f"moved into {directory}. No member starts with {etcd.address} any more")
+    print_next_steps(settings, new_state)
+
+
+def _move_to_etcd(etcd: StoredCluster, settings: dict[str, Any], not_before_ms: int, timeout: float) -> list[str]:
     """Do this member's part of the move, and return the members at which the command still has to be run."""
     with fork.importing_extra("etcd"):
         from coordlib.node.process.move_in import move_in
 
-    directory = values["data_dir"]
+    directory = settings["data_dir"]
     if not os.path.exists(os.path.join(directory, IDENTITY_NAME)):
         raise UsageError(f"{directory} is not the directory of a member: correct data_dir")
-    # An earlier run may have closed the directory, which it does by changing the cluster name that is stored there.
-    is_closed = read_identity(PosixFileSystem(), directory).cluster_name == stored.moved_name
-    cluster_name = stored.moved_name if is_closed else values["cluster"]
-    with closing(open_directory(directory, cluster_name, values["node"])) as storage:
-        member = Survivor(storage, values, shard=0, seconds=timeout)
+    # If an earlier run has closed the directory, it has changed the cluster name in there to `moved_name`.
+    is_closed = read_identity(PosixFileSystem(), directory).cluster_name == etcd.moved_name
+    cluster_name = etcd.moved_name if is_closed else settings["cluster"]
+    with closing(open_directory(directory, cluster_name, settings["node"])) as storage:
+        # `Survivor` loads the stopped member's log and state, and raises if the cluster still has a leader.
+        member = Survivor(storage, settings, shard=0, seconds=timeout)
         events = storage.events(0)  # the stream events of Raft group 0, the only group of a cluster without shards
         return move_in(
-            stored, directory, member.disk, member.machine, events, events_limit(values), wall_ms(), not_before_ms
+            etcd, directory, member.disk, member.machine, events, events_limit(settings), wall_ms(), not_before_ms
         )

@@ -49,31 +49,33 @@ _NAME: Final = r'"(?:[^"]+|"")*+"?'  # a quoted name
 _BACKTICKS: Final = r"`(?:[^`]+|``)*+`?"
 _BLOCK_COMMENT: Final = r"/\*.*?(?:\*/|\Z)"
 _NUMBER: Final = r"(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?"
-_PLACEHOLDER: Final = r"%\([\w.]*+\)[sbt]|%[sbt]\b|\$\d{1,9}"
+_PLACEHOLDER: Final = r"%\([\w.]*+\)[sbt]|%[sbt]\b|\$\d{1,9}"  # such as %(name)s, %s or $1
 
 # The pattern for each kind of token, in the order in which they are tried. `Lexer.__next__` handles each kind.
 _RULES: Final = {
     Dialect.POSTGRESQL: {
+        # 'text', or E'text' with backslash escapes. The pieces of E'one' 'two' form a single string.
         "string": rf"{_STRING}|[eE]'(?:[^'\\]+|\\.|'\s*')*+'?",
         "word": _WORD,
         "name": _NAME,
         "comment": r"--[^\n\r]*",
-        "nested_comment": r"/\*",
-        "dollar_quote": rf"\$(?!\d)(?:{_LETTER}|\d)*+\$",
+        "nested_comment": r"/\*",  # only the opening mark; `_skip_nested_comment` finds the end
+        "dollar_quote": rf"\$(?!\d)(?:{_LETTER}|\d)*+\$",  # only the opening $$ or $tag$
     },
     Dialect.MARIADB: {
         "string": r"'(?:[^'\\]+|\\.|'')*+'?",
-        "word": rf"[@$]{{0,2}}{_WORD}",
+        "word": rf"[@$]{{0,2}}{_WORD}",  # includes @variable and @@variable
         "name": rf'{_BACKTICKS}|"(?:[^"\\]+|\\.|"")*+"?',
         # MariaDB runs the contents of a *code comment*, such as /*! ... */ or /*M!100500 ... */, so they are tokens.
         "code_start": r"/\*M?!(?:\d{5,6})?",
         "code_end": r"\*(?=/)",  # outside a code comment, this is an ordinary asterisk
+        # "--" begins a comment only before a space, a control character or the end of the text.
         "comment": rf"(?:#|--(?![^\x00- ]))[^\n]*|{_BLOCK_COMMENT}",
     },
     Dialect.OTHER: {
         "string": _STRING,
         "word": rf"[@$:]?{_WORD}",
-        "name": rf"{_NAME}|{_BACKTICKS}|\[[^\]]*\]?",
+        "name": rf"{_NAME}|{_BACKTICKS}|\[[^\]]*\]?",  # "name", `name` or [name]
         "comment": rf"--[^\n]*|{_BLOCK_COMMENT}",
     },
 }
@@ -92,6 +94,7 @@ def _patterns(dialect: Dialect) -> tuple[re.Pattern[str], re.Pattern[str]]:
     flags = re.ASCII | re.DOTALL
     kinds = "|".join(f"(?P<{kind}>{pattern})" for kind, pattern in rules.items())
     token = rf"\s*+(?:{kinds}|(?P<other>{_NUMBER}|{_PLACEHOLDER}|%%|::|.))"
+    # A run contains - and $ only before a digit, as in -1 and $1, because they could also begin a comment or a string.
     run = rf"(?:[\s\d(),.:%=]+|{rules['string']}|{rules['word']}|{rules['name']}|[-$]\d)*+"
     return re.compile(token, flags), re.compile(run, flags)
 
@@ -128,6 +131,8 @@ class Lexer:
                     return text.lstrip("eE")  # the prefix of PostgreSQL's E'...'
                 case "dollar_quote":
                     return f"'{self._read_until(text)}'"
+                case "comment":
+                    pass
                 case "nested_comment":
                     self._skip_nested_comment()
                 case "code_start":
@@ -143,11 +148,12 @@ class Lexer:
         """Move past the next semicolon. This is much faster than reading the tokens before it."""
         if self._sql.find(";", self._position) < 0:
             self._position = len(self._sql)
-        # Alternate between skipping a run and reading the token that stopped it. A run may be empty, so the pattern
-        # always matches, and the loop ends only at a semicolon or at the end of the text.
-        while run := self._run_pattern.match(self._sql, self._position):
+            return
+        # That semicolon may be in a string or a comment. So skip a run, read the token that stopped it, and repeat.
+        while run := self._run_pattern.match(self._sql, self._position):  # always true, because a run may be empty
             self._position = run.end()
-            if next(self, ";") == ";":
+            token = next(self, None)
+            if token is None or token == ";":
                 return
 
     def _read_until(self, delimiter: str) -> str:

@@ -45,6 +45,7 @@ class PendingHook:
 
     Attributes:
         origin: The context variables and settings of the code that registered the hook, which are restored for it.
+            `origin.number` counts up with each registration.
         in_thread: A function such as `asyncio.to_thread`, through which a coroutine must call the hook if it blocks or
             needs a particular thread.
         message: The name of the message that the hook publishes, or "" for a hook of the application.
@@ -66,7 +67,8 @@ class Hooks:
 
     Attributes:
         on_added: A function that is called just before a hook or a waiter is added. It may raise to reject the
-            addition. Savepoints use it to notice changes, and a joined request to subscribe to the outcome.
+            addition. Savepoints use it to notice changes. An HTTP request that has joined its caller's transaction uses
+            it to subscribe to the outcome.
         task_ids: The ids of the tasks whose messages have been deferred.
     """
 
@@ -77,7 +79,7 @@ class Hooks:
         self._lock = threading.RLock()
         self._pending: dict[Moment, list[PendingHook]] = {moment: [] for moment in _MOMENTS}
         self._waiters: list[Future[bool]] = []
-        self._waiter_names: list[str] = []
+        self._waiter_names: list[str] = []  # for `log_dropped`; a name stays here after its waiter has been woken
 
     def add(self, moment: Moment, hook: PendingHook) -> bool:
         """Register `hook`. Return False if it is too late, because `Work.has_committed` has been set."""
@@ -92,7 +94,7 @@ class Hooks:
         """
         waiter: Future[bool] = Future()
         waiter.set_running_or_notify_cancel()  # a running future cannot be cancelled, so `set_result` always works
-        self._work.observers.append(self._note_outcome)
+        self._work.observers.append(self._wake_unless_committed)  # called once `has_committed` is set
         if self._append(self._waiters, waiter):
             self._waiter_names.append(name)
         else:
@@ -110,15 +112,16 @@ class Hooks:
                 items.append(item)
             return is_in_time
 
-    def _note_outcome(self) -> None:
-        """Wake the waiters unless the transaction has committed. After a commit, `Scope` runs the hooks first."""
+    def _wake_unless_committed(self) -> None:
+        # After a commit, `Scope` wakes the waiters instead, because it must run the on-commit hooks first.
         if not self._work.has_committed:
             self.wake_waiters(is_committed=False)
 
     def wake_waiters(self, *, is_committed: bool, start: int = 0) -> None:
         """Remove the waiters from position `start` onwards, and give them the outcome."""
         with self._lock:
-            waiters, self._waiters[start:] = self._waiters[start:], []
+            waiters = self._waiters[start:]
+            del self._waiters[start:]
         for waiter in waiters:
             waiter.set_result(is_committed)
 
@@ -129,7 +132,11 @@ class Hooks:
             return bool(self._pending["on_commit"] or self._pending["on_abort"] or self._waiters)
 
     def log_dropped(self, why: str) -> None:
-        """Log a warning for each message and named waiter that is given up, although the transaction may commit."""
+        """
+        Warn that each deferred message and named waiter is dropped.
+
+        This is called when the transaction may still commit, but this process will not learn of it in time.
+        """
         message_names = [hook.message for hook in self._pending["on_commit"]]
         for name in message_names + self._waiter_names:
             if name:

@@ -1,7 +1,8 @@
 """
 Access to this process's copy of an eventual map, including the wait for its keys on first use.
 
-A process has one `Replica`, which holds the `Contents` of each eventual map. A fork or a restart replaces the replica.
+An *eventual map* is read and written locally, and exchanges its changes with a member in the background. A process has
+one `Replica`, which holds the `Contents` of each such map. A fork or a restart replaces the replica.
 """
 
 from __future__ import annotations
@@ -44,7 +45,12 @@ def wait_until_synced_gen(contents: Contents, written: int, deadline_ms: int) ->
 
 
 class ContentsLoader:
-    """The means by which an eventual map and its watches get the map's contents from the current replica."""
+    """
+    Finds the contents of one eventual map in the current replica, for the map object and its watches.
+
+    Args:
+        resolve: The name of the map's *strategy*, which is the rule for merging concurrent writes.
+    """
 
     def __init__(self, node: Node, name: str, resolve: str) -> None:
         self.node = node
@@ -84,9 +90,11 @@ class ContentsLoader:
 
     def wait_on_first_use(self, contents: Contents) -> bool:
         """Wait for the contents if this is the process's first use of the map. Return False if that wait times out."""
-        is_in_time = contents.was_awaited or run(self.node.driver, self._wait_for_download_gen(contents))
+        if contents.was_awaited:
+            return True
+        is_downloaded = run(self.node.driver, self._wait_for_download_gen(contents))
         contents.was_awaited = True
-        return is_in_time
+        return is_downloaded
 
     def _wait_for_download_gen(self, contents: Contents) -> OpGen[bool]:
         """
@@ -97,13 +105,15 @@ class ContentsLoader:
         """
         node = self.node
         replica = replica_of(node)
-        replies = -1  # the replica's count before the latest wait; -1 ensures that there is a first wait
         deadline_ms = node.clock() + node.request_timeout_ms
-        while replies < replica.download_replies and node.clock() < deadline_ms:
-            replies = replica.download_replies
+        while node.clock() < deadline_ms:
+            replies_before = replica.download_replies
             with suppress(CommitTimeout):
+                # With `written=0`, this waits only for the download.
                 yield from wait_until_synced_gen(contents, written=0, deadline_ms=node.clock() + FIRST_READ_MS)
                 return True
+            if replica.download_replies == replies_before:
+                break  # the download has stalled
         log.warning(
             "the eventual map %r is being used before all of its keys have arrived; the remaining keys "
             "will appear later",

@@ -89,15 +89,15 @@ class Roster(Mapping[str, Any]):
         if not shares:
             return shares
         encoded = {encode_key(key): key for key in keys}
-        # Every member gets `size` keys, and the first `extras` members to need it get one more.
-        size, extras = divmod(len(encoded), len(shares))
+        # Every member gets `base_size` keys. The remainder goes to the first members that exceed this, one key each.
+        base_size, extras_left = divmod(len(encoded), len(shares))
         for encoded_key in sorted(encoded):
-            capacity = size + 1 if extras > 0 else size
+            capacity = base_size + 1 if extras_left > 0 else base_size
             with_room = [member for member, share in shares.items() if len(share) < capacity]
             chosen = max(with_room, key=partial(_score, encoded_key))
             shares[chosen].append(encoded[encoded_key])
-            if len(shares[chosen]) > size:
-                extras -= 1
+            if len(shares[chosen]) > base_size:
+                extras_left -= 1
         return shares
 
 
@@ -121,33 +121,33 @@ class _Membership:
     the keys, so at least one of them removes the new key.
 
     Args:
-        unique: A globally unique name, from which the names of the keys are derived.
+        join_id: A globally unique name for this call of `join`. The keys are named `join_id.0`, `join_id.1` and so on.
     """
 
-    def __init__(self, prefix: KeyPrefix, unique: str, member: str, payload: Any) -> None:
+    def __init__(self, prefix: KeyPrefix, join_id: str, member: str, payload: Any) -> None:
         self.member = member
         self.is_over = False
         self.driver: RequestDriver | None = None  # submits requests to the group's shard; set by `_Memberships.add`
         self._prefix = prefix
-        self._unique = unique
+        self._unique = join_id
         self._numbers = count()
         self._value = encode_value([member, payload])
-        self.ephemerals = [self._new_ephemeral_key()]  # one for each recent session, oldest first
+        self.ephemerals = [self._new_ephemeral_key()]  # a key for each recent session, oldest first
 
     def _new_ephemeral_key(self) -> EphemeralKey:
         return EphemeralKey(self._prefix, f"{self._unique}.{next(self._numbers)}", self._value)
 
-    def renew(self, driver: RequestDriver, view: SessionView) -> None:
-        """Rejoin the group in the session `view`, unless this membership has already joined in that session."""
-        if view.state is not SessionState.CONNECTED:
+    def renew(self, driver: RequestDriver, session: SessionView) -> None:
+        """Rejoin the group in `session`, unless this membership has already joined in that session."""
+        if session.state is not SessionState.CONNECTED:
             return
         session_of_latest_key = self.ephemerals[-1].request.view
-        if session_of_latest_key is view:
+        if session_of_latest_key is session:
             return
         ephemeral = self._new_ephemeral_key()
         # This may run in the node thread, which must not wait for a reply, so send the write in the background.
         request = ephemeral.request
-        request.view = view  # send it only in this session
+        request.view = session  # send it only in this session
         request.is_detached = True  # retransmit it until it is answered or the session expires
         request.wake = partial(self._log_if_refused, request)  # called when the request completes
         self.ephemerals.append(ephemeral)
@@ -188,23 +188,23 @@ class _Memberships:
 
     def __init__(self, node: Node) -> None:
         self.by_group: dict[_GroupBase, _Membership] = {}
-        self._listened: dict[NodeDriver, None] = {}  # the drivers, one per shard, that report their sessions to us
+        self._subscribed_drivers: dict[NodeDriver, None] = {}  # one per shard; they call `_session_changed`
 
     def add(self, group: _GroupBase, membership: _Membership) -> None:
         """Register `membership`, so that it is renewed in every new session."""
         driver = group._node.driver
         membership.driver = driver
         self.by_group[group] = membership
-        if driver not in self._listened:
-            self._listened[driver] = None
+        if driver not in self._subscribed_drivers:
+            self._subscribed_drivers[driver] = None
             driver.add_listener(partial(self._session_changed, driver))
         # The session may have changed since the first key was written, before the listener could renew this membership.
         membership.renew(driver, driver.view)
 
-    def _session_changed(self, driver: RequestDriver, view: SessionView, state: SessionState) -> None:
+    def _session_changed(self, driver: RequestDriver, session: SessionView, state: SessionState) -> None:
         for membership in list(self.by_group.values()):
             if membership.driver is driver:
-                membership.renew(driver, view)
+                membership.renew(driver, session)
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
         self.by_group.clear()
@@ -227,14 +227,14 @@ class _GroupBase:
         membership = self._node.component(_Memberships).by_group.get(self)
         return None if membership is None else membership.member
 
-    def _join_gen(self, payload: Any, member: str | None, unique: str) -> OpGen[str]:
+    def _join_gen(self, payload: Any, member: str | None, join_id: str) -> OpGen[str]:
         if member is None:
-            member = self.member or unique  # a repeated join keeps its name
+            member = self.member or join_id  # a repeated join keeps its name
         else:
             member = plain_name(member)
         encode_name(member, "member")  # validates the name
         memberships = self._node.component(_Memberships)
-        membership = _Membership(self._prefix, unique, member, payload)
+        membership = _Membership(self._prefix, join_id, member, payload)
         try:
             yield from membership.ephemerals[0].write_gen()
         except BaseException:
@@ -256,14 +256,14 @@ class _GroupBase:
 
     def _remove_gen(self, member: str) -> OpGen[bool]:
         _revision, items = yield from self._prefix.read_gen()
-        items_of_member = []
-        for item, value in items.items():
+        keys_of_member = []
+        for key, value in items.items():
             joined_as, *_ = decode_value(value)
             if joined_as == member:
-                items_of_member.append(item)
-        if not items_of_member:
+                keys_of_member.append(key)
+        if not keys_of_member:
             return False
-        return (yield from self._prefix.delete_gen(items_of_member))
+        return (yield from self._prefix.delete_gen(keys_of_member))
 
     def _members_gen(self) -> OpGen[Roster]:
         _revision, items = yield from self._prefix.read_gen()
@@ -313,6 +313,7 @@ class Group(_GroupBase):
             NoQuorum, CommitTimeout, LeadershipLost: The cluster did not respond. The request is retried in the
                 background.
         """
+        # `clean_up` normally just makes the call. On a thread that must not wait, it does so in the background.
         clean_up(partial(self._node.run, self._leave_gen(), "groups.leave", self.name))
 
     def remove(self, member: str) -> bool:

@@ -16,8 +16,12 @@ transactions in an event loop. They are admitted at one of three points:
 
 * A joined request waits for a slot when it arrives (`wait_gen`, and then `admit_callee`).
 * A transaction without a slot waits for one when it is about to use a database (`admit_late_gen`).
-* Blocking code in an event loop cannot wait at that point. Once a transaction that this process began, as its
-  *initiator*, has run such code, later ones in coroutines wait as soon as they begin (`admit_initiator_gen`).
+* A transaction that a coroutine begins may have to wait right at its start (`admit_initiator_gen`). This happens once
+  an earlier transaction that began in this process has used a blocking driver in an event loop. Such code cannot wait
+  when it reaches the database, because it would block the loop that the slots' holders need.
+
+A transaction's *initiator* is the process that began it, and a *callee* is a process that serves a joined request.
+`Work` is this process's part of a transaction, and `Scope` is the state that the code inside the transaction shares.
 
 A slot's holder may itself be waiting for nested work that needs a slot. To avoid a deadlock, the nested work gets a
 higher *rank*, and work never waits for holders of a lower rank (see `api.context.ranks`). `coordlib.txn.reservations`
@@ -89,7 +93,8 @@ class Admission:
                 capacities.append(capacity)
         if not capacities:
             return
-        slots = self._initiator_slots if isinstance(work, TransactionRecord) else self._callee_slots
+        is_initiator = isinstance(work, TransactionRecord)
+        slots = self._initiator_slots if is_initiator else self._callee_slots
         slot_count = max(1, min(capacities) * 3 // 4)
         if slot_count != slots.permits:
             slots.resize(slot_count)
@@ -126,6 +131,7 @@ class Admission:
             watchdog.get().call_after(IDLE_SECONDS, partial(self._end_idleness, reservations))
 
     def _end_idleness(self, reservations: Reservations) -> None:
+        """Take back a slot that is still unused, unless the request might be unable to wait for another one."""
         with self._lock:
             reservations.end_idleness(self._loop_blocking)
 
@@ -152,10 +158,10 @@ class Admission:
         if not self.applies_to(scope) or not resource.capacity():
             return
         reservations = scope.work.reservations
-        # The tasks of a transaction share one slot. If another task is already waiting for it, poll until it is done.
+        # The tasks of a transaction share one slot. While another task is waiting for it, the step is ASK_AGAIN.
         while True:
             with self._lock:
-                if scope.has_blocked_loop:
+                if scope.has_blocked_loop:  # remember this, so that later transactions get their slots in advance
                     is_initiator = scope.role is ScopeRole.INITIATOR
                     self._loop_blocking = self._loop_blocking.after_blocking(is_initiator=is_initiator)
                 step = reservations.reach_database(resource.name, can_pause=not scope.has_blocked_loop)
@@ -163,12 +169,13 @@ class Admission:
                 break
             yield Pause(_POLL_SECONDS)
         if step is AdmissionStep.PROCEED:
-            return
+            return  # it is admitted, and has already reserved a connection in this pool
         if step is AdmissionStep.WAIT:
             yield from self._wait_late_gen(scope, resource)
         self._reserve_connection(reservations, resource)
         if not scope.is_open:
-            reservations.release()  # the transaction ended during the wait, so nothing else would release these
+            # The transaction ended during the wait, so nothing else would release the new slot and connection.
+            reservations.release()
 
     def _wait_late_gen(self, scope: Scope, resource: Resource[Any]) -> OpGen[None]:
         """Wait for a slot, or continue without one if the caller cannot wait."""
@@ -182,7 +189,7 @@ class Admission:
                 reservations.stop_waiting()
         with self._lock:
             if reservations.state in (SlotState.HELD, SlotState.UNADMITTED):
-                return
+                return  # it has a slot, or another of its tasks has already got the permission to run without one
             # `wait_gen` returned without a slot, because waiting would have blocked the event loop.
             if not self._unadmitted_permits.acquire(blocking=False):
                 raise Overloaded(

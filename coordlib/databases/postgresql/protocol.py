@@ -7,7 +7,14 @@ decided, it is *finished* with COMMIT PREPARED or ROLLBACK PREPARED, on any conn
 the *gid*, consists of the ids of the transaction (`gtid`) and of the branch (`bqual`).
 
 A prepared branch may no longer exist by the time that it is finished. So before it prepares, it adds *evidence* to its
-bqual, from which any process can usually tell how it ended. The module `evidence` explains that.
+bqual, from which any process can usually tell how it ended (see the module `evidence`). The evidence consists of:
+
+* The *transaction number* (`xid`), which the server assigns when a transaction first writes or locks a row.
+* The server's *system identifier*, which differs between unrelated servers.
+* The server's *timeline*, which increases with each failover.
+
+The *WAL* is the server's write-ahead log, and an *LSN* is a position in it. A method whose name ends in `_gen` returns
+a `Flow`: a generator that yields each call to the driver, so that it works with blocking and asynchronous drivers.
 
 `PostgreSQLBase` stands for the database. It checks the server, begins branches, and finishes the prepared branches that
 a failed process has left behind. `_Branch` runs one branch, and has a blocking and an asynchronous subclass.
@@ -125,9 +132,8 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         super().__init__(name, dbapi.OperationalError, idle_max, connections_max)
         self._error_class: type[Exception] = dbapi.Error
         self._is_durable = is_durable
-        self._settings_by_connection: WeakKeyDictionary[object, _ServerSettings] = (
-            WeakKeyDictionary()
-        )  # keyed by driver connection
+        # The keys are the driver's connections, and not their wrappers.
+        self._settings_by_connection: WeakKeyDictionary[object, _ServerSettings] = WeakKeyDictionary()
         self._wal_positions: deque[tuple[bytes, int]] = deque(maxlen=_WAL_POSITIONS_MAX)  # (bqual, LSN)
 
     @abstractmethod
@@ -244,7 +250,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         return server
 
     def forget_server_settings(self, connection: DriverConnection) -> None:
-        """Make the next branch on `connection` find out which functions the server still allows."""
+        """Make the next branch on `connection` check again whether the server allows the functions in `WAL_COLUMNS`."""
         self._settings_by_connection.pop(connection.driver, None)
 
     # -- recovery
@@ -286,7 +292,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
                 raise
             # The transaction is no longer prepared, so find out how it ended.
             wal_positions = dict(self._wal_positions.copy())  # other threads may be appending
-            written_lsn = wal_positions.get(bqual, UNKNOWN)  # it lacks old branches, and those of other processes
+            written_lsn = wal_positions.get(bqual, UNKNOWN)  # known only if this process has prepared it recently
             return (yield from classify_vanished_gen(connection, bqual, written_lsn, commit))
         return Finish.DONE
 
@@ -403,7 +409,7 @@ _PROBLEM_BY_STATUS: Final[dict[int, str]] = {
 
 class _Branch(BranchBase[PostgreSQLBase, Any]):
     """
-    The logic shared by blocking and asynchronous PostgreSQL branches, written as generators (see `connection`).
+    The logic shared by blocking and asynchronous PostgreSQL branches.
 
     A branch starts with `begin_gen`. The commit protocol then runs either `_commit_one_phase_gen`, or `_prepare_gen`
     followed by `_commit_gen`. It runs `_rollback_gen` to abort. Once the branch has ended, the base class calls
@@ -413,8 +419,9 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
     PREPARE, and COMMIT PREPARED. An ORM can save the second one with `PostgreSQLBranch.select_with_evidence`.
 
     An application may take an advisory lock, write, and unlock. The branch commits only later, so the lock's next
-    holder would miss those writes. So either the branch keeps the lock until it has finished (`keep_advisory_locks`),
-    or it notices the unlock (`_note_statement`) and refuses to commit if it has written.
+    holder would miss those writes. With an ORM, `keep_advisory_locks` is called before each unlock, and holds the lock
+    until the branch has finished. Without one, `_note_statement` notices the unlock, and the branch then refuses to
+    commit if it has written.
 
     Args:
         give_back: Returns the connection to the resource's pool. None if the connection belongs to the application.
@@ -437,7 +444,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         self._give_back = give_back
         self._is_detached = False  # True once the prepared branch has left the connection to the application
         self._setting_value = f"{text_of(gtid)}/{bqual.hex()}"  # this branch's value of `_BRANCH_SETTING`
-        self._gid = ""  # the name for PREPARE TRANSACTION, which is known once the evidence is
+        self._gid = ""  # the name for PREPARE TRANSACTION; set at the vote, because it includes the evidence
         self._deferred_sql = ""  # SQL that `PostgreSQLBranch.defer` has left for the next message, if any
 
         # The evidence
@@ -448,7 +455,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         self._evidence_savepoint = ""  # a savepoint that exists only in the transaction that `_early_evidence` is for
 
         # Advisory locks
-        self._is_keeping_locks = False  # whether an ORM is calling `keep_advisory_locks`, as it does before each unlock
+        self._is_keeping_locks = False  # True from the first call of `keep_advisory_locks` onwards
         self._has_lost_lock = False  # whether the application has released a lock that the branch does not keep
 
     @property
@@ -511,6 +518,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         return rows
 
     def _note_statement(self, sql: bytes) -> None:
+        """Check whether one of the application's statements releases an advisory lock that the branch does not keep."""
         if not self._is_keeping_locks and releases_advisory_lock(sql, Dialect.POSTGRESQL):
             self._has_lost_lock = True
 
@@ -621,26 +629,26 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         return False
 
     def _can_use_early_evidence(self) -> bool:
-        """Return True if the evidence is already known, and there is no sign that the check would fail."""
+        """Return True if `_check_and_read_evidence_gen` can be skipped: the evidence is known, and all seems well."""
         connection = self._connection
         if self._early_evidence is None or self._has_lost_lock or connection.status != TransactionStatus.INTRANS:
             return False
-        # A readable socket may mean that the server has hung up. If the check then fails, the branch is certainly
-        # rolled back, whereas a PREPARE without an answer would leave it in doubt.
+        # A readable socket may mean that the server has hung up. It is better to find that out with the check, after
+        # which the branch is certainly rolled back. After an unanswered PREPARE, it might be prepared or not.
         return not is_readable(connection.fileno())
 
     def _prepare_gen(self) -> Flow[Vote]:
         """Vote: prepare the transaction if it has written anything, and commit it immediately otherwise."""
-        # In a failed transaction, PREPARE would roll back without an error. So a preamble precedes it in the same
-        # message, because any other statement does raise an error there. If the check is skipped, the preamble also
-        # releases the savepoint, which fails if the application has ended the transaction since the evidence was read.
+        # In a failed transaction, PREPARE silently rolls back, which would look like a successful vote. Any SELECT
+        # raises an error there, so the same message begins with a `preamble` that contains one.
         if self._can_use_early_evidence():
             evidence = self._early_evidence
+            # This fails if the application has ended the transaction since the evidence was read.
             release_savepoint = f"RELEASE SAVEPOINT {self._evidence_savepoint}"
             preamble = self._prepend_deferred_sql(f"{release_savepoint}; SELECT {self._renew_timeout_sql()}")
         else:
             evidence = yield from self._check_and_read_evidence_gen()
-            preamble = "SELECT"
+            preamble = "SELECT"  # PostgreSQL accepts a SELECT without columns
         if evidence is None:
             # Only a commit validates the reads of a serializable transaction, so a rollback would not do. Any NOTIFY
             # goes out now. (After a write, the server would refuse to prepare a transaction with a NOTIFY.)
@@ -677,8 +685,9 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             )
             failed.for_caller = RefusedConfigError(str(failed), reason="configuration")
             return failed
-        # The server uses these words if the session still holds an advisory lock that the branch has also taken.
-        why = HELD_AT_VOTE if "both session-level and transaction-level" in text else text
+        # The server refuses to prepare while the session still holds a lock that `keep_advisory_locks` has taken too.
+        holds_advisory_lock = "both session-level and transaction-level" in text
+        why = HELD_AT_VOTE if holds_advisory_lock else text
         return BranchFailed(f"{name!r} refused to prepare: {why}")
 
     # -- committing and rolling back
@@ -728,7 +737,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         if self.phase is Phase.PREPARING and finish in (Finish.HEURISTIC_COMMIT, Finish.UNVERIFIED):
             # The answer to PREPARE was lost, so the transaction number may never have reached the disk. After a crash
             # it may belong to another transaction, whose status says nothing about this branch.
-            finish = Finish.HAZARD
+            finish = Finish.HAZARD  # there is no proof of how it ended
         self._end_and_check_outcome(finish, commit)
 
     def _rollback_unprepared_gen(self) -> Flow[None]:
@@ -790,9 +799,11 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
             raise
         *selected, setting, xid, timeline, lsn = row
         self._written_lsn = parse_lsn(lsn)
-        # With early evidence the vote skips its check, so a lost connection may only be noticed at PREPARE. Proving the
-        # rollback then needs the system identifier, so the evidence is not kept if that is unknown.
-        if setting == self._setting_value and self._system != UNKNOWN:
+        is_same_transaction = setting == self._setting_value
+        # With early evidence, the vote skips its check, and may send PREPARE on a connection that is already lost.
+        # Without the system identifier, `classify_vanished_gen` could not prove that the branch was then rolled back.
+        can_prove_rollback = self._system != UNKNOWN
+        if is_same_transaction and can_prove_rollback:
             self._early_evidence = self._pack_evidence(xid, timeline)
             self._evidence_savepoint = savepoint
         return selected
@@ -808,6 +819,7 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
         return bool(xid)
 
     def can_drop_row_locks(self) -> bool:
+        """Return True if the branch has locked rows but written nothing, so it can roll back instead of preparing."""
         # A row lock gives a transaction a number, just as a write does. Only the table locks tell the two apart.
         evidence = self.resource.run(self._check_and_read_evidence_gen())
         if evidence is None:  # without a transaction number, it has no row locks

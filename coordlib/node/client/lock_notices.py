@@ -67,10 +67,11 @@ class LockNotices:
         try:
             session, sequence, token, is_broken = map(int, commands.decode_reply(body)[:4])
         except (CoordError, ArithmeticError, TypeError, ValueError):
-            return None
+            return None  # ignore a malformed notice, which is as harmless as a lost one
         if session != view.session_id:
             return None
-        # (token, True) is greater than (token, False), so a late notice of the grant cannot overwrite that of a break.
+        # The notice of a grant may arrive after the notice that the lock was broken, and must not overwrite it. `max`
+        # ensures that, because (token, True) is greater than (token, False).
         earlier = view.notices.get(sequence, (0, False))
         view.notices[sequence] = max((token, bool(is_broken)), earlier)
         if sequence in self._waits:
@@ -79,12 +80,14 @@ class LockNotices:
         # its grant and then reads the notices. At least one of the two threads therefore sees both, and no break is
         # missed.
         grant = view.grants.get(sequence)
+        # Drop the oldest notice only now, because it may be the one that `_end_wait` has just read.
         if len(view.notices) > NOTICES_MAX:
             oldest = next(iter(view.notices))
             del view.notices[oldest]
         if not is_broken or grant is None:
             return None
-        # This request is never sent. The caller reports it as completed, which makes the driver call `grant.broken`.
+        # The client does not call the holder itself. It reports this dummy request as completed, without ever sending
+        # it, and the thread that runs the client then calls `wake`, as it does for every completed request.
         wake_up = Request(RequestKind.WAIT, b"")
         wake_up.wake = grant.broken
         return wake_up

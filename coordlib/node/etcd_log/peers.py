@@ -1,8 +1,9 @@
 """
 Tracks the members of a cluster in etcd, which are the processes that have a key under `members/`.
 
-`EtcdLog` reads those keys regularly, and passes them to `EtcdPeers.take`. That updates the member list in `Peers`, the
-class that members with a disk use too, and the kernel then connects to the new members. This module performs no I/O.
+`EtcdLog` polls those keys, and passes them to `EtcdPeers.take`, which replaces the member list in `Peers`. The node
+then connects to the new members. `Peers` is the record of the other members and their connections, which members with a
+disk use too. This module performs no I/O.
 
 Members discover each other at different times, and drop messages from members that they have not discovered yet. Each
 member therefore sends an *announcement* (`Announce`) to its peers until they answer. A peer is *trusted* once its own
@@ -33,6 +34,8 @@ class EtcdPeers:
     Tracks the other members that are registered in etcd, and introduces this member to each of them.
 
     Args:
+        keyring: The keys that authenticate and decrypt the values in etcd.
+        out: Collects the messages to send and the lines to log.
         on_met: Called with the name of a member that now accepts our messages, but may have dropped earlier ones.
 
     Attributes:
@@ -48,28 +51,29 @@ class EtcdPeers:
         self._out = out
         self._on_met = on_met
         self._record = MemberRecord(membership.node_id, membership.endpoints[membership.node_id], self.run_id)
-        self._values: dict[bytes, bytes] = {}  # the keys under `members/` at the last poll
+        self._values: dict[bytes, bytes] = {}  # the keys and values under `members/` at the last poll
         membership.replace([self._record])
 
     def take(self, found: Mapping[bytes, bytes]) -> None:
         """Update the list of members from `found`, the keys and values returned by a poll of etcd."""
-        self._peers.is_formed = True  # this is only called once the cluster has been found in etcd
-        values = {key: value for key, value in found.items() if key.startswith(MEMBERS)}
-        if values == self._values:
+        self._peers.is_formed = True  # the cluster exists in etcd, so this member may announce its id
+        registrations = {key: value for key, value in found.items() if key.startswith(MEMBERS)}
+        if registrations == self._values:
             return
-        self._values = values
-        self.members = members_in(values, self._keyring)
-        strays = values.keys() - {MEMBERS + name.encode() for name in self.members}
+        self._values = registrations
+        self.members = members_in(registrations, self._keyring)  # skips the values that are not authentic
+        strays = registrations.keys() - {MEMBERS + name.encode() for name in self.members}
         if strays:
             text = f"the key {min(strays)!r:.100} of this cluster in etcd is ignored: no member has written it"
             self._out.log(logging.WARNING, "etcd.stray-key", text)
-        # `since` is normally the index of the log entry that added the member, and `Peers` treats a record with another
-        # `since` as a new member. No entry adds these members, so derive a number that differs after each restart.
+        # `since` is normally the log index at which a member was added, and `Peers` sees a new member when it changes.
+        # There is no such index here. A number taken from the random run id makes each restart count as a new member.
         records = {
             name: MemberRecord(name, member.endpoint, member.run_id, since=int.from_bytes(member.run_id[:7]))
             for name, member in self.members.items()
         }
-        records[self._record.name] = self._record  # even if this member is not registered, or has a namesake
+        # Always list this member, even if it is not registered or another process has registered under its name.
+        records[self._record.name] = self._record
         self._peers.membership.replace(records.values())
 
     @property
@@ -112,6 +116,6 @@ class EtcdPeers:
         return True
 
     def _announce(self, name: str, *, wants_answer: bool) -> None:
-        """Send the member `name` this member's profile and an announcement, which lists no disks."""
-        self._out.send(name, self._peers.profile)
+        """Send the member `name` an announcement, which lists no disks."""
+        self._out.send(name, self._peers.profile)  # this member's features, and its fitness to lead
         self._out.send(name, self._peers.announcement(name)._replace(known_disks=(), wants_answer=wants_answer))

@@ -16,6 +16,9 @@ Work is admitted while three budgets last:
 
 Timers and messages between members never wait here. A keep-alive, which renews a client's session, waits only for its
 *frame*, the batch of messages in which it arrived, to be decoded.
+
+A client is identified by an `Asker`. That is its *route*, the bytes that name its connection to this member, or a pair
+of a member's name and a route if that member has forwarded the request.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ WAIT_MS_MAX: Final = 3000
 """How long work may wait in a queue before it is refused."""
 
 SMALL_BYTES: Final = 512
-"""The size up to which a command or a reply counts as *small*. Those are limited only by their number."""
+"""The size up to which a command or a reply is *small*. Small replies do not count against the memory budget."""
 
 TASK_OVERHEAD_BYTES: Final = 512
 """The approximate memory overhead of a request, which is added to the size of each task in a queue."""
@@ -107,10 +110,10 @@ class WorkScheduler:
     Attributes:
         clock: Returns the monotonic time in ms. Unlike a `now` argument, it advances within an iteration of the loop.
         log_has_room: Returns True if a command of the given size may be appended now.
-        notices: The *notices* to send, which are replies that answer no request. The kernel removes them, and must send
-            them after the replies that were passed to `charge`. Otherwise a client could send a receipt before it has
-            read the replies that this confirms.
-        timers: The timers and their callbacks, to be added to the kernel's.
+        notices: The *notices* to send, which are replies that answer no request. The member removes them, and must send
+            them after the replies that it has passed to `charge`. If a request for a receipt overtook those replies,
+            the client would confirm them without having read them.
+        timers: The timers and their callbacks, which the member adds to its own.
     """
 
     def __init__(self, node_id: str, tuning: Tuning, clock: Callable[[], int]) -> None:
@@ -226,8 +229,8 @@ class WorkScheduler:
         """
         Serve these queues round-robin for one slice.
 
-        A queue that is waiting for memory is left out of the rest of the slice. Only `_pop` moves a queue to the back,
-        so such a queue stays near the front, and gets the memory first when some becomes free.
+        If there is no room for the result of a queue's first task, that queue is skipped for the rest of the slice. It
+        keeps its place in `_queues` while the served queues move to the back, so it comes first once there is room.
         """
         self._slice.renew()
         rotation = deque(keys)
@@ -240,11 +243,12 @@ class WorkScheduler:
         """
         Run some tasks from one queue, and return False if none of them could proceed.
 
-        Stop when the clock reaches the next millisecond, or when the tasks have used `RECEIPT_BYTES` or the rest of the
-        slice.
+        The queue's turn ends when the clock reaches the next millisecond, or when its tasks have used up their share of
+        the slice's bytes.
         """
         began_ms = self.clock()
-        stop_at_bytes = max(0, self._slice.left_bytes - RECEIPT_BYTES)  # `left_bytes` counts down to this value
+        left_bytes_at_start = self._slice.left_bytes
+        share_bytes = min(RECEIPT_BYTES, left_bytes_at_start)
         has_worked = False
         while key in self._queues and self._can_run_or_refuse(key, now):
             has_worked = True
@@ -255,12 +259,13 @@ class WorkScheduler:
                 task.run(now)
             else:
                 self._refuse(task.refuse)
-            if self.clock() > began_ms or self._slice.left_bytes <= stop_at_bytes:
+            used_bytes = left_bytes_at_start - self._slice.left_bytes  # includes the replies passed to `charge`
+            if self.clock() > began_ms or used_bytes >= share_bytes:
                 break
         return has_worked
 
     def _can_run_or_refuse(self, key: _QueueKey, now: int) -> bool:
-        """Return True if the queue's first task has the memory to run, or has waited so long that it is refused."""
+        """Return True if the queue's first task has room for its result, or is so old that it will be refused."""
         kind, client = key
         task = self._queues[key][0]
         return now - task.queued_ms >= WAIT_MS_MAX or self._has_room_for_result(kind, client, task.size_bytes)

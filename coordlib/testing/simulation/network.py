@@ -2,7 +2,8 @@
 The simulation's clock and the state of its network, on which `World` runs the processes of a cluster.
 
 `Network` has the virtual time and the queue of scheduled events, and knows which traffic is blocked. `wires` defines
-its connections, and `transport` sends frames over them.
+its connections, and `transport` sends frames over them. A `Wire` is one connection, from the *dialer* that opened it to
+a *listener*. A `Link` is the dialer's standing wish to be connected, and gets a new wire whenever the old one breaks.
 
 A *host* is a simulated machine. It runs either a single client, or a member and possibly one application, and has the
 name of that client or member. Traffic between hosts can be blocked in two ways. A *cut* makes their connections time
@@ -65,7 +66,8 @@ class Network:
 
     Args:
         timings, tunings: Alternatives to a single `timing` or `tuning`, for a cluster whose processes differ.
-        network, disk, clock: The profiles that describe how these behave while no fault is active.
+        network, disk, clock: The *profiles*, which describe how the network, the disks and the clocks behave while no
+            fault is active. The attributes of the same names hold them.
         is_sealed: Whether frames are really encrypted. Otherwise, a cheaper checksum replaces the cipher.
         group: The number of the Raft group, which is 0 in a cluster without shards.
 
@@ -111,7 +113,7 @@ class Network:
         self.tuning = self.tunings[0]
         self.limits = limits or Limits()
         self.clock = clock or ClockProfile()
-        # Whether the clocks drift no more than every process assumes. Only then must leases and sessions be safe.
+        # True if the clocks stay within every process's drift bound. Otherwise, leases and sessions may be unsafe.
         self.are_clocks_bounded = self.clock.is_bounded(min(each.drift_percent for each in self.timings))
         self.set_surroundings(network or NetworkProfile(), disk or DiskProfile())
         self.is_sealed = is_sealed
@@ -190,6 +192,7 @@ class Network:
         heap = self._heap
         ready = self.ready
         pop = heapq.heappop
+        # To detect an endless loop, count down the events at each instant, and name the last few for the error message.
         events_left = EVENTS_PER_INSTANT_MAX
         last_events: list[str] = []
         while True:
@@ -197,17 +200,17 @@ class Network:
                 return True
             events_left -= 1
             next_at = heap[0][0] if heap else None  # the time of the earliest scheduled event
-            if next_at is not None and next_at <= self.now:
+            if next_at is not None and next_at <= self.now:  # an event is due
                 _time_ms, _serial, action, arguments = pop(heap)
                 if events_left < EVENTS_NAMED_MAX:
                     last_events.append(getattr(action, "__qualname__", repr(action)))
                 action(*arguments)
-            elif ready:
+            elif ready:  # all due events have run, and a process is waiting for its turn
                 process = ready.popleft()
                 if events_left < EVENTS_NAMED_MAX:
                     last_events.append(f"a turn of {process.name}")
                 process.take_turn()
-            elif next_at is not None and next_at <= end:
+            elif next_at is not None and next_at <= end:  # this instant is finished, so jump to the next event
                 self.now = next_at
                 events_left = EVENTS_PER_INSTANT_MAX
                 last_events.clear()
@@ -265,8 +268,8 @@ class Network:
 
     def pairs_around(self, name: str) -> list[Pair]:
         """Return the (source, destination) pairs between the host `name` and every other host, in both directions."""
-        # A host has the name of its member or only client, so this skips just the applications on members' hosts.
-        hosts = [host for host, process in self.processes.items() if host == process.host]
+        # Each host has exactly one process of the same name, which is its member or its client.
+        hosts = [process_name for process_name, process in self.processes.items() if process_name == process.host]
         others = [host for host in hosts if host != name]
         return [(name, other) for other in others] + [(other, name) for other in others]
 
@@ -330,7 +333,7 @@ class Network:
             is_still_backed_up = False
             for direction, receiver in ((TO_LISTENER, wire.listener), (TO_DIALER, wire.link.dialer)):
                 if not wire.waiting[direction] or not receiver.process.is_up:
-                    continue
+                    continue  # there is nothing to deliver, or no process left to receive it
                 if wire.pairs[direction] in self.blocked or receiver.is_full:
                     is_still_backed_up = True
                 else:
