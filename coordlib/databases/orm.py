@@ -108,7 +108,7 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
     @property
     @abstractmethod
     def _history(self) -> Impact:
-        """The combined impact of the application's statements in the branch, including those that were rolled back."""
+        """Flags for what the application's statements in the branch have done, even if they were rolled back."""
 
     @abstractmethod
     def _check(self) -> None:
@@ -135,6 +135,7 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
         self._has_used_advisory_locks = True
 
     def keep_advisory_locks(self) -> bool:
+        """Hold the connection's advisory locks until the branch has finished. Return False if that is impossible."""
         return self._branch is not None and self._branch.keep_advisory_locks()
 
     # -- the commit protocol
@@ -147,7 +148,7 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
             if self._branch is None:
                 vote = Vote.READ_ONLY
             elif self._has_failed_with_only_locks and self._branch.can_drop_row_locks():
-                # There is nothing to commit, so free the rows now instead of holding them until the decision.
+                # The database confirms that there is nothing to commit, so unlock the rows now, before the decision.
                 self._branch.rollback()
                 self._release(Ending.ROLLED_BACK)
                 return Vote.READ_ONLY
@@ -210,9 +211,9 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
         try:
             self._check()
             if self.is_callee and self._has_used_advisory_locks:
-                # A callee is about to give its connection back, so it must not prepare while that connection still has
-                # an advisory lock. This call takes any such lock at transaction level too, and PostgreSQL refuses to
-                # prepare a transaction that holds a lock at both levels.
+                # A callee gives its connection back when it votes, so the next request would inherit any advisory lock
+                # that is still held. This call makes the prepare fail in that case: it takes each such lock for the
+                # transaction too, and PostgreSQL refuses to prepare if a lock is held in both ways.
                 self.keep_advisory_locks()
             yield
         except BaseException as error:
@@ -258,7 +259,7 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
         if branch is None:
             is_usable = True
         elif ending is Ending.PREPARED:
-            is_usable = branch.detach()
+            is_usable = branch.detach()  # False on MariaDB, where a prepared branch has to keep the socket
         else:
             branch.abandon()  # this closes the connection of a branch that has not ended
             is_usable = branch.is_connected

@@ -11,6 +11,11 @@ for a lock or a writer, n for a semaphore, and `SHARED` for a reader. It is gran
 of its locks, and both it and all current holders permit one more holder. All queues are in log order, so waiters never
 block each other in a cycle.
 
+An acquisition *ends* when it is released or its session ends. In two cases it still blocks others after that:
+
+* It asked for a *lock delay*, a grace period after its session expires, because its process may still be running.
+* It is *pinned* by a prepared transaction that relied on the lock, until the databases have committed or rolled back.
+
 Invariants:
 
 * A lock never has more holders than any of them permits.
@@ -164,23 +169,24 @@ class Locks(Kind):
         return self._grant_or_queue(sorted(locks), wait, terms)
 
     @claim.before_append
-    def _check_claim(self, locks: list[bytes], wait: bool, *terms: int) -> None:
-        _check_terms(locks, Terms(*terms))
-        self._check_limits_and_availability(locks, wait, Terms(*terms))
+    def _check_claim(self, locks: list[bytes], wait: bool, *permits_and_delay: int) -> None:
+        terms = Terms(*permits_and_delay)
+        _check_terms(locks, terms)
+        self._check_limits_and_availability(locks, wait, terms)
 
     def _check_limits_and_availability(self, names: list[bytes], wait: bool, terms: Terms) -> bool:
         """Check an acquisition against the limits, and return True if it could be granted immediately."""
         limits = self.context.limits
         session = self.context.session
-        is_free = True
+        is_available = True
         longest_queue = 0
         for name in names:
             lock = self.table.get(name)
             if lock is not None:
                 longest_queue = max(longest_queue, len(lock.waiters))
                 if lock.waiters or not lock.has_room(terms.permits):
-                    is_free = False
-        if not is_free:
+                    is_available = False
+        if not is_available:
             if not wait:
                 return False  # the acquisition will be refused, so it uses no quota
             if longest_queue >= limits.lock_waiters_max:
@@ -190,19 +196,19 @@ class Locks(Kind):
         of_session = self._by_session.get(session)
         if of_session is not None and len(of_session) >= limits.session_acquisitions_max:
             raise exceeded("session_acquisitions_max", limits.session_acquisitions_max, len(of_session) + 1)
-        return is_free
+        return is_available
 
     def _grant_or_queue(self, names: list[bytes], wait: bool, terms: Terms) -> tuple[bool, int, int]:
         """Grant the locks or queue the caller. Return whether they were granted, the token and the queue position."""
-        is_free = self._check_limits_and_availability(names, wait, terms)
-        if not (is_free or wait):
+        is_available = self._check_limits_and_availability(names, wait, terms)
+        if not is_available and not wait:
             return False, NO_TOKEN, 0
         session = self.context.session
         sequence = self.context.sequence
         new = AcquisitionRecord(session, sequence, names, terms)
         self._by_session.setdefault(session, {})[sequence] = new
         self.acquisition_count += len(names)
-        if is_free:
+        if is_available:
             self._give_token(new)
         place = 0  # with several locks, the place in the longest queue
         for name in names:
@@ -213,10 +219,10 @@ class Locks(Kind):
             else:
                 self.table.touch(name)  # a snapshot in progress must get the lock as it was
             lock.add(new)
-            if not is_free:
+            if not is_available:
                 place = max(place, len(lock.waiters))
                 self._update_contended(name)
-        return is_free, new.token, place
+        return is_available, new.token, place
 
     @command(17, KeyRole.CLIENT)
     def release(self, lock: Name, acquisition: Uint) -> tuple[str]:
@@ -304,7 +310,7 @@ class Locks(Kind):
         """Return a notice for each revoked or seized lock that `session` has not released, for the leader to resend."""
         records = self._by_session.get(session, {}).values()
         revoked = [LockBroken(session, record.sequence, record.token) for record in records if record.is_broken]
-        seized = [LockBroken(session, sequence, token) for holder, sequence, token in self.seized if holder == session]
+        seized = [LockBroken(session, sequence, token) for owner, sequence, token in self.seized if owner == session]
         return revoked + seized
 
     @command(21, KeyRole.MEMBER, is_internal=True)
@@ -365,7 +371,7 @@ class Locks(Kind):
         session = acquisition.session
         sequence = acquisition.sequence
         self._save_for_snapshots(acquisition)
-        if acquisition.has_ended and acquisition.is_delayed:  # the first test saves a call on every release
+        if acquisition.has_ended and acquisition.is_delayed:  # `has_ended` only avoids calling the property
             del self._delayed[bisect_left(self._delayed, (acquisition.until_ms, session, sequence))]
         if acquisition.pin_count:
             acquisition.has_ended = True
@@ -466,18 +472,20 @@ class Locks(Kind):
             StaleGrant: No current holder of the lock has that token.
         """
         state = self.table.get(lock)
-        holder = None
-        if state is not None:
-            holder = state.holders.get(token) or state.oldest_holder  # the error names the oldest holder's token
-        if holder is None or holder.has_ended or holder.token != token:
-            present = NO_TOKEN if holder is None or holder.has_ended else holder.token
-            raise StaleGrant(
-                f"token {token} was refused, because the lock's current token is {present or None}",
-                lock=lock,
-                token=token,
-                holder_token=present,
-            )
-        return holder
+        holder = None if state is None else state.holders.get(token)
+        if holder is not None and not holder.has_ended:
+            return holder
+        present = NO_TOKEN  # the token that the error reports as the current one
+        if state is not None and holder is None:
+            oldest = state.oldest_holder
+            if oldest is not None and not oldest.has_ended:
+                present = oldest.token
+        raise StaleGrant(
+            f"token {token} was refused, because the lock's current token is {present or None}",
+            lock=lock,
+            token=token,
+            holder_token=present,
+        )
 
     def pin(self, guards: Sequence[tuple[bytes, int]], gtid: bytes, branches: Sequence[tuple[str, str, bytes]]) -> None:
         """
@@ -489,14 +497,14 @@ class Locks(Kind):
             branches: The resource, node and id of each prepared branch, as in `PinningBranch`.
         """
         holders = [self.check_guard(lock, token) for lock, token in guards]
-        pinned = [[holder.session, holder.sequence] for holder in holders]
+        newly_pinned = [[holder.session, holder.sequence] for holder in holders]
         for resource, node, branch in branches:
-            before = self.pins.get(gtid + branch)
-            pairs = pinned
-            if before is not None:
-                earlier_pairs = decode(before)[_PINNED_ACQUISITIONS_FIELD]
-                pairs = earlier_pairs + pinned
-            self.pins.put(gtid + branch, encode((gtid, resource, node, branch, pairs)))
+            existing_record = self.pins.get(gtid + branch)
+            all_pinned = newly_pinned
+            if existing_record is not None:
+                already_pinned = decode(existing_record)[_PINNED_ACQUISITIONS_FIELD]
+                all_pinned = already_pinned + newly_pinned
+            self.pins.put(gtid + branch, encode((gtid, resource, node, branch, all_pinned)))
         for holder in holders:
             holder.pin_count += len(branches)
 

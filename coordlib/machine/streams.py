@@ -6,8 +6,11 @@ all streams. Both start at 1 and are never reset, even when a stream is deleted 
 
 The events themselves are not part of the state. A command emits them as a consequence (`EventsAppended`), and the
 member stores them in files, from which queries read them (`Context.events`). For each stream, memory therefore holds
-only its version and its *trail*, which leads to its events (`stream_trails`). For a deleted stream it holds the last
-version, and queries hide all events up to that version.
+only its version and its *trail*. For a deleted stream it holds the last version, and queries hide all events up to it.
+
+A trail is a backward skip list (see `stream_trails`). Each of its *levels* is a position of 8 bytes. Level 0 points to
+the stream's last event, level 1 to the last event whose version is a multiple of 32, level 2 of 1024, and so on. Each
+stored event carries the trail that its stream had just before it. A *place* is a version together with its trail.
 
 Three queries return events: `read` pages through one stream, `feed` follows all streams as events arrive, and `scan`
 pages through a range of all streams.
@@ -107,8 +110,8 @@ class Streams(Kind):
         first: The position of the oldest retained event, without gaps.
         next: The position that the next appended event will have, without gaps.
         keep_events, keep_ms: The retention limits by count and by age. 0 means no limit.
-        times: Samples for retention by age, in ascending order. Each maps a position to an elapsed time at which all
-            earlier events had already been appended.
+        times: Samples for retention by age, in ascending order. `{500: t}` means that all events before position 500
+            had been appended by the time `t`, on the clock of `Context.now_ms`.
         step_ms: The minimum time between two samples in `times`.
         last_hidden: The position of the newest event that was hidden by deleting its stream, without gaps.
         next_slot: The index in `slots` that the next receipt will use.
@@ -220,7 +223,8 @@ class Streams(Kind):
         This normally happens on each append. When there is little room for events, appends may be refused, so the
         leader logs this command instead.
         """
-        if self.next not in self.times:  # replacing that sample would make the existing events seem younger
+        # If nothing was appended since the last sample, a new one would overwrite its time, and no event would age.
+        if self.next not in self.times:
             self._sample_time()
         self._apply_retention()
         return ()
@@ -228,10 +232,10 @@ class Streams(Kind):
     @command(92, KeyRole.MEMBER, is_internal=True)
     def introduce(self) -> tuple[()]:
         """
-        Do nothing. This command exists only to stop members that are too old to know it.
+        Do nothing, except that a member of version 0.1 shuts down when it finds this unknown command in the log.
 
-        When the log is in etcd, the snapshots must contain the events, and a member of version 0.1 would leave them
-        out. The leader therefore logs this command before the first append.
+        When the log is in etcd, the snapshots must contain the events, and such a member would lose them by leaving
+        them out. The leader therefore logs this command before the first append.
         """
         return ()
 
@@ -358,19 +362,21 @@ class Streams(Kind):
         Raises:
             RevisionCompacted: The first event of the page has been dropped.
         """
-        end = self._last_place(stream)
+        last_place = self._last_place(stream)
         deleted = self._deleted_version(stream)
-        version = end.version if end.trail else 0  # a deleted stream has no trail, and is reported as version 0
+        version = last_place.version if last_place.trail else 0  # a deleted stream has no trail, and is reported as 0
         revision = self.context.index
         limit_events = max(1, min(limit_events, PAGE_EVENTS_MAX))
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
         after = max(after, deleted)
-        range_last = min(end.version, before - 1)
-        # Trails only point backwards, so every page is read from its last version back towards `after`. A forward page
-        # must begin right after `after`. If `limit_bytes` ends the read before it gets there, try a shorter page.
+        range_last = min(last_place.version, before - 1)
         page_last = range_last if is_backward else min(range_last, after + limit_events)
+        # Trails only point backwards, so even a forward page is read from its last version down. The loop repeats only
+        # if `limit_bytes` stops such a read before it reaches the page's first version, `after + 1`.
         while after < page_last:
-            events, rest = self._read_backwards(self._seek(end, page_last), after, limit_events, limit_bytes)
+            page_end = self._seek(last_place, page_last)
+            # `rest` is the place of the newest event that was not read.
+            events, rest = self._read_backwards(page_end, after, limit_events, limit_bytes)
             if is_backward and events:
                 return StreamPage(version, deleted, revision, is_more=rest.version > after, events=events)
             if rest.version == after:  # the forward page is complete
@@ -382,7 +388,7 @@ class Streams(Kind):
                     revision=after,
                     oldest=rest.version + 1,
                 )
-            page_last = after + len(events)  # at most this many will fit
+            page_last = after + len(events)  # try a shorter page, with as many events as have just fitted
         return StreamPage(version, deleted, revision, is_more=False, events=[])
 
     @read.waits_for
@@ -402,11 +408,11 @@ class Streams(Kind):
     def _seek(self, place: StreamPlace, version: int) -> StreamPlace:
         """Follow the stream's trails back from `place` to `version`, stopping early if older events were dropped."""
         while place.version > version:
-            # Each level points to the event with the version `target`. Reading that event gives its trail, which is the
-            # place `target - 1`. Take the longest jump that neither passes `version` nor needs a dropped event.
+            # Take the longest jump that neither passes `version` nor needs a dropped event. A jump reads the event that
+            # a level points to, and lands one version before it, because an event carries its predecessor's trail.
             for level in reversed(range(len(place.trail) // 8)):
-                target = place.version - place.version % STRIDE**level
-                if target > version and place.position(level) >= self._first_readable:
+                pointed_version = place.version - place.version % STRIDE**level
+                if pointed_version > version and place.position(level) >= self._first_readable:
                     place = place_before(self._read_event(place.position(level)))
                     break
             else:  # even the event at `place` has been dropped
@@ -484,14 +490,14 @@ class Streams(Kind):
         Raises:
             RevisionCompacted: Events after this position have been dropped, or the position was lost in a restore.
         """
-        # If this query has been waiting, the events up to `quiet` are known not to match it.
+        # If this query has been waiting, skip the events that arrived in the meantime and are known not to match it.
         after = max(after, self.context.quiet.position)
         position = self._first_readable_after(after, is_whole)
         if position >= self.next:
             return after, []
         events = self.context.events.read(position, self.next - position, min(limit_bytes, PAGE_BYTES_MAX))
-        after = with_gaps(self.gaps, position + len(events) - 1)
-        return after, self._filter(position, events, category, types)
+        last_examined = with_gaps(self.gaps, position + len(events) - 1)
+        return last_examined, self._filter(position, events, category, types)
 
     @feed.waits_for
     def _feed_topics(self, after: int, category: bytes | None, types: Sequence[str], *_: object) -> Topics:
@@ -539,7 +545,8 @@ class Streams(Kind):
         events = self.context.events.read(position, count, PAGE_BYTES_MAX)
         # A read returns fewer events if the page is full or a file ends. In that case, start again closer to `stop`.
         while position + len(events) < stop:
-            position = max(position + len(events), stop - len(events))
+            first_unread = position + len(events)
+            position = max(first_unread, stop - len(events))  # ask for no more events than the last read returned
             events = self.context.events.read(position, stop - position, PAGE_BYTES_MAX)
         return position, events
 
@@ -565,15 +572,15 @@ class Streams(Kind):
     def _first_readable_after(self, after: int, is_whole: bool = False) -> int:
         """Return the position, without gaps, of the first readable event after `after`. See `feed` for the errors."""
         check_not_lost(self.gaps, "position", after)
-        first = self._first_readable
+        readable = self._first_readable
         following = without_gaps(self.gaps, after) + 1
-        # An `after` of 0 asks for whatever is still retained, so dropped events are only an error then if `is_whole`.
-        if following < first and (after or is_whole):
-            first = with_gaps(self.gaps, first)
+        needs_every_event = after != 0 or is_whole  # otherwise the caller asks for whatever is still retained
+        if following < readable and needs_every_event:
+            first = with_gaps(self.gaps, readable)
             raise RevisionCompacted(
                 f"the events from position {after + 1} to {first - 1} are no longer kept", revision=after, oldest=first
             )
-        return max(following, first)
+        return max(following, readable)
 
     @property
     def _first_readable(self) -> int:
@@ -623,6 +630,7 @@ class Streams(Kind):
         return len(appends) * (receipt_size + slot_size)
 
     def _find_receipt(self, stream: bytes, id: bytes) -> AppendReceipt:
+        """Return the receipt of the append `id`. If there is none, all fields are 0, so the digest is `_NO_DIGEST`."""
         record = self.receipts.get(id + stream) or bytes(_RECEIPT.size)
         return AppendReceipt(*_RECEIPT.unpack(record))
 
@@ -710,8 +718,8 @@ class Streams(Kind):
         for name, _ in self.streams.items():
             end = self._last_place(name)
             trail = [end.position(level) for level in range(len(end.trail) // 8)]
-            levels = [level for level in range(len(trail) + 1) if STRIDE**level <= end.version]
-            invariant(0 < len(trail) <= len(levels), "the trail of %r does not fit to its version", name)
+            possible_levels = [level for level in range(len(trail) + 1) if STRIDE**level <= end.version]
+            invariant(0 < len(trail) <= len(possible_levels), "the trail of %r does not fit to its version", name)
             invariant(end.version > self._deleted_version(name), "the versions of %r have begun again", name)
             invariant(trail == sorted(trail, reverse=True), "the trail of %r goes forward", name)
             invariant(trail[-1] > 0 and trail[0] < self.next, "the trail of %r leads nowhere", name)

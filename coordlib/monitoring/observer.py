@@ -68,7 +68,7 @@ class MonitoringClient:
     def _connect(self, settings: ClientSettings) -> None:
         self._settings = settings
         self.driver = ClientDriver(settings, wants_session=False)
-        self.driver.begin()
+        self.driver.begin()  # connects in the background, whereas `driver.start` also waits
         self._settling_end_ms = 0  # the time at which `SETTLE_MS` ends, or 0 until `_begin_settling` is called
 
     def __enter__(self) -> Self:
@@ -129,11 +129,11 @@ class MonitoringClient:
                 # endpoints at which this client's main driver has reached a member.
                 is_reachable = endpoint in self.driver.names or driver.has_connection(self._timeout_ms / 1000)
                 extra_ms = self._timeout_ms if is_reachable else 0
-                is_late = driver.clock() >= self._settling_end_ms + extra_ms
+                is_last_attempt = driver.clock() >= self._settling_end_ms + extra_ms
                 if statuses := driver.ask_status(self._timeout_ms / 1000):
                     (status,) = statuses.values()
                     return ListedHost(endpoint, status)
-                if is_late:
+                if is_last_attempt:
                     break
                 time.sleep(0.01)
             client_stats = driver.stats()
@@ -173,7 +173,8 @@ class MonitoringClient:
             begin_ms = self.driver.clock()
             survey = self._survey_once(begin_ms)
             # Until the cluster is formed, the statuses do not list its members, so more answers may yet arrive.
-            is_complete = survey.newest.get("is_formed") and not survey.silent
+            is_formed = survey.newest.get("is_formed")  # according to the most up-to-date member
+            is_complete = is_formed and not survey.silent
             if is_complete or begin_ms >= self._settling_end_ms:
                 return survey
             time.sleep(0.05)
@@ -213,7 +214,7 @@ class MonitoringClient:
                     if silences[name] > SILENCES_MAX:
                         del silences[name]
                 elif not events["checks"]:
-                    # The member counts the checks that were requested. At 0, it has restarted and forgotten this one.
+                    # The member says that no check was ever requested, so it has restarted and forgotten ours.
                     del silences[name]
                 elif events["is_checking"]:
                     silences[name] = 0

@@ -59,13 +59,14 @@ class Membership:
         self.version = 0
         self.revision = 0
         self.on_change: Callable[[], None] = lambda: None
-        # By name: endpoints that were passed on to this node, for members that would otherwise have none.
+        # A *hint* is an endpoint that was passed on to this node, for a member that would otherwise have none.
         self._hints: dict[str, str] = {}
-        # The dialed and the answered endpoints. The keys include `since`, the log index that created the record, so
-        # that a new member does not inherit the endpoints of an earlier one with the same name. The key of an answer
-        # also includes the record's endpoint, so that the answer stops applying once the log has a newer address.
-        self._chosen: dict[tuple[str, int], str] = {}  # by (name, since); see `dial`
-        self._answered: dict[tuple[str, int, str], str] = {}  # by (name, since, endpoint); see `note_answer`
+        # The endpoints that were given to `dial`, by (name, `record.since`). That is the log index which created the
+        # record, so a new member does not inherit the endpoint of an earlier one with the same name.
+        self._chosen: dict[tuple[str, int], str] = {}
+        # The endpoints that were given to `note_answer`, by (name, `record.since`, `record.endpoint`). An answer
+        # therefore stops applying once the log has a newer address for the member.
+        self._answered: dict[tuple[str, int, str], str] = {}
         self._set_records(MemberRecord(name) for name in endpoints)
 
     def _set_records(self, records: Iterable[MemberRecord]) -> None:
@@ -95,7 +96,7 @@ class Membership:
 
     def candidates(self, name: str) -> list[str]:
         """
-        Return the endpoints at which to look for a member, taken from the settings and from the log.
+        Return the endpoints at which to look for a member: first the one in the settings, then the listed one.
 
         The two may differ, and either may be right. The settings may be out of date, but they may also name a proxy, or
         a new address that the cluster has not recorded yet.
@@ -156,8 +157,11 @@ class Membership:
 
     def learn_disks(self, disks: Iterable[tuple[str, bytes]]) -> bool:
         """Record the disk ids of founding members, ignoring empty ids. Return True if anything changed."""
-        known = self.disks | {name: disk_id for name, disk_id in disks if disk_id and name in self.records}
-        if self.version or known == self.disks:  # after version 0, disk ids come only from the replicated records
+        offered = {name: disk_id for name, disk_id in disks if disk_id and name in self.records}
+        if self.version:  # after version 0, disk ids come only from the replicated records
+            return False
+        known = self.disks | offered
+        if known == self.disks:
             return False
         self._set_records(MemberRecord(name, disk_id=known.get(name, b"")) for name in self.records)
         return True

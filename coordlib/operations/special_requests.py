@@ -2,6 +2,9 @@
 The subclasses of `Request` that change when or how the node sends a request.
 
 They only carry data. The node recognises each by its class, in `node.client` and `node.network`.
+
+A *command* changes the replicated state, and a *query* reads it. A *call* is a message to a service that another
+process hosts, the *callee*. Members only relay it.
 """
 
 from __future__ import annotations
@@ -49,8 +52,9 @@ class Expiry(Withdrawal):
 
     This enforces the `ttl` of a lock.
 
-    The node thread repeatedly calls `hold_until` with the current time to find out when the request is due. If the
-    result is not in the future, the command is undone. If the result is FOREVER_MS, the request is discarded.
+    Attributes:
+        hold_until: Takes the current time, and returns the time at which to undo the command, or FOREVER_MS if that is
+            no longer needed. The node thread keeps calling it until the request is due or no longer needed.
     """
 
     __slots__ = ("hold_until",)
@@ -100,7 +104,8 @@ class QueuedCall(Request):
     """
     A call that may wait in this process until earlier calls to the same service have been answered.
 
-    Waiting cannot cause a deadlock, because the caller's transaction holds nothing that those calls could need.
+    Use it only if the caller's transaction holds nothing yet, such as locked rows. Otherwise the earlier calls could be
+    waiting for those rows, which would be a deadlock.
     """
 
     __slots__ = ("service",)
@@ -131,7 +136,8 @@ class ResumedCall(Request):
     """
     The follow-up to an `EarlyCall`, which completes with the callee's answer to that call.
 
-    If no such answer can be expected, it is sent as an ordinary call with the same body instead.
+    If the early call is neither answered nor still pending, or went to a former leader, this request is sent as an
+    ordinary call with the same body instead.
     """
 
     __slots__ = ("early",)

@@ -14,11 +14,12 @@ silent node still considers these requests:
 
 A node is also silent when it starts, because it may have received a message from a leader just before it crashed.
 
-`RawNode.step` is not given the time, so a message is only known to have arrived between two ticks. The silence and
-the election timeout must not end too early, so they are counted from the tick after the message. Until that tick, the
-flags `is_leader_heard` and `is_timer_due` record that they have yet to be started. The lease must not end too late, so
-the leader counts it from the tick before it sent its message. Both choices are safe, however long the process was
-paused.
+`RawNode.step` is not given the time, so a message is only known to have arrived between two ticks, which a pause of the
+process can put far apart. Each period is therefore counted from the tick that is safe for it:
+
+- The silence and the election timeout must not end too early, so they start at the tick after the message. The message
+  only sets `is_leader_heard` and `is_timer_due`, and that tick then calls `begin_silence` and `start_timer`.
+- The lease must not end too late, so the leader counts it from the tick before it sent its message.
 
 Terms, the votes that this node has cast, and the log do not belong in this module.
 """
@@ -67,7 +68,12 @@ class ElectionState:
         self.deferred: dict[str, RequestVote] = {}
 
     def restart(self, *supporters: str) -> None:
-        """Reset the votes to those of `supporters`, and pick a random election timeout that starts at the next tick."""
+        """
+        Discard the votes received so far, and pick a random election timeout that starts at the next tick.
+
+        Args:
+            supporters: The voters whose votes count as granted from the start, such as a candidate's own.
+        """
         self.votes = dict.fromkeys(supporters, True)
         self._timeout = self._random_ticks(self._silence_ticks, self._timeout_max)
         self.is_timer_due = True
@@ -80,7 +86,7 @@ class ElectionState:
 
     def keep_waiting(self, now: int) -> None:
         """
-        Postpone the campaign by one more election timeout, because a slow disk can explain the wait.
+        Postpone the campaign by one more election timeout, when the leader or the voters may just have slow disks.
 
         The timeout differs between members, so members that are delayed by the same stall do not campaign together and
         split the vote. Unlike `start_timer`, this keeps `waiting_since`, so the total wait can still be measured.

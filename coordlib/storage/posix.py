@@ -36,7 +36,7 @@ class PosixFileSystem:
 
     * POSIX record locks are silently lost as soon as the process closes any descriptor for the file. A backup that runs
       inside the application is enough to cause this.
-    * Open-file-description locks need a platform-dependent struct, and are shared with forked children as well.
+    * Open-file-description locks need a platform-dependent struct, and forked children inherit them just like flock's.
 
     flock fails safely. At worst, a child that was forked without running `PosixLock.after_fork_in_child` keeps the
     directory locked after its parent has died, and `describe_holder` explains that to the user.
@@ -66,6 +66,7 @@ class PosixFileSystem:
         flags = os.O_RDWR
         if create:
             flags |= os.O_CREAT | os.O_EXCL
+        # If the process has run out of descriptors, `with_reserve` raises its limit for a moment and tries again.
         return _PosixFile(system.with_reserve(lambda: os.open(path, flags, 0o600)))
 
     def names(self, directory: str) -> list[str]:
@@ -157,7 +158,7 @@ class _PosixFile:
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
-        fork.register(self, is_kept=False)
+        fork.register(self, is_kept=False)  # a forked child calls `after_fork_in_child`, and may then collect this
 
     def pread(self, size: int, offset: int) -> bytes:
         data = os.pread(self._fd, size, offset)
@@ -254,8 +255,8 @@ class PosixLock:
         os.pwrite(self._fd, f"pid {os.getpid()}\nboot {_boot_id()}\n".encode(), 0)
 
     def release(self) -> None:
-        # A forked child must not unlock its parent's lock. If the fork ran no hooks, as under uWSGI, this call runs
-        # `after_fork_in_child` now, which leaves nothing to unlock below.
+        # A forked child must not unlock its parent's lock. If the fork ran no hooks, as under uWSGI, `fork.process`
+        # notices the new process id and runs them now. `after_fork_in_child` then leaves nothing to unlock below.
         fork.process()
         if self.is_pinned:
             return

@@ -5,9 +5,9 @@ All tests share one cluster, so a lock that one test forgets to release would bl
 application's cluster objects would release it, but would also stop the application's services and wait for its threads.
 Instead, `LeftoverReleaser` finds and releases such things through a separate connection, `PluginClient`.
 
-A *claim* is a held lock, a lease, a `once_per` period or a membership of a group. A claim that appears during the
-collection of the tests is kept for the whole session. One that appears during the set-up of a fixture that outlives a
-test is kept until that fixture is torn down. All others are *leftovers*, and are released after each test.
+A *claim* is a held lock, a lease, a `once_per` period or a membership of a group. A claim that appears while pytest
+collects the tests is kept for the whole session. A claim that appears during the set-up of a fixture with a wider scope
+than "function" is kept until that fixture is torn down. All others are *leftovers*, and are released after each test.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class _Entry(NamedTuple):
 
 
 _Claim = _HeldLock | _Entry | Hold
-"""A `Hold` is this process's own record of an acquired lock, so such a lock appears as a `_HeldLock` as well."""
+"""A lock that this process holds is two claims: the cluster's `_HeldLock`, and the process's own record, a `Hold`."""
 
 
 class PluginClient:
@@ -140,7 +140,7 @@ class LeftoverReleaser:
     def __init__(self, client: PluginClient, patterns: Sequence[str]) -> None:
         self._client = client
         self._patterns = patterns
-        # The claims that are not leftovers. The key is the fixture that made them, or the session for the collection.
+        # The claims that are not leftovers, by the fixture or pytest session for whose lifetime they are kept.
         self._kept: dict[object, set[_Claim]] = {}
         self._released: set[str] = set()  # the names of the claims that were released since the last test report
 
@@ -202,7 +202,7 @@ class LeftoverReleaser:
         return self._claims().difference(*self._kept.values())
 
     def _claims(self) -> set[_Claim]:
-        """Return the claims in the cluster and the caller's holds, except those whose names are never released."""
+        """Return the claims in the cluster and this thread's holds, except those whose names are never released."""
         if "*" in self._patterns or not self._client.is_in_use():
             return set()
         claims: set[_Claim] = {hold for hold in context_holds() if hold.is_open}
@@ -217,7 +217,8 @@ class LeftoverReleaser:
         self._released.update(map(_name_of, claims))
         # End the holds first, so that this process gives up its own locks. If we only broke them in the cluster, the
         # next use of such a reentrant lock, and this thread's next transaction, would raise LockLost.
-        for claim in sorted(claims, key=lambda claim: not isinstance(claim, Hold)):
+        holds_first = sorted(claims, key=lambda claim: 0 if isinstance(claim, Hold) else 1)
+        for claim in holds_first:
             if isinstance(claim, Hold):
                 claim.abandon()
             elif isinstance(claim, _Entry):

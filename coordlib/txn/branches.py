@@ -1,8 +1,9 @@
 """
-The contract between the commit protocol and the resources that take part in it, such as databases and service journals.
+The contract between the commit protocol and the resources that take part in it, such as databases.
 
 A *resource* stores data and outlives transactions. A *branch* is one transaction's work in one resource. A *gtid* is
-the global id of a transaction, and a *bqual* (branch qualifier) identifies a branch within it.
+the global id of a transaction, and a *bqual* (branch qualifier) identifies a branch within it. A *callee* is a process
+that works in a transaction which another process has begun.
 
 To commit, each branch first votes in `prepare`, and the cluster then records the decision to commit. If a process dies
 and leaves a branch prepared, recovery finds the branch through its resource, and finishes it as decided.
@@ -179,8 +180,9 @@ class Recoverable(ABC):
         """
         Return True if the resource is known to have failed over, or been restored, since a branch was prepared.
 
-        A failover can lose a commit, so that a branch that had committed is listed as prepared again. Recovery must not
-        mistake such a branch for a duplicate.
+        Recovery normally rolls back a callee's prepared branch that the cluster does not expect, because its vote never
+        arrived. But a failover can lose a commit and leave the branch prepared again, so if this method returns True,
+        recovery reports the branch to the operators instead.
 
         Raises:
             Exception: The resource is currently unreachable. Recovery tries again later.
@@ -239,7 +241,7 @@ class Resource(Recoverable, Generic[C]):
         """
         Return the size of the resource's connection pool, or None if there is no limit.
 
-        coordlib uses it to limit how many requests can work in their callers' transactions at the same time.
+        coordlib uses it to limit how many requests this process serves as a callee at the same time.
         """
         return None
 
@@ -376,16 +378,18 @@ class Branch(ABC, Generic[C]):
         Return True if later reads could miss changes that other transactions have already committed.
 
         You must override this if the database can read from a snapshot. coordlib asks when the transaction acquires a
-        lock, because a snapshot would hide the writes of the lock's previous holder. True counts as a conflict, so the
-        branch no longer needs to be able to commit once it has returned True.
+        lock, because a snapshot would hide the writes of the lock's previous holder. A result of True makes the
+        transaction fail with a conflict, so in that case the check may leave the branch unable to commit.
         """
         return False
 
     def has_written(self) -> bool:
         """
-        Return False if the branch has certainly written nothing, so that an advisory lock can safely be released.
+        Return True unless the branch has certainly written nothing.
 
-        If the resource cannot prepare, you must override this to use it in a read-only transaction.
+        coordlib asks when the application releases a database's advisory lock before the commit, because the lock's
+        next holder would miss any writes. If the resource cannot prepare, you must override this to use it in a
+        read-only transaction.
         """
         return True
 

@@ -51,10 +51,11 @@ def wait_for_own_write_gen(node: Node, names: Iterable[bytes], revision: int) ->
     try:
         maps = node.maps
     except ClusterClosed:
-        return  # after a restart, the first read catches up with the cluster
-    # `wanted` has the names of the maps that are being copied. Note the write before checking it, so that a map that
-    # another thread adds in the meantime is loaded at this revision or later.
+        return  # if the cluster object is started again, its first read catches up anyway
+    # Another thread may begin to copy one of the maps just after the check below. Note the revision first, so that the
+    # map is then loaded at this revision or later.
     maps.note_write(revision)
-    if copied := maps.wanted.intersection(names):
-        # The copy shows all of its maps at the same revision, so it is enough to wait for one of them.
-        yield from wait_for_copy_gen(node, min(copied), revision)
+    copied_names = maps.wanted.intersection(names)
+    if copied_names:
+        # The copy shows all of its maps at the same revision, so it is enough to wait for any one of them.
+        yield from wait_for_copy_gen(node, min(copied_names), revision)

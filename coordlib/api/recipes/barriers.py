@@ -133,7 +133,7 @@ class _BarrierBase:
         except BaseException:
             yield ephemeral.withdrawal()
             raise
-        session = ephemeral.request.view
+        session = ephemeral.request.view  # the session in which the key was written
         now = self._node.clock()
         if index is not None:
             return index
@@ -166,14 +166,16 @@ class _BarrierBase:
         The index is the party's place among the sorted names of its round, so that each party computes a different one.
         """
         node = self._node
-        give_up_ms = until_ms + node.request_timeout_ms  # leaves time to learn what happened at the timeout
-        items = cache.items
+        break_at_ms = until_ms  # when to break the barrier, if this party is still waiting
+        give_up_ms = until_ms + node.request_timeout_ms  # when to stop waiting for the cluster to say what has happened
+        items = cache.items  # the current keys, which `step_gen` updates in place
         # The round for which this party last tried to open the barrier. After a failed attempt, the cache takes a
         # while to show the reason, and the action must not run again for the same round in the meantime.
         attempted_round: list[str] | None = None
         while True:
-            # The party cannot time out until its key is in the cache. Before that, only `give_up_ms` applies.
-            step_until_ms = until_ms if party in items else give_up_ms
+            # The party cannot break the barrier until its own key has appeared in the cache.
+            step_until_ms = break_at_ms if party in items else give_up_ms
+            # Wait briefly for the next atomic write. `changes` has the keys that it set or deleted, and may be empty.
             changes = yield from cache.step_gen(step_until_ms)
             is_waiting = party in items
             was_removed = party in changes and not is_waiting
@@ -196,10 +198,10 @@ class _BarrierBase:
                     has_opened = yield from self._try_to_open_gen(next_round)
                     if has_opened:
                         return sorted(next_round).index(party)
-                elif node.clock() >= until_ms:
+                elif node.clock() >= break_at_ms:
                     yield from self._break_if_waiting_gen(party, arrived=len(waiting))
                     # That did not raise, so the party's key is already gone. Wait for the changes that show why.
-                    until_ms = give_up_ms
+                    break_at_ms = give_up_ms
             if node.clock() >= give_up_ms:
                 raise CommitTimeout(f"barrier {self.name!r}: no answer in time; the others may have passed it")
 
@@ -227,7 +229,8 @@ class _BarrierBase:
                 with suppress(CoordError):  # do not mask the action's exception
                     yield from self._abort_gen()
                 raise
-        is_unbroken = prefix.has(_BROKEN, None)
+        # `has` builds conditions for the cluster to test, and `write_gen` returns False if one of them fails.
+        is_unbroken = prefix.has(_BROKEN, None)  # None requires the key to be absent
         are_waiting = [prefix.has(party, self._encoded_parties) for party in parties]
         changes: dict[str, bytes | None] = dict.fromkeys(parties)  # None deletes a key
         changes[_PASSED] = _NO_VALUE

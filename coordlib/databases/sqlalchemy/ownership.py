@@ -1,10 +1,15 @@
 """
 Passing a SQLAlchemy session from one transaction to the next, and cleaning it up in between.
 
-A scoped or global session outlives a transaction. It belongs to the transaction of the code that used it last, which is
-its *owner*. The transaction of the running code is the *caller*. For *plain* code, without a transaction, either is
-None. Each session has a `SessionOwnership`, which hands it over to the caller or refuses. Each transaction has a
-`UsedSessions`, which cleans up its sessions when it ends.
+A scoped or global session outlives a transaction. Each session has a `SessionOwnership`, which hands it over to its
+next user or refuses. Each transaction has a `UsedSessions`, which cleans up its sessions when it ends. The terms are:
+
+* *Plain* code is code that runs outside any transaction. A session's *user* is either plain code or a transaction.
+* The *owner* is the transaction that used the session last, or None if plain code did.
+* The *caller* is the transaction of the running code, or None if that code is plain.
+* A *callee* is a service that has joined the transaction of another process. It *votes* on the commit when its work is
+  done, and learns the outcome later.
+* A *registered* engine is one whose resource has been passed to `Cluster.resource`.
 
 Invariant: a session changes hands only while it has no uncommitted work, so one user never commits or discards the work
 of another. Whenever a transaction's writes may differ from what the session has cached, its objects are *expired*,
@@ -78,11 +83,10 @@ class SessionOwnership:
     It is stored in the session's attribute `_coordlib`, from the first time that a transaction uses the session.
     `claim` hands the session over, and the `before_*` methods add what a particular kind of use needs.
 
-    A session can change hands before its last transaction has an outcome. For example, a *callee*, which is a service
-    that has joined the transaction of another process, serves its next request as soon as it has voted on the commit.
-    The session's objects may then have values that will be rolled back. They cannot be expired right away, because
-    their user may be in the middle of reading them, and sessions are not thread-safe. Instead, the session is marked as
-    stale, and its next query expires them. Until then, changing such an object is refused.
+    A session can change hands before its last transaction has an outcome, because a callee serves its next request as
+    soon as it has voted. The session's objects may then have values that will be rolled back. They cannot be expired
+    right away, because their user may be in the middle of reading them, and sessions are not thread-safe. Instead, the
+    session is marked as *stale*, and its next query expires them. Until then, changing such an object is refused.
 
     Attributes:
         owner: The transaction that used the session last, or None if that was code without one.
@@ -98,28 +102,28 @@ class SessionOwnership:
         self._contenders: set[CurrentTransaction] = set()  # the transactions that have made the session CONTESTED
         self._loop: asyncio.AbstractEventLoop | None = None  # the loop in which the session was used last
         self._is_stale = False  # whether the next query has to expire the session's objects first
-        # The objects that an earlier owner left loaded, whose values it may yet roll back, each with that owner. They
-        # stay here until they are expired.
+        # Maps each object whose loaded values may yet be rolled back to the earlier owner that may have written them.
+        # The objects stay here until they are expired.
         self._uncertain_objects: WeakKeyDictionary[InstanceState[Any], CurrentTransaction] = WeakKeyDictionary()
 
     # -- changing hands
 
     def _is_current_user(self, caller: CurrentTransaction | None) -> bool:
-        """
-        Return True if the caller can use the session without a change of hands.
-
-        A transaction that has ended counts as plain code. The rest of a joined request after its vote, such as a
-        streamed body, has no transaction, but still counts as the owner.
-        """
+        """Return True if the caller can use the session without a change of hands."""
         if self.owner is None:
-            return caller is None or not caller.is_open
+            return caller is None or not caller.is_open  # a transaction that has ended counts as plain code
         if self._state is _State.RESETTING:
-            return True
-        return caller == self.owner or (caller is None and self.owner.is_current_request)
+            return True  # coordlib is acting for the owner
+        if caller is None:
+            # After a callee's vote, the rest of its HTTP request, such as a streamed body, runs without a transaction.
+            # That code still counts as the owner.
+            return self.owner.is_current_request
+        return caller == self.owner
 
     def _is_in_use_by_another(self, caller: CurrentTransaction | None) -> bool:
         """Return True if any uncommitted work in the session must belong to a user other than the caller."""
         if self._state is _State.CONTESTED:
+            # The work is plain code's. Is the caller a transaction that was refused, or the rest of its HTTP request?
             return any(refused == caller or refused.is_current_request for refused in self._contenders.copy())
         owner = self.owner  # read it once, because another thread may clear it
         return owner is not None and owner.is_open and caller != owner
@@ -146,11 +150,13 @@ class SessionOwnership:
         if self.owner is not None:
             self._take_from(self.owner, session)
         self._contenders.clear()
-        # The session may have cached the writes of an earlier user that has aborted, or still may.
-        if any(not user.has_committed and self.may_see_writes_of(session, user) for user in self._recent_owners):
-            self._is_stale = True
-        # `has_committed` is None until a transaction has an outcome.
-        self._recent_owners = {user for user in self._recent_owners if user.has_committed is None}
+        for earlier in self._recent_owners:
+            # If it has aborted, or still may, the session must not keep the values that it wrote.
+            if not earlier.has_committed and self.may_see_writes_of(session, earlier):
+                self._is_stale = True
+                break
+        # Keep only those that have no outcome yet, for which `has_committed` is None.
+        self._recent_owners = {earlier for earlier in self._recent_owners if earlier.has_committed is None}
         if caller is not None and caller.is_open:
             self._state = _State.OWNED
             self.owner = caller
@@ -195,8 +201,11 @@ class SessionOwnership:
         if state.expired or self._state is _State.RESETTING:
             return
         writer = self._uncertain_objects.get(state)
-        if writer is not None and writer != self.owner and not writer.has_committed:
-            raise refusal(caller, IN_USE)  # the new value may be derived from one that will be rolled back
+        if writer is None or writer == self.owner:
+            return
+        if not writer.has_committed:
+            # For example, `account.balance += 1` would build on a balance that `writer` may yet roll back.
+            raise refusal(caller, IN_USE)
 
     def before_commit(self, session: Session, caller: CurrentTransaction | None) -> None:
         self.claim(session, caller)
@@ -204,9 +213,10 @@ class SessionOwnership:
 
     def before_rollback(self, session: Session, caller: CurrentTransaction | None) -> None:
         """
-        Keep the error handling of a request that was refused from discarding the other user's work.
+        Raise if a rollback would discard the uncommitted work of another user.
 
-        That user would not notice, because its `commit()` would then succeed with nothing to save.
+        A request that was refused the session typically calls `rollback()` in its error handling. The other user would
+        not notice the loss, because its `commit()` would then succeed with nothing to save.
         """
         if self._is_in_use_by_another(caller) and has_unfinished_work(session):
             why = explain_earlier_work(session) if self.owner is None else IN_USE
@@ -249,16 +259,16 @@ class SessionOwnership:
         with self._lock:
             if user == self.owner or self._state is _State.CLOSED or not self.may_see_writes_of(session, user):
                 return
-            # Another thread or a suspended coroutine may be in the middle of a call of the session, so it is usually
-            # only marked as stale. The exception is a blocking session that is used in an event loop: code that runs in
-            # the same loop cannot interrupt such a call.
             loop = self._loop
             if loop is None or not loop.is_running() or _is_async(self.engines | connected_engines(session)):
+                # Another thread or a suspended coroutine may be in the middle of a call of the session.
                 self._is_stale = True
             elif loop is asyncio._get_running_loop():
+                # The session's calls block this very loop, so none of them can be in progress now.
                 self._expire(session)
             else:
-                # The loop's running handler expects its objects to stay as they are until its next `await`.
+                # The session is used by another thread's loop. Try again there, once the running code has reached an
+                # `await`, so that its objects do not change under it.
                 with suppress(RuntimeError):  # the loop has just been closed
                     loop.call_soon_threadsafe(self.note_outcome, session, user)
 
@@ -317,8 +327,8 @@ class UsedSessions:
             session = state.session or saved_by()
             ownership = None if session is None else self.ownerships.get(session)
             if ownership is None:
-                # The session is gone or unknown. A stand-in without an owner lets `resetting` log any error of `undo`,
-                # as it does for the other objects.
+                # The session is gone or unknown. Use a dummy without an owner, because `resetting` is still needed to
+                # log any error of `undo`.
                 ownership = SessionOwnership()
             with ownership.resetting(self._transaction) as is_owned:
                 own_session = session if is_owned else None
@@ -362,7 +372,7 @@ class UsedSessions:
 
 def _roll_back_lost_work(session: Session) -> None:
     """
-    Roll the session back if it had unfinished work, such as locks or local settings, when its callee voted.
+    Roll the session back if it had unfinished work, such as locks or local settings, at the time of a callee's vote.
 
     That work has ended with the vote, so the session's connection refuses statements until a rollback. The next user
     knows nothing of that work, and should not get the error. An asynchronous session is skipped, because its rollback

@@ -1,4 +1,9 @@
-"""The strategy "counter", whose value is the sum of what all writers have added."""
+"""
+The strategy "counter", whose value is the sum of what all writers have added. `Strategy` describes the methods.
+
+A *run* is one lifetime of a writing process, and a *replica* is one copy of the map. A deleted counter leaves a
+*tombstone*, a state in which every total is marked as removed. Replicas eventually forget tombstones.
+"""
 
 from __future__ import annotations
 
@@ -78,10 +83,9 @@ class CounterStrategy(Strategy):
             QuotaExceeded: The writer's total would not fit into 64 bits.
         """
         counts = _decode_counts(state)
-        # Use this run's newest tally, or start one. A run can have several: if its replica has forgotten the key's
-        # tombstone, the run counts from zero again, while other replicas may still have its old tally. The time of the
-        # first increment keeps the two apart, so that a merge does not subtract the old `removed_total` from the new
-        # total.
+        # Continue this run's newest tally, or start one. A run can have several: once its replica has forgotten a
+        # tombstone, it counts from zero again, while other replicas may still have its old tally. If both tallies had
+        # the same key, a merge would subtract the old `removed_total` from the new total. So the key has `first_time`.
         first_time = max((first for run, first in counts if run == stamp.run), default=stamp.time)
         tally = counts.setdefault((stamp.run, first_time), _Tally())
         tally.time = stamp.time

@@ -18,10 +18,11 @@ Invariant: if the disk loses an entry that its acknowledgement helped to commit,
 Proof: without a cut, the disk reports the real end of its log, which is below what it acknowledged. It remains to show
 that a cut cannot hide the loss. The disk acknowledged the entry either before or after the cut's truncation:
 
-* Before. Every later leader has a committed entry, so the truncation kept this one, and the cut's `end` is at or beyond
+* Before. Leaders never remove a committed entry, so the truncation kept the entry, and the cut's `end` is at or beyond
   it. A log that has lost the entry therefore stops short of `end`, and the cut is ignored.
 * After. An acknowledgement helps to commit only if it covers an entry of the leader's own term (Raft §5.4.2). That term
   is higher than the terms of all the truncated entries, so the leader remembers a position above the cut's `reached`.
+  Even if the disk reports `reached`, the leader therefore sees the loss.
 """
 
 from __future__ import annotations
@@ -72,14 +73,13 @@ class OwnDisk:
 
     def log_truncated(self, end: tuple[int, int]) -> None:
         """
-        Record in the identity file that the log is about to be truncated to the (term, index) `end`.
+        Make sure that a `LogCut` explains why the log is about to end at the (term, index) `end`, below `reached`.
 
-        Without this record, the shorter log would be mistaken for data loss after a restart.
+        Call this for a truncation, and for each later append that still ends below `reached`. Without the cut, the
+        shorter log would be mistaken for data loss after a restart.
         """
         cut = self.identity.cut
-        # This method is called for every log write that ends below `reached`, including the appends that follow a
-        # truncation. The existing cut covers those, because it applies to any log that extends to `cut.end`. A new cut
-        # is needed only if `reached` has changed, or if the log becomes shorter still.
+        # A cut applies to any log that extends to `cut.end`, so the appends after a truncation need no new one.
         is_recorded = cut is not None and cut.reached == self.reached and end >= cut.end
         if not is_recorded:
             self.change(cut=LogCut(self.reached, end))
