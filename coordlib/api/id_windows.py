@@ -154,10 +154,10 @@ class WindowKeeper:
 
     def _reset_lease_state(self) -> None:
         self._lease: _Lease | None = None
-        # Each operation on these dicts is atomic. We avoid a lock because a signal handler could deadlock on it.
+        # These dicts stand in for a flag and a set, because `setdefault` and `pop` test and change a dict atomically.
+        # We avoid a lock because a signal handler could deadlock on it.
         self._in_flight: dict[str, object] = {}  # has an entry while a request for a window is in flight
-        # The callers that wait for that request. The values are all True, so that `pop` shows whether a key was there.
-        self._waiters: dict[Request, bool] = {}
+        self._waiters: dict[Request, bool] = {}  # the callers that wait for that request; every value is True
 
     # -- waiting for a window
 
@@ -289,23 +289,26 @@ class WindowKeeper:
             self._warn_before_epoch()
         self.lease_count += 1
         self._last_window_ms = window_ms
-        info = self.minter.info()
-        # The minter's clock keeps running while the generator is idle, but no id was minted after the old window's end.
-        id_unit = min(info.now_unit, info.until_unit)
-        now_unit = max(granted.now_unit, id_unit)  # id time must not go backwards, even if the date has
         previous_end_unit = self._latest_end_unit
-        self._latest_end_unit = max(previous_end_unit, lease.until_unit)
+        self._install(lease, date_unit=granted.now_unit)
+        if lease.until_unit <= previous_end_unit:
+            # The new window ends no later than an earlier one, so it may have no room above the ids already minted.
+            yield from self._renew_gen(lease, window_ms)
+
+    def _install(self, lease: _Lease, date_unit: int) -> None:
+        """Give the minter a new lease. Its id time continues from the date, unless that would set it back."""
+        minter_state = self.minter.info()
+        # The minter's clock keeps running while the generator is idle, but no id was minted after the old window's end.
+        id_unit = min(minter_state.now_unit, minter_state.until_unit)
+        self._latest_end_unit = max(self._latest_end_unit, lease.until_unit)
         self._lease = lease
-        self.minter.install(lease.worker, lease.from_unit, lease.until_unit, now_unit)
+        self.minter.install(lease.worker, lease.from_unit, lease.until_unit, max(date_unit, id_unit))
         log.debug(
             "ids %r: worker %d",
             self.name,
             lease.worker,
             extra={"event": "ids.leased", "generator": self.name, "worker": lease.worker},
         )
-        if lease.until_unit <= previous_end_unit:
-            # The new window ends no later than an earlier one, so it may have no room above the ids already minted.
-            yield from self._renew_gen(lease, window_ms)
 
     def _warn_before_epoch(self) -> None:
         """Warn that minting will stop after the longest window, unless the cluster's clocks reach the epoch by then."""
@@ -330,26 +333,28 @@ class WindowKeeper:
         """
         previous_end_unit = self._latest_end_unit
         wanted_ms = window_ms
-        for _ in range(2):
+        for _attempt in range(2):
             # Send id time, from which the cluster extends the window if the date has fallen far behind it.
             id_unit = max(0, self.minter.info().now_unit)
             body = IdWindows.renew.encode(self.encoded_name, lease.worker, lease.number, wanted_ms, id_unit)
             reply = yield Request(RequestKind.COMMAND, body, FOREVER_MS)
-            until_unit, now_unit = commands.decode_reply(reply)
+            until_unit, date_unit = commands.decode_reply(reply)
             self.renewal_count += 1
             self._last_window_ms = window_ms
             self._latest_end_unit = max(self._latest_end_unit, until_unit)
             lease = lease._replace(until_unit=until_unit)
             self._lease = lease
-            self.minter.extend(until_unit, now_unit)
+            self.minter.extend(until_unit, date_unit)
             # Stop if the window has grown, or if it cannot grow because the layout has no later units.
             if until_unit > previous_end_unit or until_unit >= self.layout.units_max:
                 return
             # The date was corrected and is now a whole window behind id time. Ask for no more than we need, because a
             # killed process blocks its worker number until its window expires.
-            behind_ms = (previous_end_unit - now_unit) * self.layout.unit_ms
+            behind_ms = (previous_end_unit - date_unit) * self.layout.unit_ms
             wanted_ms = min(window_ms + behind_ms, WINDOW_MS_MAX)
-        if now_unit == _UNIT_BEFORE_EPOCH:
+
+        # Both attempts fell short. The date in the last reply shows why.
+        if date_unit == _UNIT_BEFORE_EPOCH:
             raise IdLeaseExpired(
                 f"the time of ids {self.name!r} begins at their epoch, {self.layout.start_of(0)}, which the cluster's "
                 "time has not reached; no id was minted. Set the clocks, or use another name with an earlier epoch",

@@ -187,9 +187,10 @@ class StandbyMember:
         """Start the member, wait for a quorum, and return a cluster object that uses this member."""
         assert self._keeper is not None
         timeout = START_SECONDS
-        # The option --timeout also limits the wait for a quorum, but the other hosts always get time to boot.
-        if self._arguments.wait is not None:
-            timeout = min(max(BOOT_SECONDS, self._arguments.wait), START_SECONDS)
+        lock_timeout = self._arguments.wait  # the option --timeout
+        if lock_timeout is not None:
+            # It also limits the wait for a quorum, but the other hosts always get time to boot.
+            timeout = min(max(BOOT_SECONDS, lock_timeout), START_SECONDS)
         self._settings.setdefault("start_timeout", timeout)
         cluster = Cluster(**self._settings)
         stack.callback(cluster.close, timeout=CLOSE_SECONDS)
@@ -225,6 +226,11 @@ class StandbyMember:
 
     # -- leaving
 
+    @property
+    def _has_log_in_etcd(self) -> bool:
+        """True if etcd keeps the log, in which case one running member is enough for the cluster to work."""
+        return "log" in self._settings
+
     def wait_for_others(self, name: str) -> None:
         """
         Wait until the other users of the lock `name` have had one turn each, or can do without this member.
@@ -234,14 +240,14 @@ class StandbyMember:
         keeper = self._keeper
         if keeper is None or not keeper._node.is_launched() or self._is_shared:
             return
-        voters = _voters_up(keeper)
+        voters_up = _voters_up(keeper)
         is_spare = self._quorum_found_at is None
-        if is_spare and not voters:
+        if is_spare and not voters_up:
             return  # the spare does not answer, so there is no sign that another host relies on it
-        # With the log in etcd (the setting "log"), there is no fixed list of members, so more may still arrive.
-        if len(voters) == 1 and "log" not in self._settings:
+        # With the log in etcd, there is no fixed list of members, so more may still arrive.
+        if len(voters_up) == 1 and not self._has_log_in_etcd:
             quiet_seconds = 0.0  # there is no other member that could be about to ask for the lock
-        elif is_spare and self._others_have_quorum(voters):
+        elif is_spare and self._others_have_quorum(voters_up):
             quiet_seconds = 0.0  # the others can do without this member
         else:
             quiet_seconds = QUIET_SECONDS
@@ -249,35 +255,39 @@ class StandbyMember:
 
     def _wait_while_needed(self, keeper: Cluster, name: str, quiet_seconds: float) -> None:
         """
-        Poll the lock `name` until no other process has needed it for `quiet_seconds`, or this member may leave anyway.
+        Poll the lock `name` until it has been free for `quiet_seconds`, or the cluster has stopped answering.
 
-        After a cold start, also wait up to `BOOT_SECONDS` for the members that have not arrived yet.
+        After a cold start, also wait up to `BOOT_SECONDS` for the members that have not arrived yet. Return earlier if
+        the lock is in use, but its users can do without this member.
         """
-        stay_until = time.monotonic() + quiet_seconds  # while the lock is in use, do not leave before this time
+        earliest_departure = time.monotonic() + quiet_seconds
         ttl_seconds = max(keeper._member_settings.timing.session_ttl_ms / 1000, QUIET_SECONDS)
         progress = _Progress()
         first_tokens: dict[str, int] = {}  # see `_in_first_turn`
-        # The loop ends once both of the following deadlines have passed. While the lock is in use, each answer moves
-        # `deadline` forward, so that it only passes if the cluster is silent. Once the lock is free, `deadline` is the
-        # end of the quiet period.
-        deadline = time.monotonic() + ttl_seconds
-        # `boot_deadline` ends the wait for absent members. It is 0 if there is no such wait.
-        boot_deadline = 0 if self._quorum_found_at is None else self._quorum_found_at + BOOT_SECONDS
-        was_busy = True  # so that the quiet period also begins if the first poll finds the lock free
-        while time.monotonic() < max(deadline, boot_deadline):
-            if boot_deadline and all(_voters_up(keeper)):
-                boot_deadline = 0  # no member is known to be absent
+        answer_due = time.monotonic() + ttl_seconds  # when to give up on a silent cluster
+        quiet_until: float | None = None  # set only while the lock is known to be free
+        boot_until: float | None = None  # set only while members are missing after a cold start
+        if self._quorum_found_at is not None:
+            boot_until = self._quorum_found_at + BOOT_SECONDS
+        while True:
+            now = time.monotonic()
+            waits_for_lock = now < (answer_due if quiet_until is None else quiet_until)
+            waits_for_members = boot_until is not None and now < boot_until
+            if not waits_for_lock and not waits_for_members:
+                return
+            if boot_until is not None and all(_voters_up(keeper)):
+                boot_until = None
             with suppress(CoordError):
                 others = _in_first_turn(keeper.lock(name).contenders(), first_tokens)
                 if others:
-                    if time.monotonic() >= stay_until and self._claim_departure(keeper):
+                    if time.monotonic() >= earliest_departure and self._claim_departure(keeper):
                         return
-                    deadline = time.monotonic() + ttl_seconds
+                    answer_due = time.monotonic() + ttl_seconds
+                    quiet_until = None
                     owners = ", ".join(other.owner for other in others)
                     progress.report(f"keeping this host's member running for other users of lock {name!r}: {owners}")
-                elif was_busy:  # the quiet period begins
-                    deadline = time.monotonic() + quiet_seconds
-                was_busy = bool(others)
+                elif quiet_until is None:
+                    quiet_until = time.monotonic() + quiet_seconds
             time.sleep(CHECK_SECONDS)
 
     def _claim_departure(self, keeper: Cluster) -> bool:
@@ -289,9 +299,9 @@ class StandbyMember:
         """
         return self._others_have_quorum(_voters_up(keeper)) and keeper.once_per("coordlib.standby", LEAVE_SECONDS)
 
-    def _others_have_quorum(self, voters: list[bool]) -> bool:
-        quorum = 1 if "log" in self._settings else len(voters) // 2 + 1  # with the log in etcd, any member is enough
-        others_up = voters.count(True) - 1  # without this member
+    def _others_have_quorum(self, voters_up: list[bool]) -> bool:
+        quorum = 1 if self._has_log_in_etcd else len(voters_up) // 2 + 1
+        others_up = voters_up.count(True) - 1  # without this member
         return others_up >= quorum
 
 
@@ -326,11 +336,16 @@ def _in_first_turn(contenders: list[Contender], first_tokens: dict[str, int]) ->
             adds the new holders.
     """
     for contender in contenders:
-        if contender.token:
+        if contender.token:  # a waiter has the token 0
             first_tokens.setdefault(contender.owner, contender.token)
-    # A dead process has no owner name. A waiter has the token 0, which matches only if it has never been seen holding.
-    alive = [contender for contender in contenders if contender.owner]
-    return [contender for contender in alive if contender.token == first_tokens.get(contender.owner, 0)]
+    unfinished: list[Contender] = []
+    for contender in contenders:
+        if not contender.owner:
+            continue  # its process is dead
+        has_never_held = contender.owner not in first_tokens
+        if has_never_held or contender.token == first_tokens[contender.owner]:
+            unfinished.append(contender)
+    return unfinished
 
 
 class _Progress:

@@ -78,7 +78,8 @@ class History:
     The changes made to one map after the revision `compacted`.
 
     Changes have consecutive *serial numbers*, which are local to each member. Each change holds the number of the
-    previous change to its key, so the versions of a key can be listed without a search.
+    previous change to its key, so the versions of a key can be listed without a search. A change's *index* in the list
+    `_changes` is its serial number minus `_base_number`.
 
     Args:
         compacted: The revision up to which changes may have been dropped. All later changes are still replicated.
@@ -122,12 +123,12 @@ class History:
         self.overflow_bytes = 0
         # The list holds the slots of freed changes, then the overflow, and then the replicated changes.
         self._changes: list[ChangeFields] = []
-        self._overflow_start = 0  # an index into the list, like the next attribute
-        self._replicated_start = 0
+        self._overflow_start = 0  # the index of the first change that has not been freed
+        self._replicated_start = 0  # the index of the first change that has not been dropped
         self._base_number = 0  # the serial number of the first slot in the list
         self._last_numbers: dict[bytes, int] = {}  # the serial number of each key's last change
-        # What `has_changed` remembers between calls. Each new change resets it.
-        self._was_scanned = False  # whether it has been called since the last change
+        # The cache of `has_changed`, which each new change resets.
+        self._was_scanned = False  # whether `has_changed` has been called since the last change
         self._sorted_keys = _NO_KEYS  # the keys of the newest `_sorted_count` changes
         self._sorted_count = 0
 
@@ -167,7 +168,7 @@ class History:
         changes.append(change)
         last_numbers[key] = number
         self.count += 1
-        if self._was_scanned:  # what `has_changed` remembers is now out of date
+        if self._was_scanned:  # the cache of `has_changed` is now out of date
             self._was_scanned = False
             self._sorted_keys = _NO_KEYS
             self._sorted_count = 0
@@ -186,13 +187,14 @@ class History:
         if not self.count:
             return None
         # Wait an extra sixteenth of the maximum age, so that changes are dropped in batches.
-        return self._changes[self._replicated_start][ELAPSED_MS] + self.age_ms_max * 17 // 16 + 1
+        return self._changes[self._replicated_start][ELAPSED_MS] + self.age_ms_max + self.age_ms_max // 16 + 1
 
     def drop_due(self, now_ms: int) -> int:
         """Drop up to `DROPS_MAX` changes that exceed the count or age limit, and return their total size in bytes."""
-        first = self._replicated_start
-        end = min(len(self._changes), first + DROPS_MAX)
-        too_old = bisect_left(self._changes, now_ms - self.age_ms_max, first, end, key=_elapsed_of) - first
+        first_index = self._replicated_start
+        end_index = min(len(self._changes), first_index + DROPS_MAX)
+        young_index = bisect_left(self._changes, now_ms - self.age_ms_max, first_index, end_index, key=_elapsed_of)
+        too_old = young_index - first_index
         too_many = self.count - self.changes_max
         return self.drop(min(DROPS_MAX, max(too_old, too_many)))
 
@@ -227,16 +229,16 @@ class History:
         The overflow's changes of one revision are freed together, so less than `keep_bytes` may remain.
         """
         changes = self._changes
-        for position in range(self._overflow_start, self._replicated_start):
-            change = changes[position]
+        for index in range(self._overflow_start, self._replicated_start):
+            change = changes[index]
             revision = change[REVISION]
             key = change[KEY]
-            begins_revision = revision > self.oldest  # `oldest` is the revision of the change that was freed last
-            if self.overflow_bytes <= keep_bytes and begins_revision:
+            is_revision_partly_freed = revision <= self.oldest  # `oldest` is the revision of the last freed change
+            if self.overflow_bytes <= keep_bytes and not is_revision_partly_freed:
                 break
-            if self._last_numbers[key] == self._base_number + position:
+            if self._last_numbers[key] == self._base_number + index:
                 del self._last_numbers[key]
-            changes[position] = _FREED
+            changes[index] = _FREED
             self._overflow_start += 1
             self.overflow_bytes -= _size_of(change)
             self.oldest = revision
@@ -267,8 +269,8 @@ class History:
             if number == _NO_CHANGE or self._changes[number - self._base_number][REVISION] <= revision:
                 return
         changes = self._changes
-        for position in range(self.first_number_after(revision) - self._base_number, len(changes)):
-            change = changes[position]
+        for index in range(self.first_number_after(revision) - self._base_number, len(changes)):
+            change = changes[index]
             key = change[KEY]
             if start <= key and (stop is None or key < stop):
                 yield change
@@ -308,17 +310,17 @@ class History:
         """
         record = present  # the key's record after the change with the serial number `number`
         number = self._last_numbers.get(key, _NO_CHANGE)
-        first_number = self._base_number + self._overflow_start
+        oldest_number = self._base_number + self._overflow_start
         if at is not None:
             # Walking back from the key's last change is slow if it has changed often since `at`. So first look a short
             # way ahead for its first change after `at`. If there is one, the walk can start just before that change.
-            begin = self.first_number_after(at) - self._base_number
-            for change in self._changes[begin : begin + LOOKAHEAD]:
+            first_index = self.first_number_after(at) - self._base_number
+            for change in self._changes[first_index : first_index + LOOKAHEAD]:
                 if change[KEY] == key:
                     record = change[OLD_RECORD]
                     number = change[PREVIOUS]
                     break
-        while number >= first_number:  # until the previous change has been freed, or there is none
+        while number >= oldest_number:  # stops at a freed change, or at `_NO_CHANGE`
             change = self._changes[number - self._base_number]
             record = change[OLD_RECORD]
             number = change[PREVIOUS]
@@ -334,10 +336,10 @@ class History:
 
     def numbered(self, first: int, end: int) -> list[ChangeFields] | None:
         """Return the changes numbered from `first` up to but excluding `end`, or None if any of them was freed."""
-        position = first - self._base_number
-        if position < self._overflow_start:
+        first_index = first - self._base_number
+        if first_index < self._overflow_start:
             return None
-        return self._changes[position : end - self._base_number]
+        return self._changes[first_index : end - self._base_number]
 
     @property
     def next_number(self) -> int:
@@ -383,15 +385,15 @@ class History:
         changes = self._changes[self._overflow_start :]
         records: dict[bytes, bytes | None] = {}
         last: dict[bytes, int] = {}
-        revision = self.oldest
+        previous_revision = self.oldest
         for number, change in enumerate(changes, self._base_number + self._overflow_start):
-            at = change[REVISION]
+            revision = change[REVISION]
             key = change[KEY]
             old = change[OLD_RECORD]
-            invariant(revision <= at, "a history is out of order")
-            invariant(records.get(key, old) == old, "a gap in the history of %r before revision %d", key, at)
+            invariant(previous_revision <= revision, "a history is out of order")
+            invariant(records.get(key, old) == old, "a gap in the history of %r before revision %d", key, revision)
             invariant(key not in last or change[PREVIOUS] == last[key], "the previous change of %r", key)
-            revision = at
+            previous_revision = revision
             records[key] = change[NEW_RECORD]
             last[key] = number
         overflow = self._changes[self._overflow_start : self._replicated_start]

@@ -95,7 +95,7 @@ class _Outcome(NamedTuple):
     status: int
     reason: str
     revision: int
-    alternative: int = 0
+    alternative: int = 0  # 1 if it committed with the `otherwise` writes of `decide`, and 0 if not
     failed_condition: int = _NONE_FAILED
     # The fields of each `PendingBranch`, as plain sequences. Converting them to that class would slow down each commit.
     pending: Sequence[Sequence[Any]] = ()
@@ -116,9 +116,9 @@ class _StoredNote(NamedTuple):
     log_index: int  # of the command that recorded it, which shows which note is the oldest
 
 
-# A ledger has no room for text, so it stores a small number, `Line.code`. For an abort, that is the index of the reason
-# in this tuple. For a commit, it is `TxDecision.alternative`, which is why indexes 0 and 1 have no reason. The codes
-# are stored in snapshots, so they must not change.
+# A ledger has no room for text, so it stores the reason for an abort as an index into this tuple, in `Line.code`. The
+# codes 0 and 1 are taken by commits, which store `_Outcome.alternative` there. The codes are saved in snapshots, so
+# they must not change.
 _REASONS = ("", "", "deadline", "lock-lost", "conflict", "quota", "resolved")
 _REASON_CODES = {reason: code for code, reason in enumerate(_REASONS) if reason}
 
@@ -142,7 +142,7 @@ Branch: TypeAlias = Annotated[bytes, _check_branch]  # a bqual, which is what ev
 Participants: TypeAlias = Annotated[Sequence[tuple[Text, Text, Branch]], "tx_participants_max"]
 # A *guard* is the name of a lock and a fencing token. It holds if a current holder of that lock has the token.
 Guards: TypeAlias = Annotated[Sequence[tuple[Name, Uint]], "tx_conditions_max"]
-# Checks of and changes to other state, such as maps. Each `Kind` declares its own, which are called here by number.
+# A condition or a write is `(number, *arguments)`, where the number names a method of another `Kind`, such as the maps.
 Conditions: TypeAlias = Annotated[Sequence[ConditionPart], "tx_conditions_max"]
 Writes: TypeAlias = Annotated[Sequence[WritePart], "tx_writes_max"]
 
@@ -153,6 +153,8 @@ class Transactions(Kind):
 
     A commit uses `decide`, then `forget`, and in some cases `pin` before both. Recovery adds `resolve` and `heuristic`.
     `skip` and `catch_up` adjust the times that this class keeps, and decide no particular transaction.
+
+    `@command` and `@query` take the number that identifies the method in requests, and the role that a caller needs.
     """
 
     # The attributes that are saved in snapshots.
@@ -170,7 +172,7 @@ class Transactions(Kind):
         # None of these times ever goes backwards.
         self.offset_ms = 0  # see `now_ms`
         self.horizon_ms = 0  # the *horizon*: the records of commits that were minted before it may have been dropped
-        self.close_ms = 0  # the *close time*: an unrecorded gtid that was minted before it can no longer commit
+        self.close_ms = 0  # the *closing time*: the records of aborts minted before it may have been dropped early
 
         # These indexes are derived from the tables.
         self._note_indexes: dict[bytes, int] = {}  # the log index of each note, by its key in `heuristics`
@@ -381,11 +383,11 @@ class Transactions(Kind):
         Advance transaction time to `time_ms`, but to no more than `LEAD_MS_MAX` ahead of the date.
 
         The *date* is the cluster's wall-clock time. A time beyond the limit is capped rather than rejected, because it
-        may come from another shard whose date differs a little. Only a time that is twice as far ahead, and that this
-        shard has not already reached, is an error.
+        may come from another shard whose date differs a little.
 
         Raises:
-            UsageError: The time is too far ahead to have come from any shard.
+            UsageError: The time is later than transaction time, and more than twice `LEAD_MS_MAX` ahead of the date, so
+                it cannot have come from any shard.
         """
         date_ms = self.context.date_ms
         if time_ms > max(self.now_ms, date_ms + 2 * LEAD_MS_MAX):
@@ -568,8 +570,8 @@ class Transactions(Kind):
 
         1. Before the horizon, it is unknown. Dropping a commit moves the horizon past its mint time, so that the
            missing record is never mistaken for an abort.
-        2. Before the close time, it has aborted. Dropping an abort within its lifetime moves the close time past its
-           mint time, so that a late `decide` cannot commit it.
+        2. Before the closing time, it has aborted. Dropping an abort within its lifetime moves the closing time past
+           its mint time, so that a late `decide` cannot commit it.
         3. More than `tx_lifetime_ms` ago, it has aborted, because nothing commits after its lifetime.
         """
         outcome = self._recorded_outcome(gtid)
@@ -638,17 +640,18 @@ class Transactions(Kind):
         limits = self.context.limits
         now_ms = self.now_ms
 
-        # An abort needs its record only within its lifetime, because its age implies the same outcome after that.
+        # An abort is kept for the transaction's lifetime. After that, `_outcome_of` infers it from the gtid's age.
         for _ in range(_DROPPED_MAX):
             gtid = self.aborted.first()
             if gtid is None:
                 break
             mint_ms = _mint_ms(gtid)
             if now_ms <= mint_ms + limits.tx_lifetime_ms:
-                if len(self.aborted) <= limits.tx_outcomes_max:
+                has_room = len(self.aborted) <= limits.tx_outcomes_max
+                if has_room:
                     break
-                # There are too many records, so this one is dropped within its lifetime. Move the close time past it,
-                # or a late `decide` would find no record and could commit the aborted transaction.
+                # The record has to be dropped early. Move the closing time past its mint time, or a late `decide` would
+                # find no record and could commit the aborted transaction.
                 self.close_ms = max(self.close_ms, mint_ms + 1)
             self.aborted.remove_first()
 

@@ -68,8 +68,8 @@ LOCK_SECONDS: Final = 1.0
 """
 How long a worker waits for the lock before it concludes that another process does the work, and becomes a standby.
 
-The first wait is limited so that the worker can stop reporting an error from when it held the lock. A standby then
-waits without a timeout, because each attempt that times out writes two entries to the Raft log.
+A worker whose handler has failed keeps reporting that error until it becomes a standby, so the first wait has to end. A
+standby then waits without a timeout, because each attempt that times out writes two entries to the Raft log.
 """
 
 
@@ -96,8 +96,8 @@ class ProjectionWorker:
         current: What the application's code is being called for, or None. It is an event, or a phrase such as
             "on_live". If it stays the same for too long, the runner names it in a warning about a hung call.
         failure: The error of the event that is going to be retried, or None.
-        is_busy: True while `Cluster.close` has to wait for this worker. It is set before the last check of
-            `is_stopped`, so that a concurrent `close` either waits for the application's code or prevents the call.
+        is_busy: True while `Cluster.close` has to wait for this worker. The worker sets it first, and then checks
+            `is_stopped`. In the other order, a handler could start after `Cluster.close` had found the worker idle.
     """
 
     def __init__(self, projection: ProjectionSpec, warn: Warn) -> None:
@@ -131,8 +131,8 @@ class ProjectionWorker:
         self._idle_checkpoint_at = 0.0  # when the checkpoint was last stored or checked with no events to apply
 
         # For `_has_caught_up`.
-        self._newest_position = 0  # the position of the cluster's newest event, when it was last read
-        self._newest_read_at = -math.inf
+        self._target_position = 0  # the position of the cluster's newest event, when it was last read
+        self._target_read_at = -math.inf
 
     @property
     def subscription(self) -> BatchSubscription | None:
@@ -206,7 +206,7 @@ class ProjectionWorker:
         """
         projection = self._projection
         timeout = None if self._is_standby else LOCK_SECONDS
-        self._is_standby = False
+        self._is_standby = False  # if `acquire` raises, the next wait has a timeout again
         grant = self._lock.acquire(timeout=timeout)
         if grant is None:
             self._is_standby = True
@@ -223,14 +223,15 @@ class ProjectionWorker:
             self._checkpoint = checkpoint
             self.failure = None  # the checkpoint has moved, so the event that failed may no longer be the next one
 
+        # Raise if the view was built from another cluster, or includes events that were lost in a restore.
         check_not_ahead(projection, checkpoint, store=partial(self._advance, grant, view, change=_no_change))
         after = resume_position(projection, checkpoint.position, self._warn)
         # A view may only go live if it has seen every event, unless the application accepts dropped ones.
         will_go_live = projection.on_live is not None and not checkpoint.is_live
         needs_all_events = will_go_live and not projection.accept_dropped
         check_has_first_events(projection, checkpoint, grant, needs_all_events=needs_all_events)
-        # If the first events have been dropped, a subscription after position 0 skips them, unless `is_whole` is true.
         types = projection.handlers.types
+        # With `is_whole`, reading from position 0 raises if the first events have been dropped, and does not skip them.
         subscription = BatchSubscription(self._node, after, types, category=None, is_whole=needs_all_events)
         return _Tenure(grant, view, subscription)
 
@@ -243,8 +244,9 @@ class ProjectionWorker:
         self.is_busy = bool(self._events)
         if self._events and not self.is_stopped:
             self._apply_batch(grant, view, subscription.position)
-        still_holds_lock = self._tenure is not None  # the worker gives up the lock if a batch fails
-        if still_holds_lock and not self._events and not self.is_stopped:
+        has_batch_failed = self._tenure is None  # a failed batch gives up the lock and discards the events
+        has_applied_all = not has_batch_failed and not self._events
+        if has_applied_all and not self.is_stopped:
             self._go_live_or_checkpoint(grant, view, subscription.position)
 
     def _go_live_or_checkpoint(self, grant: Grant, view: View, position: int) -> None:
@@ -271,18 +273,19 @@ class ProjectionWorker:
 
     def _has_caught_up(self, position: int) -> bool:
         """
-        Return True if `position` covers the newest event, or the one that was the newest within `LIVE_SECONDS`.
+        Return True if the view, which is at `position`, has caught up with the events.
 
-        `_newest_position` is a target that is read again whenever the view reaches it. A view that reaches its target
-        within `LIVE_SECONDS` has caught up, even if more events have arrived in the meantime.
+        While events keep arriving, the view may never reach the newest one. So it chases a target: the event that was
+        the newest when it reached its previous target. It has caught up if it reaches a target within `LIVE_SECONDS`,
+        or if there is no newer event.
         """
-        if not reaches(position, self._newest_position):
+        if not reaches(position, self._target_position):
             return False
         now = time.monotonic()
-        is_recent = now - self._newest_read_at < LIVE_SECONDS
-        self._newest_position = self._node.run(self._streams.newest_gen())
-        self._newest_read_at = now
-        return is_recent or reaches(position, self._newest_position)
+        was_reached_in_time = now - self._target_read_at < LIVE_SECONDS
+        self._target_position = self._node.run(self._streams.newest_gen())
+        self._target_read_at = now
+        return was_reached_in_time or reaches(position, self._target_position)
 
     def _advance(self, grant: Grant, view: View, checkpoint: Checkpoint, change: Callable[..., object]) -> None:
         """Call `change` to update the view, and store the new `checkpoint`."""

@@ -156,20 +156,24 @@ class DatabaseView:
         commit = self._connection.commit
         roll_back = self._connection.rollback
         began = time.monotonic()
-        end = began + self._timeout_seconds
+        deadline = began + self._timeout_seconds
         if self._resource is not None:
             # A branch is named by a transaction id (gtid) and a qualifier (bqual). This one is never prepared, so no
             # recovery will read its name. A random id makes it unique, and the qualifier can be a dummy.
-            bqual = BranchName(self._resource.tag, b"\0\0", 0).pack()
+            bqual = BranchName(self._resource.tag, node_tag=b"\0\0", number=0).pack()
             gtid = os.urandom(16)
-            branch = self._resource.enlist(self._connection, gtid, bqual, lambda: max(0.0, end - time.monotonic()))
+
+            def seconds_left() -> float:
+                return max(0.0, deadline - time.monotonic())
+
+            branch = self._resource.enlist(self._connection, gtid, bqual, seconds_left)
             commit = branch.commit_one_phase
             roll_back = branch.rollback
         try:
             yield
             commit()
         except BaseException as error:
-            if time.monotonic() >= end:
+            if time.monotonic() >= deadline:
                 add_timeout_note(error, partial(self._describe_timeout, began))
             with suppress(Exception):  # a driver error closes the connection, which also rolls back
                 roll_back()
@@ -245,15 +249,15 @@ class DatabaseView:
         """
         Read the projection's checkpoint rows, and return them by shard index.
 
-        The row for shard 0 is named after the projection. The other rows are named "<name>@<index>".
+        The row for shard 0 is named after the projection. The other rows are named "<name>@<shard>".
         """
         checkpoints = {}
         for row in self._execute("SELECT name, position, is_live FROM coordlib_projections").fetchall():
             # The application may have configured its connection to return rows as dicts.
             key, position, is_live = row.values() if isinstance(row, Mapping) else row
-            name, _, index = key.partition("@")
+            name, _, shard = key.partition("@")
             if name == self._name:
-                checkpoints[int(index or 0)] = Checkpoint(int(position), bool(is_live))
+                checkpoints[int(shard or 0)] = Checkpoint(int(position), bool(is_live))
         return checkpoints
 
     def _read_rows(self) -> dict[int, Checkpoint] | None:
@@ -271,7 +275,8 @@ class DatabaseView:
         rows = self._read_rows()
         if not rows or 0 not in rows:
             return Checkpoint()
-        position = sum(with_part(0, index, row.position) for index, row in rows.items())
+        # `with_part` shifts each shard's part into its own range of bits, so the sum is the whole position.
+        position = sum(with_part(0, shard, row.position) for shard, row in rows.items())
         return Checkpoint(position, rows[0].is_live)
 
     def prepare(self) -> None:
@@ -289,8 +294,8 @@ class DatabaseView:
             with self._transaction():
                 self._insert_row(self._name)
                 # An operator rebuilds a view by deleting its row for shard 0. The other shards must start again too.
-                for index in rows or ():
-                    self._execute(f"DELETE FROM coordlib_projections WHERE name = '{self._name}@{index}'")
+                for shard in rows or ():
+                    self._execute(f"DELETE FROM coordlib_projections WHERE name = '{self._name}@{shard}'")
 
     def advance(self, before: Checkpoint, after: Checkpoint, change: Callable[..., object], grant: object) -> None:
         """
@@ -310,25 +315,22 @@ class DatabaseView:
 
     def _move_rows(self, before: Checkpoint, after: Checkpoint) -> None:
         """Move the checkpoint in the row of each shard. Only the row of shard 0 stores `is_live`."""
-        moves = list(zip_longest(parts_of(before.position), parts_of(after.position), fillvalue=0))
-        old, new = moves[0]
-        if old == new and before.is_live == after.is_live:
+        parts = list(zip_longest(parts_of(before.position), parts_of(after.position), fillvalue=0))
+        first_before, first_after = parts[0]
+        old_first_row = Checkpoint(first_before, before.is_live)
+        new_first_row = Checkpoint(first_after, after.is_live)
+        if old_first_row == new_first_row:
             # Only lock the row. `_move_row` would fail, because MariaDB reports that no row was updated.
             self._execute(f"UPDATE coordlib_projections SET is_live = is_live WHERE name = '{self._name}'")
         else:
-            self._move_row(self._name, Checkpoint(old, before.is_live), Checkpoint(new, after.is_live))
-        for index, (old, new) in enumerate(moves[1:], start=1):
-            if old == new:
+            self._move_row(self._name, old_first_row, new_first_row)
+        for shard, (old_part, new_part) in enumerate(parts[1:], start=1):
+            if old_part == new_part:
                 continue
-            row = f"{self._name}@{index}"
-            if not old and index not in self._select_rows():  # a shard gets its row with its first event
+            row = f"{self._name}@{shard}"
+            if old_part == 0 and shard not in self._select_rows():  # a shard gets its row with its first event
                 self._insert_row(row)
-            self._move_row(row, Checkpoint(old), Checkpoint(new))
-
-    def around_handlers(self) -> AbstractContextManager[None]:
-        """Return a context manager that refuses writes on other connections, because a retry would repeat them."""
-        VIEW_BATCH.fire()  # lets `coordlib.integrations` install that check in Django, if it is in use
-        return only_writing_through(self._connection, self._name)
+            self._move_row(row, Checkpoint(old_part), Checkpoint(new_part))
 
     def _move_row(self, row: str, before: Checkpoint, after: Checkpoint) -> None:
         """Change one checkpoint row from `before` to `after`. Raise ConditionFailed if it has another value."""
@@ -338,6 +340,11 @@ class DatabaseView:
         )
         if updated.rowcount != 1:
             raise overtaken(self._name)
+
+    def around_handlers(self) -> AbstractContextManager[None]:
+        """Return a context manager that refuses writes on other connections, because a retry would repeat them."""
+        VIEW_BATCH.fire()  # lets `coordlib.integrations` install that check in Django, if it is in use
+        return only_writing_through(self._connection, self._name)
 
     def close(self) -> None:
         with suppress(Exception):  # the driver may raise if the connection is already closed

@@ -26,14 +26,16 @@ class Write(NamedTuple):
 
 class WriteSet:
     """
-    The last write of each key, indexed so that neither a scan nor `len()` has to visit all of them.
+    The last write of each key, indexed so that neither a scan of a map nor its `len()` has to visit all of them.
 
-    For `len()`, it counts how much each map has grown. A write does not reveal whether its key existed before, so every
-    key is assumed to be new until `compare` has been given its stored value.
+    For the `len()` of a map, it counts the map's *growth*: the written keys that now have a value, minus the written
+    keys that had one before the transaction. `add` counts the first group. A write does not reveal whether its key
+    existed, so every key is assumed to be new until the caller reads its stored value and passes it to `compare`.
     """
 
     def __init__(self) -> None:
         self._writes: dict[Place, Write] = {}  # oldest first
+        # These three are keyed by the name of the map.
         self._sorted_keys: defaultdict[bytes, list[bytes]] = defaultdict(list)
         self._growth: defaultdict[bytes, int] = defaultdict(int)
         self._assumed_new: defaultdict[bytes, set[bytes]] = defaultdict(set)
@@ -48,13 +50,14 @@ class WriteSet:
         return self._writes[place]
 
     def add(self, name: bytes, key: bytes, write: Write) -> None:
-        earlier = self._writes.pop((name, key), None)
+        """Record a write to `key` in the map `name`, replacing any earlier write to it."""
+        earlier = self._writes.pop((name, key), None)  # so that the key moves to the end of the order
         self._writes[name, key] = write
         if earlier is None:
             insort(self._sorted_keys[name], key)
             self._assumed_new[name].add(key)
         elif earlier.value is not None:
-            self._growth[name] -= 1
+            self._growth[name] -= 1  # undo the count of the earlier write
         if write.value is not None:
             self._growth[name] += 1
 
@@ -75,7 +78,7 @@ class WriteSet:
         return sorted(self._assumed_new[name])
 
     def compare(self, name: bytes, stored: Mapping[bytes, bytes | None]) -> None:
-        """Correct `growth` with the values that some keys had before the transaction, or None for missing keys."""
+        """Correct `growth` for the keys that existed. `stored` has the old value of some keys, or None if missing."""
         assumed_new = self._assumed_new[name]
         for key in assumed_new.intersection(stored):
             assumed_new.remove(key)

@@ -24,8 +24,10 @@ from coordlib.wire.messages import RequestKind
 __all__ = ["ForgetQueue"]
 
 FORGET_BATCH_MAX: Final = 512
+"""The maximum number of branches in one command. A full batch is sent at once."""
+
 FORGET_EVERY_MS: Final = 500
-"""Finished branches are forgotten in batches: once this time has passed since the last one, or when a batch is full."""
+"""The shortest interval between batches that are not full."""
 
 
 class ForgetQueue:
@@ -34,7 +36,8 @@ class ForgetQueue:
 
     The removals are sent in batches, because each command costs as much as a commit decision.
 
-    If this process dies or cannot send a batch, the sweeps of other processes find those branches.
+    If this process dies or cannot send a batch, other processes find those branches when they search for
+    unfinished transactions (see `txn.recovery_sweep`).
     """
 
     def __init__(self, node: Node, count: Callable[[str], None]) -> None:
@@ -58,7 +61,7 @@ class ForgetQueue:
                 return
             self._due_ms = self._node.clock() + FORGET_EVERY_MS
             try:
-                self.is_sending = True
+                self.is_sending = True  # inside the `try`, so that a KeyboardInterrupt cannot leave it set
                 self._node.run_in_background(self.send_gen(FOREVER_MS))
             except BaseException as error:
                 self.is_sending = False
@@ -74,9 +77,9 @@ class ForgetQueue:
                 del self.branches[:FORGET_BATCH_MAX]
             try:
                 if batch:
-                    # `ALL_HIGHEST` sends the command to every shard.
+                    # `ALL_HIGHEST` means: send to all shards, and merge their replies by taking the highest values.
                     yield Request(RequestKind.COMMAND, Transactions.forget.encode(batch), deadline_ms, to=ALL_HIGHEST)
-                    self._count("log_entries_lazy")
+                    self._count("log_entries_lazy")  # the log entries that no caller waits for
                 has_more = len(self.branches) >= FORGET_BATCH_MAX
             except CoordError:
                 has_more = False  # the session or the node has ended

@@ -11,6 +11,8 @@ from coordlib.eventual.strategies.tables import decode_tables
 
 __all__ = ["Causal", "sort_key"]
 
+# A write is identified by the two fields of its `Stamp`: its *run*, which is one lifetime of the writing process, and
+# its time.
 _Seen: TypeAlias = dict[int, int]  # run -> time of its latest write
 _Values: TypeAlias = dict[tuple[int, int], bytes]  # (run, time) of a write -> its value
 
@@ -23,10 +25,10 @@ class Causal(Strategy):
     A merge strategy that detects concurrent writes. It implements "keep-all", "set", "max" and "min".
 
     A state has two parts. `values` holds each current value under the stamp of its write. `seen` holds, for each
-    writer, the time of its latest write that this state reflects, even if the value has since been removed.
+    run, the time of its latest write that this state reflects, even if the value has since been removed.
 
     When a value is missing from one side of a merge, that side has either not seen the write or has removed the value.
-    It has removed the value if its `seen` time for that writer has reached the time of the write. So no record of each
+    It has removed the value if its `seen` time for that run has reached the time of the write. So no record of each
     removed value is needed, and a removal never affects a write that it has not seen.
 
     Source: Bieniusa et al. 2012, "An optimized conflict-free replicated set".
@@ -58,10 +60,12 @@ class Causal(Strategy):
         return bool(values)
 
     def time(self, state: bytes) -> int:
+        """Return the time of the latest write that `state` has seen, even if its value has been removed."""
         seen, _ = _decode(state)
         return max(seen.values(), default=0)
 
     def tombstone_of(self, state: bytes) -> bytes:
+        """Return `state` without its values. It keeps `seen`, so a merge removes them from other replicas too."""
         seen, _ = _decode(state)
         return _encode(seen, {})
 
@@ -76,14 +80,14 @@ class Causal(Strategy):
             winner = self._choose([*new, *values.values()])
             if winner in values.values():
                 return state
-        # Each value needs a time of its own, so they take consecutive times, of which the lowest is the stamp's.
+        # Values are stored by (run, time), so each needs its own time. They count down from `last_time` to the stamp's.
         last_time = stamp.time + len(new) - 1
         new_values = {(stamp.run, last_time - offset): value for offset, value in enumerate(new)}
         seen[stamp.run] = last_time
         return _encode(seen, new_values)
 
     def add(self, state: bytes, value: bytes, stamp: Stamp) -> bytes:
-        """Return `state` with `value` added to the existing values."""
+        """Return `state` with `value` added. If `value` is already present, the new write replaces the old one."""
         seen, values = _decode(self.discard(state, value))
         seen[stamp.run] = stamp.time
         values[stamp.run, stamp.time] = value

@@ -6,8 +6,7 @@ same name, and so does the *application*, the client that runs on a member's mac
 of its own is replaced by one with a new name. `Restarter.heal` undoes all faults at once.
 
 An error that stops a member fails the run, unless it was declared in advance with `World.expect`. Before each start,
-the restarter therefore declares the errors that the state of the disk justifies. Calling `expect` without any error
-classes clears the declarations.
+the restarter therefore declares the errors that the state of the disk justifies.
 
 Some faults take effect only when they stop a member, so they are counted here, in `FaultTimeline.applied`. The calls of
 `FaultTimeline.hit` count noteworthy situations, so that tests can check their coverage.
@@ -36,7 +35,12 @@ class Restarter:
     The record of what faults have done to each process and disk, which determines when and how the process restarts.
 
     A fault describes its damage in the public attributes. Faults also use this class to choose their targets, because
-    it knows which members are suitable. See `FaultInjector` for the arguments.
+    it knows which members are suitable.
+
+    Args:
+        on_restart: Called with each process that has been started again.
+        on_end: Called with each process that has stopped.
+        hits_unformed: Whether faults may also target members that have not yet formed a cluster.
     """
 
     def __init__(
@@ -48,7 +52,7 @@ class Restarter:
         *,
         hits_unformed: bool,
     ) -> None:
-        self.gone: frozenset[str] = frozenset()  # the members that the last `heal` left unavailable
+        self.gone: frozenset[str] = frozenset()  # the `keep_dead` members of the last `heal`
         self.on_restart = on_restart
 
         # What the faults have done or planned, by the name of the process.
@@ -65,8 +69,9 @@ class Restarter:
         self._hits_unformed = hits_unformed
         self._chance = world.choices.stream("restarts")
         self._client_serial = 0  # the number in the name of the latest replacement client
-        self._clients_gone = 0  # the number of stopped clients that have not been replaced yet
-        self._absent: set[str] = set()  # members that must not be restarted: those in `gone`, or with a wrong disk
+        self._clients_to_replace = 0
+        # The members that must not be restarted: those in `gone`, and those passed to `end_without_restart`.
+        self._held_down: set[str] = set()
 
     # -- ends and restarts -------------------------------------------------------------------------------------------
 
@@ -80,7 +85,7 @@ class Restarter:
         if isinstance(process, MemberProcess):
             self._member_ended(process, downtime_ms)
         elif process.host == name:  # a client with a host of its own
-            self._clients_gone += 1
+            self._clients_to_replace += 1
             self._timeline.later(downtime_ms, self._replace_client)
         else:
             self._timeline.later(downtime_ms, self._restart_application, process.host)
@@ -103,13 +108,13 @@ class Restarter:
             self._timeline.hit("crash_within_round")
         if not world.up_members:
             self._timeline.hit("all_members_down")
-        if name not in self._absent:
+        if name not in self._held_down:
             self._timeline.later(downtime_ms, self.restart, name)
 
     def _replace_client(self) -> None:
         """Start a new client with a new name."""
         world = self._world
-        self._clients_gone -= 1
+        self._clients_to_replace -= 1
         name = ""
         while not name or name in world.processes:
             self._client_serial += 1
@@ -127,21 +132,12 @@ class Restarter:
         """Start a stopped member. If it fails because of a fault, repair its disk and try again later."""
         world = self._world
         previous = world.processes.get(name)
-        if name in self._absent or (previous is not None and previous.is_up):
+        if name in self._held_down or (previous is not None and previous.is_up):
             return
-
-        # Declare the errors that this start may raise. A fault that prepares the disk has declared its own.
         disk = world.disks[name]
-        prepare = self.preparations.pop(name, None)
-        if prepare is not None:
-            prepare(disk)
-        elif name in self.damaged_disks:
-            world.expect(name, StorageCorrupt)
-        else:
-            self.expect_failure_if_disk_full(name)
-
-        fatal_count = len(world.fatal)
-        # After these two faults, the member may start with less data than it had made durable.
+        self._prepare_start(name, disk)
+        unexpected_errors_before = len(world.fatal)
+        # With an old copy of its disk, or after bit rot, the member may start with less data than it had made durable.
         is_damaged = name in self.changed_disks or self.damaged_disks.get(name) == "bit_rot"
         process = world.try_start_member(name, is_damaged=is_damaged)
         if process is not None:
@@ -150,10 +146,23 @@ class Restarter:
                 disk.accept_damage()  # the damage is in unused data, or looked like an incomplete write
             self.on_restart(process)
             return
-        if len(world.fatal) > fatal_count:
+        if len(world.fatal) > unexpected_errors_before:
             return  # the error was not expected, so it ends the run
+        self._retry_start(name)
 
-        # A fault has made the start fail. Count that fault, repair the disk, and try again later.
+    def _prepare_start(self, name: str, disk: SimulatedFileSystem) -> None:
+        """Apply a fault's planned change to a member's disk, if any, and declare the errors that starting may raise."""
+        prepare = self.preparations.pop(name, None)
+        if prepare is not None:
+            prepare(disk)  # such a fault declares its errors itself
+        elif name in self.damaged_disks:
+            self._world.expect(name, StorageCorrupt)
+        else:
+            self.expect_failure_if_disk_full(name)
+
+    def _retry_start(self, name: str) -> None:
+        """Count the fault that has made a member's start fail, repair the disk, and schedule another start."""
+        world = self._world
         kind = self.pending_faults.pop(name, "")
         if kind:
             self._timeline.applied[kind] += 1
@@ -222,12 +231,12 @@ class Restarter:
             world.clear_expected(name)
             self.restart(name)
             self._restart_application(name)
-        for _ in range(self._clients_gone):
+        for _ in range(self._clients_to_replace):
             self._replace_client()
 
     def _make_unavailable(self, names: Collection[str]) -> None:
         """Crash or isolate the given members, alternating between the two, and prevent their restart."""
-        self._absent = set(names)
+        self._held_down = set(names)
         self.gone = frozenset(names)
         for index, name in enumerate(sorted(names)):
             process = self._world.processes[name]
@@ -240,7 +249,7 @@ class Restarter:
 
     def end_without_restart(self, name: str) -> None:
         """Kill a member and prevent it from being restarted automatically."""
-        self._absent.add(name)
+        self._held_down.add(name)
         process = self._world.processes[name]
         if process.is_up:
             process.kill()
@@ -249,7 +258,7 @@ class Restarter:
         """Give a member its own `disk` back, and allow it to be restarted."""
         disk.kill()  # release any locks and open files that the disk's last user has left
         self._world.disks[name] = disk
-        self._absent.discard(name)
+        self._held_down.discard(name)
 
     # -- targets -----------------------------------------------------------------------------------------------------
 
