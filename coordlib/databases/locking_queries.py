@@ -1,5 +1,8 @@
 """
-The queries that lock rows of a locked table. `row_locks` decides which rows those are.
+The queries with which coordlib locks rows before an application reads them, in order to prevent lost updates.
+
+This applies to the *locked tables*, which the application lists. `row_locks` finds the rows that a statement selects by
+key, and describes them as a `Lookup`: a table, and the possible values of each key column as fragments of SQL.
 
 A lock is taken by a query of its own, because FOR UPDATE cannot be added to an application's query that has aggregates
 or outer joins.
@@ -24,16 +27,21 @@ OWN_QUERY_MARK: Final = "/* coordlib: locked table */"
 # transaction, except for those that the application has already set.
 _TIMEOUTS: Final = {
     "lock_timeout": "20s",  # web servers commonly kill a worker after 30 seconds
-    # A request may lock a row, and then wait for that row on a second connection that we cannot see. Only a limit on
-    # the idle holder ends such a wait. It is longer than `lock_timeout`, so that an ordinary waiter fails first.
+    # A request may lock a row on one connection, and then update it on a second one that has no `lock_timeout`. It
+    # would wait for itself forever, unless the server closes the first connection for being idle. This limit is longer
+    # than `lock_timeout`, so that in an ordinary wait the waiter fails, and not the holder.
     "idle_in_transaction_session_timeout": "60s",
 }
-# An SQL condition that is always true, and sets the timeouts as a side effect, which saves a round trip. Each timeout
-# keeps its current value unless that is '0', which means no limit.
-_SET_TIMEOUTS: Final = " AND ".join(
-    f"(SELECT set_config('{name}', coalesce(nullif(current_setting('{name}'), '0'), '{limit}'), true)) <> ''"
-    for name, limit in _TIMEOUTS.items()
-)
+
+
+def _build_timeout_condition(name: str, default: str) -> str:
+    """Return an SQL condition that is always true, and sets the timeout `name` as a side effect."""
+    value = f"coalesce(nullif(current_setting('{name}'), '0'), '{default}')"  # keep any value but '0' (no limit)
+    return f"(SELECT set_config('{name}', {value}, true)) <> ''"
+
+
+# Setting the timeouts in the WHERE clause of the locking query saves a round trip.
+_SET_TIMEOUTS: Final = " AND ".join(_build_timeout_condition(name, default) for name, default in _TIMEOUTS.items())
 
 
 class OrmConnection(Protocol):
@@ -71,6 +79,7 @@ def lock_rows(connection: OrmConnection, lookup: Lookup, parameters: Any) -> Non
     bound: list[object] = []  # the statement's parameters that the locking query uses, in its own order
 
     def bind(placeholder: re.Match[str]) -> str:
+        """Add the placeholder's value to `bound`, and return the placeholder that the driver expects for it."""
         bound.append(parameter_of(placeholder, parameters))
         return f"${len(bound)}" if connection.has_numbered_parameters else "%s"
 
@@ -93,9 +102,14 @@ def lock_rows(connection: OrmConnection, lookup: Lookup, parameters: Any) -> Non
 
 
 def build_select(expression: str, lookup: Lookup, dialect: Dialect) -> str:
+    """Return a query for the rows of `lookup`, such as `SELECT <expression> FROM "item" WHERE "id" IN (7, $1)`."""
     table = ".".join(quote_name(name, dialect) for name in (lookup.source.schema, lookup.source.table) if name)
-    conditions = [f"{quote_name(column, dialect)} IN ({', '.join(values)})" for column, values in lookup.key.items()]
-    return f"SELECT {expression} FROM {table} WHERE {' AND '.join(conditions)}"
+    conditions = []
+    for column, sql_values in lookup.key.items():
+        value_list = ", ".join(sql_values)
+        conditions.append(f"{quote_name(column, dialect)} IN ({value_list})")
+    where = " AND ".join(conditions)
+    return f"SELECT {expression} FROM {table} WHERE {where}"
 
 
 def quote_name(name: str, dialect: Dialect) -> str:

@@ -5,7 +5,7 @@ A cluster consists of one or more *shards*, which are Raft groups with the same 
 everything about them into an `Overview`, from three sources:
 
 * The *statuses* in which the members describe themselves give the cluster's health and the figures of each member. A
-  `Survey` holds the statuses for one shard. They are formatted in the second half of this file.
+  `Survey` holds the statuses for one shard, and its `newest` is the most up to date of them.
 * Queries of the replicated state give the tables of locks, maps and so on. See `overview_state`.
 * The caller's `read_groups` function gives the progress of the consumer groups. See `overview_consumers`.
 """
@@ -74,6 +74,8 @@ def take_overview(observer: MonitoringClient, read_groups: ReadGroups, prefix: s
     state_tables, state_problems = _read_state(observer, surveys, read_groups, prefix)
     problems = [*problems_of(surveys), *state_problems]
     tables = [_etcd_table(surveys[0]), *state_tables, _log_table(surveys)]
+    # A table without rows is shown only if it has a text for that case, which is `table.empty`.
+    shown_tables = [table for table in tables if table.rows or table.empty]
     return Overview(
         cluster=surveys[0].cluster,
         health=_health(surveys, problems),
@@ -83,7 +85,7 @@ def take_overview(observer: MonitoringClient, read_groups: ReadGroups, prefix: s
         rates=surveys[0].rates,
         totals=_totals(surveys),
         members=_member_overviews(surveys),
-        tables=[_for_display(table) for table in tables if table.rows or table.empty],
+        tables=[_for_display(table) for table in shown_tables],
     )
 
 
@@ -114,15 +116,24 @@ def _read_state(
     # The consumer groups are shown only if every shard could be read, because a group's events may be on any of them.
     if len(readers) < len(surveys):
         return tables, problems
+    group_tables, consumer_problems = _read_consumer_groups(readers, read_groups, prefix)
+    return [*group_tables, *tables], [*problems, *consumer_problems]
+
+
+def _read_consumer_groups(
+    readers: Sequence[ShardReader], read_groups: ReadGroups, prefix: str
+) -> tuple[list[OverviewTable], list[str]]:
+    """Return the table of the consumer groups, if they can be read, and the problems of the most urgent groups."""
     try:
         groups = sorted(read_groups([reader.ask for reader in readers]), key=urgency_order)
     except CoordError as error:
-        problems.append(f"the consumer groups cannot be read now: {error.message}")
-        return tables, problems
-    for group in groups[:ROWS_MAX]:
-        problems += group_problems(group, len(surveys))
+        return [], [f"the consumer groups cannot be read now: {error.message}"]
+    most_urgent = groups[:ROWS_MAX]
+    problems: list[str] = []
+    for group in most_urgent:
+        problems += group_problems(group, len(readers))
     matching = [group for group in groups if group.name.startswith(prefix)]
-    return [consumer_groups_table(matching), *tables], problems
+    return [consumer_groups_table(matching)], problems
 
 
 def _health(surveys: Sequence[Survey], problems: Sequence[str]) -> str:
@@ -204,6 +215,7 @@ def _role(surveys: Sequence[Survey], name: str) -> str:
 
 
 def _etcd_table(survey: Survey) -> OverviewTable:
+    """Return the table of the etcd servers. As in every table, ">" before a title aligns the column to the right."""
     rows = []
     for name, server in survey.etcd.get("servers", {}).items():
         if "version" in server:

@@ -13,14 +13,14 @@ Each follower is in one of three states:
 * SNAPSHOT: the leader's log no longer has the entries that the follower needs, so the leader waits for a snapshot to
   be transferred.
 
-::
+In this diagram, a *success* is a reply in which the follower confirms that its log matches up to some index::
 
                    rejected, unreachable, message lost
         +--------------------------------------------------+
         v                                                  |
       PROBE -- success --------------------------------> REPLICATE
         |  ^                                               ^
-        |  | transfer failed, or ended                     | success at or above the log's start
+        |  | transfer failed, or ended                     | success, and it needs no discarded entry
         v  |                                               |
       SNAPSHOT --------------------------------------------+
 """
@@ -51,7 +51,7 @@ class Inflight(NamedTuple):
 
     last_index: int  # the index of the last entry in the message
     size_bytes: int
-    round: int  # the leader's newest round of heartbeats when it sent the message
+    round: int  # the leader numbers its rounds of heartbeats, and this was the newest when it sent the message
     sent_at: int
 
 
@@ -83,14 +83,15 @@ class Progress:
         self.inflight: deque[Inflight] = deque()  # REPLICATE only: the window, oldest first
         self.inflight_bytes = 0
         self.pending_snapshot = 0  # SNAPSHOT only: index of the snapshot that is being sent
-        # True if the others had already committed the last entry that the member acknowledged. Commits do not depend on
-        # such a member, so the leader may send it entries in batches.
+        # True if the member is slower than the quorum: its last acknowledgement was for an entry that was already
+        # committed. Commits do not wait for such a member, so the leader may save messages by batching its entries.
         self.is_spare = False
 
         # Contact with the member.
-        self.round_echoed = 0  # the number of the newest broadcast of heartbeats that it has answered
-        self.heard_at = now  # the first tick after its last reply
-        self.is_heard = False  # it has replied since the last tick, so `heard_at` is out of date
+        self.round_echoed = 0  # the newest round of heartbeats that it has answered
+        # A reply only sets `is_heard`. The next tick clears that flag, and stores its own time in `heard_at`.
+        self.is_heard = False
+        self.heard_at = now
         self.sent_at = now  # when it was last sent a message that it must answer
         self.is_heartbeat_due = False
 
@@ -100,7 +101,12 @@ class Progress:
         self.is_notice_due = False  # it must be sent the commit index, even if there is nothing else to send
 
     def become_probe(self) -> None:
-        """Switch to sending one message at a time, starting after the last entry that is known to match."""
+        """
+        Switch to sending one message at a time, starting after the last entry that is known to match.
+
+        After a snapshot transfer, start after the snapshot instead. If the transfer has failed, the caller must
+        therefore clear `pending_snapshot` first.
+        """
         if self.state is ProgressState.SNAPSHOT:
             self.next = max(self.match, self.pending_snapshot) + 1
         else:

@@ -54,6 +54,7 @@ def start_writeback(descriptor: int, offset: int, size: int) -> None:
 def sync_directory(path: str) -> None:
     """Make the creation, renaming and deletion of files in a directory durable. This does nothing on Windows."""
     if sys.platform != "win32":
+        # `with_reserve` raises the limit on open files for a moment if the process has reached it.
         descriptor = with_reserve(lambda: os.open(path, os.O_RDONLY | os.O_DIRECTORY))
         try:
             sync(descriptor)
@@ -138,7 +139,7 @@ class SqliteLock:
         # Create the file here, because SQLite would make it readable by every user.
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         self.uri = "file:" + os.path.abspath(path).translate(_URI_ESCAPES)
-        fork.register(self, is_kept=False)
+        fork.register(self, is_kept=False)  # a forked child will call `after_fork_in_child`
         if fcntl is None:
             return  # Windows cannot fork, so SQLite's own locks are good enough there
         self.uri += "?vfs=unix-none"  # this turns SQLite's own locking off

@@ -181,7 +181,7 @@ def next_flush(participants: Sequence[Participant]) -> Do | None:
 
 
 def note_failed_request(participants: Sequence[Participant]) -> None:
-    """Tell the ORM branches that the web request has failed, so that they need not prepare just to keep row locks."""
+    """Tell the ORM branches that the web request has failed. One that has only locked rows may then roll back early."""
     for branch in framework_branches(participants):
         branch.has_request_failed = True
 
@@ -197,12 +197,14 @@ def prepare_all_gen(
     participants: Sequence[Participant], deadline_ms: int, clock: Callable[[], int]
 ) -> OpGen[list[tuple[Participant, PrepareResult]]]:
     """
-    Ask all `participants` to prepare, in parallel, and return each of them with its vote. Missing votes come last.
+    Ask all `participants` to prepare, in parallel, and return each of them with its vote.
 
-    If a service's vote is lost, PREPARE is sent again until the deadline, unless another participant has failed. This
-    is safe because every copy has the same sequence number and goes to the same session. The service prepares for the
-    first copy that arrives, answers BUSY in the meantime, and then repeats its vote. PREPARE never begins a branch, so
-    a service that has rolled the branch back or forgotten it cannot vote YES.
+    If a service's vote is lost, PREPARE is sent again until the deadline, unless another participant has failed. Those
+    whose votes never arrive are listed last, each with an error.
+
+    Resending is safe, because the service recognises a copy by its sequence number, and prepares only once. It answers
+    BUSY while it is preparing, and afterwards repeats its vote. PREPARE never begins a branch, so a service that has
+    rolled the branch back or forgotten it cannot vote YES.
     """
     received: list[tuple[Participant, PrepareResult]] = []
     voters = list(participants)
@@ -276,9 +278,9 @@ class LocalParticipant:
         self.node = node
         self.prepared: tuple[BranchKey, ...] = ()
         self._was_asked_to_prepare = False
-        # Each of these is the same branch, or None if it lacks that ability. A `Do` step always has a blocking
-        # function. An `AsyncBranch` adds a coroutine for event loops. A `StagedBranch` adds *stages*, which send
-        # without waiting for the reply, so that one thread can drive several databases at once.
+        # A `Do` step takes a blocking function, and up to two alternatives to it. An `AsyncBranch` offers a coroutine,
+        # for event loops. A `StagedBranch` offers *stages*, which send without waiting for the reply, so that one
+        # thread can drive several databases at once.
         self._async = branch if isinstance(branch, AsyncBranch) else None
         self._staged = branch if isinstance(branch, StagedBranch) else None
 
@@ -297,8 +299,9 @@ class LocalParticipant:
 
     def prepare(self, deadline_ms: int) -> Do:
         self._was_asked_to_prepare = True
+        aprepare = None if self._async is None else self._async.aprepare
         stages = None if self._staged is None else self._staged.prepare_stages
-        return Do(self.branch.prepare, None if self._async is None else self._async.aprepare, stages)
+        return Do(self.branch.prepare, aprepare, stages)
 
     def read_vote(self, outcome: StepResult) -> PrepareResult:
         if isinstance(outcome, Failure):
@@ -311,7 +314,8 @@ class LocalParticipant:
         return PrepareResult(self.prepared)
 
     def commit_one_phase(self, deadline_ms: int) -> Do:
-        return Do(self.branch.commit_one_phase, None if self._async is None else self._async.acommit_one_phase)
+        acommit_one_phase = None if self._async is None else self._async.acommit_one_phase
+        return Do(self.branch.commit_one_phase, acommit_one_phase)
 
     def read_one_phase(self, outcome: StepResult) -> PrepareResult:
         if isinstance(outcome, Failure):
@@ -321,13 +325,16 @@ class LocalParticipant:
 
     def finish(self, commit: bool, deadline_ms: int) -> Do:
         if not commit:
-            return Do(self.branch.rollback, None if self._async is None else self._async.arollback)
+            arollback = None if self._async is None else self._async.arollback
+            return Do(self.branch.rollback, arollback)
+        acommit = None if self._async is None else self._async.acommit
         stages = None if self._staged is None else self._staged.commit_stages
-        return Do(self.branch.commit, None if self._async is None else self._async.acommit, stages)
+        return Do(self.branch.commit, acommit, stages)
 
     def has_snapshot_gen(self) -> OpGen[bool]:
         """Return True if the branch reads from a snapshot, and so could miss recent commits of other transactions."""
-        has_snapshot = yield Do(self.branch.has_snapshot, None if self._async is None else self._async.ahas_snapshot)
+        ahas_snapshot = None if self._async is None else self._async.ahas_snapshot
+        has_snapshot = yield Do(self.branch.has_snapshot, ahas_snapshot)
         return bool(has_snapshot)
 
     def read_finish(self, commit: bool, outcome: StepResult) -> FinishResult:
@@ -337,5 +344,7 @@ class LocalParticipant:
         error = outcome.error
         if isinstance(error, BranchHeuristic):
             return FinishResult(is_done=True, heuristics=((bqual, error.finish),))
-        # A branch that never prepared disappears with its connection, so even a failed rollback counts as done.
-        return FinishResult(is_done=not commit and not self._was_asked_to_prepare)
+        if commit or self._was_asked_to_prepare:
+            return FinishResult(is_done=False)  # the branch may still be prepared
+        # The rollback has failed, but a branch that never prepared disappears with its connection.
+        return FinishResult(is_done=True)

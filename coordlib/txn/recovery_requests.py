@@ -3,6 +3,10 @@ The requests that recovery sends to the replicated log.
 
 They ask for a transaction's outcome, ask whether a process is alive, and report how a branch has ended. Each takes a
 `Recovery`, which supplies the clock and the timeout. See `recovery` for an overview.
+
+A *gtid* is the id of a transaction. A *branch* is its work in one database, and is named by a *bqual*. The process that
+began the transaction, its *initiator*, commits it with the command DECIDE. Any process can abort it with RESOLVE.
+Whichever command reaches the log first determines the outcome.
 """
 
 from __future__ import annotations
@@ -38,10 +42,10 @@ __all__ = [
 ]
 
 SHARD_LAG_MS_MAX: Final = 1000
-"""The tolerated lag between the shards' clocks. A smaller lag merely gives a transaction a little more time."""
+"""How far a shard's clock may lag behind the others before `time_gen` advances it."""
 
 _DECIDED_BY_HAND: Final = {Finish.HEURISTIC_COMMIT.value: True, Finish.HEURISTIC_ROLLBACK.value: False}
-"""Whether to commit, by the note that an operator has recorded. It applies when the log no longer knows the branch."""
+"""The notes that record an operator's decision about a branch, each with True for commit and False for rollback."""
 
 IN_DOUBT: Final = "in-doubt"
 """The note for a branch that is still prepared after a failover, and waits for an operator's decision."""
@@ -75,6 +79,11 @@ class Recovery(Protocol):
 
 
 def request_gen(kind: RequestKind, body: bytes, recovery: Recovery, to: AllShards | int) -> OpGen[list[Any]]:
+    """
+    Send a request, wait for the reply, and return its fields. A failure or a timeout raises `CoordError`.
+
+    `to` is either the index of one shard, or an `ALL_*` constant, which asks every shard and merges their replies.
+    """
     reply = yield Request(kind, body, recovery.clock() + recovery.request_timeout_ms, to=to)
     return commands.decode_reply(reply)
 
@@ -147,9 +156,10 @@ def outcome_gen(
         recovery.count("resolved")
         verdict = yield from resolve_gen(gtid, recovery)
         status = verdict.status
-        if status == TxStatus.COMMITTED:  # DECIDE came first; ask again, because a verdict lists no branches
+        if status == TxStatus.COMMITTED:
+            # DECIDE has reached the log first. Ask again, because the reply to RESOLVE omits the pending branches.
             return (yield from outcome_gen(gtid, bqual, recovery, deadline_ms=deadline_ms))
-    note = next((note.outcome for note in report.notes if note.bqual == bqual), "")
+    note = next((entry.outcome for entry in report.notes if entry.bqual == bqual), "")
     pending = frozenset(branch.bqual for branch in report.pending)
     return LoggedOutcome(TxStatus(status), pending, note)
 
@@ -175,8 +185,10 @@ def time_gen(recovery: Recovery) -> OpGen[TxClock]:
     advanced first.
     """
     fields = yield from request_gen(RequestKind.QUERY, Transactions.clock.encode(), recovery, to=ALL_CLOCKS)
-    now_ms, lifetime_ms, horizon_ms, *slowest = fields  # the time of the slowest shard follows if there are several
-    if slowest and now_ms - slowest[0] > SHARD_LAG_MS_MAX:
+    # `now_ms` is the time of the fastest shard. If there are several shards, a fourth field has that of the slowest.
+    now_ms, lifetime_ms, horizon_ms, *optional_fields = fields
+    slowest_ms = optional_fields[0] if optional_fields else now_ms
+    if now_ms - slowest_ms > SHARD_LAG_MS_MAX:
         yield from request_gen(RequestKind.COMMAND, Transactions.catch_up.encode(now_ms), recovery, to=ALL_HIGHEST)
     return TxClock(now_ms, lifetime_ms, horizon_ms)
 
@@ -190,7 +202,7 @@ def process_name_of(session: int) -> str:
 
 
 def is_alive_gen(session: int, recovery: Recovery) -> OpGen[bool]:
-    """Return True if `session` is still open."""
+    """Return True if `session` is still open. The sessions that identify processes belong to shard 0."""
     body = Transactions.is_alive.encode(session)
     (is_alive,) = yield from request_gen(RequestKind.QUERY, body, recovery, to=0)
     return bool(is_alive)
@@ -208,7 +220,8 @@ def is_listening_gen(bqual: bytes, recovery: Recovery) -> OpGen[bool]:
     """
     Return True if the process that owns the `Listener` branch `bqual` still has an open session.
 
-    As long as the session is open, no other process removes the branch from the log.
+    A listener is an empty branch, which a process adds only to be told the outcome. As long as its session is open, no
+    other process removes the branch from the log.
     """
     return is_alive_gen(Listener.session_of(bqual), recovery)
 
@@ -220,7 +233,8 @@ def report_finish_gen(branch: PreparedBranch, finish: Finish, recovery: Recovery
     """Report to the log how a branch has ended. If it has ended as decided, it is counted under `counter`."""
     if finish in (Finish.DONE, Finish.ALREADY):
         recovery.count(counter)
-        recovery.forget([(branch.gtid, branch.bqual)])  # even after a rollback, since it may pin a lock
+        # Report a rollback too, because a lock that guards the transaction may stay held until its branches have ended.
+        recovery.forget([(branch.gtid, branch.bqual)])
     else:
         yield from record_heuristic_gen(branch.gtid, branch.bqual, finish, recovery)
 

@@ -17,16 +17,24 @@ ZmqSocket: TypeAlias = "zmq.Socket[bytes]"
 
 
 class FrameSource:
-    """A socket that receives frames, together with its monitor and the data needed to poll it cheaply."""
+    """
+    A socket that receives frames, and the data needed to poll it cheaply.
+
+    Attributes:
+        monitor: Reports the socket's connections, disconnections and failed handshakes.
+        poll_items: The argument of `zmq_poll`, built once.
+        raw: The operating system's socket underneath. A router has many, and this is the one of the last frame.
+        is_discarding: True while the rest of a multipart message is being dropped.
+    """
 
     __slots__ = ("fileno", "is_discarding", "monitor", "poll_items", "raw", "socket")
 
     socket: ZmqSocket
     monitor: Monitor
     fileno: int
-    poll_items: list[tuple[ZmqSocket, int]]  # the argument of `zmq_poll`, built once
-    raw: RawConnection | None  # the socket's connection; for the router, the one that the last frame arrived on
-    is_discarding: bool  # True while the rest of a multipart message is being dropped
+    poll_items: list[tuple[ZmqSocket, int]]
+    raw: RawConnection | None
+    is_discarding: bool
 
     def set_socket(self, socket: ZmqSocket, watcher: Monitor) -> None:
         self.socket = socket
@@ -39,7 +47,7 @@ class FrameSource:
     def close_socket(self) -> None:
         # Stop the monitor first, because an unread event would block libzmq's I/O thread.
         self.socket.monitor(None, 0)
-        self.socket.close(0)
+        self.socket.close(0)  # do not linger to send queued frames
         self.monitor.close()
 
 
@@ -52,8 +60,8 @@ class OutgoingConnection(FrameSource):
     libzmq's own reconnect is only used while the TCP connect gets no answer, and never for an endpoint with a host
     name, where each attempt uses the next address from the latest lookup.
 
-    Attempts with different keys or addresses follow each other at once, and form a *round*. After a failed round, the
-    transport waits for an interval that doubles each time::
+    There may be several sets of encryption keys to try, and a host name may have several addresses. These attempts
+    follow each other at once, and form a *round*. After each failed round, the transport waits twice as long::
 
         connecting --handshake done--> up --lost--> waiting --interval--> connecting
             \--handshake failed with all keys--> waiting --longer interval--> connecting
@@ -80,7 +88,7 @@ class OutgoingConnection(FrameSource):
         self.id = connection_id
         self.endpoint = endpoint  # as the caller wrote it
         self.where = where  # the parsed endpoint
-        self.lane = lane
+        self.lane = lane  # the class of its traffic: "control" or "bulk"
         self.has_socket = False
         self.is_up = False
         self.failed_rounds = 0  # rounds of attempts that have failed in a row
@@ -99,5 +107,6 @@ class OutgoingConnection(FrameSource):
         return self.connect_at == math.inf
 
     def take_raw(self) -> RawConnection | None:
+        """Return `raw`, and clear it."""
         raw, self.raw = self.raw, None
         return raw

@@ -2,9 +2,17 @@
 One transaction's reads and writes of the replicated state. The writes are buffered and sent with the commit.
 
 Inside a transaction, maps, counters and streams call its `WriteBuffer` instead of the cluster. All reads see the state
-at one revision, the *snapshot*, which the first read determines, together with the transaction's own writes. Reading a
-key that has changed since the snapshot is a conflict, and reading a key a second time needs no request. The buffer
-records what has been read, so that the commit (in `api.transactions`) can check that none of it has changed.
+at one revision, the *snapshot*, together with the transaction's own writes. The buffer records each read in its
+*read set*, so that the commit (in `api.transactions`) can check that it is still valid. Reading a key a second time
+needs no request.
+
+The first read determines the snapshot. Members answer from their current state, so every later reply has to be checked
+against the snapshot, with one of three results:
+
+* The reply shows that the data has not changed since the snapshot, so it can be used.
+* The reply shows that the data has changed, which is a conflict.
+* The reply shows neither, as for a missing key, which may have been deleted recently. The snapshot then *advances* to
+  the current revision, provided that all earlier reads are still valid there. Otherwise that is a conflict too.
 
 **Invariant: every read in the read set has the result that it would have had at `_snapshot`.**
 
@@ -49,7 +57,7 @@ __all__ = ["KEYS_IN_QUERY_MAX", "WriteBuffer"]
 
 KEYS_IN_QUERY_MAX: Final = 256  # 1 MiB of the longest keys
 CONDITIONS_MAX: Final = Limits().tx_conditions_max
-RECHECKS_MAX: Final = 8  # with more reads than this, a transaction asks what has changed
+RECHECKS_MAX: Final = 8  # up to this many reads, the snapshot advances by checking each of them again
 CHANGES_PER_READ_MAX: Final = 4  # a longer list of changes would cost more than sending the conditions
 
 SavedWrites = tuple[WriteSet, dict[tuple[bytes, int], None], dict[Part, Part]]
@@ -120,7 +128,7 @@ class WriteBuffer:
 
         # The snapshot.
         self._snapshot: int | None = None  # its revision, or None before the first read
-        self._has_reads_before_lock = False  # a lock was acquired after the snapshot was last set
+        self._snapshot_predates_lock = False  # see `note_lock_acquired`
         # True once a member has turned out to run coordlib 0.4, as it may during a rolling upgrade. Such an *old
         # member* can neither read several keys with their revisions at once, nor list what has changed.
         self._has_old_member = False
@@ -129,9 +137,11 @@ class WriteBuffer:
         # The reads, and their results in the snapshot.
         self._reads = ReadSet()
         self._values: dict[Place, bytes | None] = {}  # the value of each (map, key) that was read, or None if missing
-        self._sizes: dict[bytes, int] = {}  # the size of each map that was counted without fetching its items
+        # The size of each *counted* map: one whose length `len_gen` has read without fetching its items.
+        self._sizes: dict[bytes, int] = {}
         self._answers: dict[Part, list[Any]] = {}  # the results of each question of `ask_gen`
-        self._scans: dict[Scan, dict[bytes, bytes]] = {}  # the items that each scan has found
+        # The items that each (map, range, limit) has found. The scan of a whole map is `(name, EVERYTHING, None)`.
+        self._scans: dict[Scan, dict[bytes, bytes]] = {}
         # The items of the latest scan of each (map, range), after which a scan with a higher limit can continue.
         self._last_scans: dict[tuple[bytes, Span], dict[bytes, bytes]] = {}
         # The items of each map that scans have found since the last lock was acquired.
@@ -160,7 +170,7 @@ class WriteBuffer:
         The lock's previous holder may have changed values that the transaction has already read. The first read that is
         repeated under the lock therefore advances the snapshot, instead of trusting the remembered result.
         """
-        self._has_reads_before_lock = self._snapshot is not None
+        self._snapshot_predates_lock = self._snapshot is not None
         self._scanned_since_lock = defaultdict(dict)
         self.forbid_queueing()
 
@@ -211,7 +221,7 @@ class WriteBuffer:
 
     def _snapshot_values_gen(self, name: bytes, keys: list[bytes]) -> OpGen[dict[bytes, bytes | None]]:
         """Return the values that `keys` have in the snapshot, and fetch those that are not known yet."""
-        if self._has_reads_before_lock:
+        if self._snapshot_predates_lock:
             is_repeated = self._reads.has_whole_map(name) or any((name, key) in self._values for key in keys)
             if is_repeated:
                 yield from self._advance_snapshot_gen()  # the lock's previous holder may have changed the value
@@ -219,13 +229,10 @@ class WriteBuffer:
         unknown = [key for key in keys if key not in scanned and (name, key) not in self._values]
         if unknown and self._is_worth_fetching_whole(name):
             yield from self._fetch_counted_map_gen(name)
-        # Fetch the unknown keys in batches. Once the whole map has been fetched, its items answer for all keys instead.
-        # That is checked before each batch, because `_fetch_keys_gen` may fetch the whole map.
+        # Fetch the unknown keys in batches. Stop once the whole map is known, which `_fetch_keys_gen` may bring about.
         whole_map = (name, EVERYTHING, None)
         fetched_count = 0
-        while whole_map not in self._scans:
-            if fetched_count == len(unknown):
-                return {key: scanned[key] if key in scanned else self._values[name, key] for key in keys}
+        while fetched_count < len(unknown) and whole_map not in self._scans:
             self.check_open()
             batch_size = 1 if self._has_old_member else KEYS_IN_QUERY_MAX
             batch = unknown[fetched_count : fetched_count + batch_size]
@@ -235,24 +242,26 @@ class WriteBuffer:
                 if error.details.get("number") != Maps.get_many_versioned.number:
                     raise
                 self._has_old_member = True  # it does not know that query, so continue key by key
-        items = self._scans[whole_map]
-        return {key: items.get(key) for key in keys}
+        if whole_map in self._scans:
+            items = self._scans[whole_map]
+            return {key: items.get(key) for key in keys}
+        return {key: scanned[key] if key in scanned else self._values[name, key] for key in keys}
 
     def _is_worth_fetching_whole(self, name: bytes) -> bool:
-        """
-        Return True if a map has only been counted, and fetching it would cost about as much as the reads so far.
-
-        The estimate is that one request fetches `KEYS_IN_QUERY_MAX` items, and that each key read has cost a request.
-        """
+        """Return True if a map has only been counted, and fetching it costs no more than the reads of keys so far."""
         if name not in self._sizes or (name, EVERYTHING, None) in self._scans:
             return False
-        return self._sizes[name] <= KEYS_IN_QUERY_MAX * (1 + len(self._values))
+        # Assume that each key that was read, including the current one, costs a request.
+        request_count = len(self._values) + 1
+        fetchable_items = request_count * KEYS_IN_QUERY_MAX
+        return self._sizes[name] <= fetchable_items
 
     def _fetch_keys_gen(self, name: bytes, keys: list[bytes]) -> OpGen[int]:
         """
-        Read as many of the first `keys` as fit in one reply into `_values`, and return their number.
+        Fetch the values of `keys` with one query, and return how many of them are now known.
 
-        If the whole map has to be fetched instead, return the number of all `keys`.
+        A reply has a limited size, so it may cover only the first few keys. The values are stored in `_values`, unless
+        the whole map has to be fetched into `_scans` instead.
         """
         question = _keys_query(name, keys)
         subjects = [Maps.get_versioned.part(name, key) for key in keys]
@@ -263,16 +272,17 @@ class WriteBuffer:
         map_revision = results[-1]  # the replies to both kinds of `_keys_query` end with it
         # The map's revision is that of its last change. But an empty map reports 0, even if it has just become empty.
         is_map_unchanged = 0 < map_revision <= self._snapshot
-        may_have_changed = reply_revision > self._snapshot and not is_map_unchanged
-        if may_have_changed and name in self._sizes:
-            # Counting the map was a read of all its keys, so this is a repeated read, which must not be a conflict.
-            # Fetch the values that the keys had in the snapshot.
+        may_map_have_changed = reply_revision > self._snapshot and not is_map_unchanged
+        if may_map_have_changed and name in self._sizes:
+            # `len_gen` counts as a read of every key, and reading a key again must not raise a conflict. So take the
+            # values from the map's history, as they were in the snapshot.
             yield from self._fetch_counted_map_gen(name)
             return len(keys)
+        # Check that the snapshot had the same values.
         for subject, (value, mod_revision) in zip(subjects, rows, strict=False):
             if mod_revision > self._snapshot:
                 raise self.conflict_over(subject)
-            may_have_been_deleted = value is None and may_have_changed
+            may_have_been_deleted = value is None and may_map_have_changed
             is_reply_outdated = reply_revision < self._snapshot  # another task has advanced the snapshot
             if may_have_been_deleted or is_reply_outdated:
                 # The reply does not show what the snapshot held, so read all the keys again in a newer snapshot.
@@ -289,8 +299,8 @@ class WriteBuffer:
         Run a query against replicated state that is not a map. Repeating the same query returns the same results.
 
         Args:
-            question: The query. It must be the subject under which members record a change to what it reads (see
-                `machine.recent_changes`), or advancing the snapshot would overlook such a change.
+            question: The query, which must be a subject. Members list changes by subject (see
+                `machine.recent_changes`), so with any other query, advancing the snapshot would overlook a change.
             condition: A function that takes the results and returns the condition that they still hold.
 
         Raises:
@@ -301,7 +311,7 @@ class WriteBuffer:
             results = yield from self._advance_snapshot_gen(question, [question])
             self._answers[question] = results
             self._reads.add_question(question, condition(*results))
-        elif self._has_reads_before_lock:
+        elif self._snapshot_predates_lock:
             yield from self._advance_snapshot_gen()
         return self._answers[question]
 
@@ -312,18 +322,18 @@ class WriteBuffer:
         self._check_usable()
         if not self._reads.has_whole_map(name):
             yield from self._fetch_size_gen(name)
-        elif self._has_reads_before_lock:
+        elif self._snapshot_predates_lock:
             yield from self._advance_snapshot_gen()
         size = self._sizes[name] if name in self._sizes else len(self._scans[name, EVERYTHING, None])
-        # A written key only adds to the size if it did not exist before, so look up the written keys. This is a loop
-        # because other tasks may write more keys in the meantime.
-        while keys := self._writes.assumed_new(name):
-            stored = yield from self._snapshot_values_gen(name, keys)
+        # `_writes` assumes that each written key is new, until `compare` shows it what the snapshot had. This is a loop
+        # because other tasks may write more keys during the request.
+        while unchecked_keys := self._writes.assumed_new(name):
+            stored = yield from self._snapshot_values_gen(name, unchecked_keys)
             self._writes.compare(name, stored)
         return size + self._writes.growth(name)
 
     def _fetch_size_gen(self, name: bytes) -> OpGen[None]:
-        """Read the number of keys that a map has in the snapshot."""
+        """Store a map's size in `_sizes`, with the condition that none of its keys has changed since the snapshot."""
         snapshot = self._snapshot
         if snapshot is None:
             (size,) = yield from self._advance_snapshot_gen(Maps.size.part(name))
@@ -334,25 +344,29 @@ class WriteBuffer:
             failed_index, _reply_revision, size = yield from self._check_and_ask_gen([condition], Maps.size.part(name))
             # A map that is empty now may not have been empty in the snapshot.
             may_have_changed = failed_index >= 0 or not size
-            if may_have_changed or self._snapshot != snapshot:  # another task may have advanced the snapshot
+            has_snapshot_moved = self._snapshot != snapshot  # another task has advanced it during the request
+            if may_have_changed or has_snapshot_moved:
                 yield from self._advance_snapshot_gen(extra_conditions=[condition])
         self._sizes[name] = size
         self._reads.add_scan((name, EVERYTHING, None), condition)
 
     def _fetch_counted_map_gen(self, name: bytes) -> OpGen[None]:
-        """Fetch the items that `len_gen` has counted. As with any repeated read, a later change is not a conflict."""
+        """Fetch all items of a counted map as they were in the snapshot. It is a conflict if that history is gone."""
+        whole_map = (name, EVERYTHING, None)
         ask = partial(ask_gen, self._node, RequestKind.QUERY)
         try:
             _, entries = yield from paging.scan_gen(
                 ask, name, EVERYTHING, None, keys_only=False, revision=self._snapshot
             )
         except RevisionCompacted as error:
-            raise self.conflict_over((name, EVERYTHING, None)) from error
-        self._scans[name, EVERYTHING, None] = dict(zip(entries[::2], entries[1::2], strict=True))
+            raise self.conflict_over(whole_map) from error
+        self._scans[whole_map] = dict(zip(entries[::2], entries[1::2], strict=True))  # keys and values alternate
 
     def scan_gen(self, name: bytes, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[dict[bytes, bytes]]:
         """Return up to `limit` items of a range in key order, including this transaction's own changes."""
         self._check_usable()
+        # Take this dict before any request. If another task acquires a lock in the meantime, the dict is discarded, and
+        # the items of this scan are not mistaken for ones that were read under that lock.
         scanned = self._scanned_since_lock[name]
         own_writes = self._writes.values_in(name, span)
         # Fetch extra items, because this transaction may have deleted some of the first ones.
@@ -363,7 +377,7 @@ class WriteBuffer:
             yield from self._fetch_counted_map_gen(name)
         if scan not in self._scans:
             yield from self._fetch_range_gen(name, span, fetch_limit)
-        elif self._has_reads_before_lock:
+        elif self._snapshot_predates_lock:
             yield from self._advance_snapshot_gen()
         items = dict(self._scans[scan])
         scanned.update(items)
@@ -384,17 +398,18 @@ class WriteBuffer:
         start, stop = span
         earlier_items = self._last_scans.get((name, span), {})
         items = dict(islice(earlier_items.items(), limit))
-        unread_span = (max(items) + b"\0", stop) if items else span
+        unread_span = (max(items) + b"\0", stop) if items else span  # key + b"\0" is the next possible key
         keys_left = None if limit is None else limit - len(items)
         ask = partial(ask_gen, self._node, RequestKind.QUERY)
         map_revision, entries = yield from paging.scan_gen(ask, name, unread_span, keys_left, keys_only=False)
-        items.update(zip(entries[::2], entries[1::2], strict=True))
+        items.update(zip(entries[::2], entries[1::2], strict=True))  # keys and values alternate
         if items and len(items) == limit:
-            stop = max(items) + b"\0"  # later keys were not read
+            stop = max(items) + b"\0"  # later keys were not read, so the condition must not cover them
         condition = Maps.range_is_at.part(name, snapshot, start, stop)
         # An empty map reports revision 0, even if it was not empty in the snapshot.
         is_map_unchanged = 0 < map_revision <= snapshot
-        if self._snapshot != snapshot or not is_map_unchanged:
+        has_snapshot_moved = self._snapshot != snapshot  # another task has advanced it during the request
+        if has_snapshot_moved or not is_map_unchanged:
             yield from self._advance_snapshot_gen(extra_conditions=[condition])
         self._scans[name, span, limit] = items
         self._last_scans[name, span] = items
@@ -402,10 +417,7 @@ class WriteBuffer:
 
     # -- advancing the snapshot
     #
-    # Members answer from their current state. For a key that exists, the mod revision shows whether the snapshot had
-    # the same value. For a counter, a stream or a missing key, the reply may not show that. The snapshot then
-    # *advances* to the revision of the reply, which is only allowed if all earlier reads are still valid there. There
-    # are two ways to find that out:
+    # The snapshot may only advance if all earlier reads are still valid. There are two ways to find that out:
     #
     # * By conditions: a small transaction sends a condition for each of its reads, and the member checks them.
     # * By changes: a large one asks what has changed since the snapshot, so that its total cost stays linear in its
@@ -419,7 +431,8 @@ class WriteBuffer:
 
         Raise `TransactionConflict` if an earlier read is out of date, or if one of the `extra_conditions` fails.
 
-        Each way of advancing returns None if it could not settle the matter, and then the other way is tried.
+        Either way of advancing may be inconclusive, for example because another task has read something during its
+        request. It then returns None, and the other way is tried.
 
         Args:
             question: The query to run at the new revision, or None to only advance.
@@ -432,9 +445,9 @@ class WriteBuffer:
         if results is None:
             results = yield from self._advance_by_changes_gen(question, subjects, extra_conditions)
         if results is None:
-            retry = self._advance_until_settled_gen(question, subjects, extra_conditions)
+            retry = self._advance_with_retries_gen(question, subjects, extra_conditions)
             results = yield from self._one_task_at_a_time_gen(retry)
-        self._has_reads_before_lock = False
+        self._snapshot_predates_lock = False
         return results
 
     def _one_task_at_a_time_gen(self, retry: OpGen[list[Any]]) -> OpGen[list[Any]]:
@@ -445,14 +458,14 @@ class WriteBuffer:
         lock = self._retry_locks.setdefault(loop, asyncio.Lock())
         # A blocking call on the event loop's thread continues without the lock, because the task that holds the lock
         # could not run while this call waits.
-        is_locked = yield Do(run=lambda: False, arun=lock.acquire)
+        is_locked = yield Do(run=lambda: False, arun=lock.acquire)  # a blocking call uses `run`, and a task `arun`
         try:
             return (yield from retry)
         finally:
             if is_locked:
                 lock.release()
 
-    def _advance_until_settled_gen(
+    def _advance_with_retries_gen(
         self, question: Part | None, subjects: Sequence[Part], extra_conditions: Sequence[Part]
     ) -> OpGen[list[Any]]:
         """Try both ways of advancing the snapshot in turn, until one succeeds or raises."""
@@ -531,8 +544,8 @@ class WriteBuffer:
         ticket = self._ticket
         queue_checks = {} if ticket is None else ticket.checks_for(subjects)
         if ticket is not None and queue_checks:
-            # The conditions of an outer read check that nothing is queueing, and its question is the real read. With
-            # this nesting, the queue checks do not count towards the limit on the real read's conditions.
+            # Nest the real read in another one, whose conditions (the queue checks) fail if a subject has a queue. In a
+            # single read, the queue checks would count towards the limit on the number of conditions.
             inner_read = Transactions.read.part(conditions, question)
             body = Transactions.read.encode(list(queue_checks.values()), inner_read)
             queued_index, _reply_revision, *reply = yield from ask_gen(self._node, RequestKind.QUERY, body)
@@ -586,7 +599,8 @@ class WriteBuffer:
             keeps_expiry: If True and the key already has an expiry, keep that one.
         """
         self._prepare_write(guard)
-        if keeps_expiry and (name, key) in self._writes:  # keep the expiry that this transaction has set
+        if keeps_expiry and (name, key) in self._writes:
+            # This write replaces an earlier one in the buffer, so it has to take over that write's expiry.
             earlier = self._writes[name, key]
             ttl_ms = earlier.ttl_ms or ttl_ms
             keeps_expiry = earlier.keeps_expiry

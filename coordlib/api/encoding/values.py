@@ -27,9 +27,9 @@ from coordlib.errors import CoordError, KeyMissing, UsageError, ValueUnreadable
 __all__ = ["HasValues"]
 
 if TYPE_CHECKING:
-    # The types of the `default` argument of a map's `get` and `pop`. If the argument is left out, the type variable
-    # takes its own default, so `get` returns `V | None` and `pop` returns `V` without any overloads. However, mypy does
-    # not accept None as the value of a parameter of type `DefaultOrNone`.
+    # The types of the `default` argument of a map's `get` and `pop`. They make overloads unnecessary: if the argument
+    # is left out, `get` returns `V | None` and `pop` returns `V`. mypy rejects `default: DefaultOrNone = None`, so
+    # those signatures need an ignore comment.
     from typing import Never
 
     from typing_extensions import TypeVar
@@ -51,15 +51,14 @@ class HasValues(Generic[K, V]):
         self._is_typed = isinstance(codec, TypedCodec)  # the map has a `value_type`
         # The values may contain the application's classes, so a write must preserve unknown fields (see `_merge`).
         self._has_classes = isinstance(codec, TypedCodec) and codec.has_classes
-        # With coordlib's own codecs, an unexpected exception is a bug, so it is not wrapped.
-        self._is_own_codec = self._is_typed or codec in (None, CANONICAL)
+        self._is_builtin_codec = self._is_typed or codec in (None, CANONICAL)
 
     def _encode(self, value: V) -> bytes:
         try:
             data = self._codec.encode(value)
         except Exception as error:
-            if isinstance(error, CoordError) or self._is_own_codec:
-                raise
+            if isinstance(error, CoordError) or self._is_builtin_codec:
+                raise  # it is either a public error already, or a bug in coordlib
             raise UsageError(f"the map's codec cannot encode the value: {error!r}. Nothing was sent") from error
         if type(data) is not bytes:
             raise UsageError(f"the map's codec must encode to bytes, not {type(data).__name__}")
@@ -71,8 +70,8 @@ class HasValues(Generic[K, V]):
         except Unfit as unfit:
             raise self._unreadable_error(key, data, unfit, "Give new fields a default") from None
         except Exception as error:
-            if self._is_own_codec and not isinstance(error, CBORError):
-                raise
+            if self._is_builtin_codec and not isinstance(error, CBORError):
+                raise  # bad data would have caused `CBORError`, so the stored value is not to blame
             raise ValueUnreadable(
                 f"key {key!r} of map {self.name!r} cannot be decoded: {error!r}. Use the same codec everywhere",
                 map=self.name,

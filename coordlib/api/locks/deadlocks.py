@@ -9,8 +9,11 @@ is the one that is waiting, or a task in the event loop that the wait blocks, th
             ...
 
 A certain deadlock is an error (`explain_endless_wait`), and a possible one is a warning (`explain_possible_deadlock`).
-Both functions take the acquisition that is about to wait, which must have no timeout, and the holds of the caller's
-context.
+Both functions take two arguments:
+
+* `waiter` is the acquisition that is about to wait. It must have no timeout.
+* `holds` has a *hold* for each `with` block or `acquire()` call through which the caller has a lock. Holds are kept in
+  a context variable, so they include those that the caller has inherited from the code that started it.
 """
 
 from __future__ import annotations
@@ -29,12 +32,12 @@ __all__ = ["LockClaim", "explain_endless_wait", "explain_possible_deadlock", "is
 
 
 class LockClaim(Protocol):
-    """The part of an `Acquisition` that these checks use. That class documents each member."""
+    """The part of an `Acquisition` that these checks use."""
 
     spec: LockSpec
     name: str
-    owner: Owner | None
-    blocks_thread: bool
+    owner: Owner | None  # the thread or task that asked for the lock
+    blocks_thread: bool  # the owner waits in a blocking call, so its event loop, if any, cannot run
     is_reentrant: bool
 
     @property
@@ -46,7 +49,8 @@ class LockClaim(Protocol):
     @property
     def needs_owner(self) -> bool: ...
 
-    def occupies(self, key: bytes, node: Node) -> bool: ...
+    def occupies(self, key: bytes, node: Node) -> bool:
+        """Return True if it claims the lock `key` in the cluster of `node`, and could do so for ever."""
 
 
 class _HoldView(Protocol):
@@ -68,7 +72,8 @@ loop_acquisitions: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet[Lo
 
 def explain_endless_wait(waiter: LockClaim, holds: Collection[_HoldView]) -> str:
     """Return an error message if the lock cannot become free for as long as the caller waits, or "" otherwise."""
-    # The holds of a task's thread count too, because `asyncio.run()` may have been called inside a `with` block.
+    # If `asyncio.run()` is called inside a `with` block, the waiter's owner is a task, but the hold's owner is the
+    # thread. The block cannot end before the task does, so both count as the caller.
     callers = (waiter.owner, threading.current_thread())
     held_by_caller = {hold.acquisition for hold in holds if hold.owner in callers and hold.needs_owner}
     if is_excluded_by(waiter, held_by_caller):

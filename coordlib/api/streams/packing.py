@@ -24,20 +24,28 @@ SCHEMA: Final = "schema"
 """The metadata key under which an event's schema version is stored."""
 
 TRANSACTION: Final = "coordlib.tx"
-"""The metadata key for the id of an event's transaction, if that had participants such as databases. See `gate`."""
+"""
+The metadata key for the id of an event's transaction, if that had participants such as databases.
+
+Subscriptions use it to hold the event back until those participants have committed (see `gate`).
+"""
 
 _ID_MAX: Final = (1 << 128) - 1
 
 
 def pack(stream: str, events: Sequence[NewEvent], id: UUID | None, metadata: Mapping[str, Any]) -> list[EventFields]:
-    """Convert `events` to the format that the state machine expects. The first event is given the id of the append."""
+    """
+    Convert `events` to the format that the state machine expects, and give each one an id.
+
+    `id` is the id that the caller has chosen for the whole append, or None for a random one. The first event gets it.
+    """
     for key in (SCHEMA, TRANSACTION):
         if key in metadata:
             raise UsageError(f"{key!r} is a reserved key in the metadata: choose another key")
     plain_metadata = encode_value(dict(metadata), "metadata") if metadata else b""
     first_id = id or uuid4()
-    # The other events get consecutive ids, counted from `base`. A caller may number its appends consecutively too, so
-    # counting from its id could produce the ids of its other appends. Count from a hash of that id instead.
+    # The other events get the ids `base + 1`, `base + 2` and so on. A caller that numbers its appends 1, 2, 3 would
+    # then give the same id to the second event of append 1 and the first event of append 2. So hash the caller's id.
     base = first_id
     if id is not None and len(events) != 1:
         base = uuid5(id, stream)
@@ -62,7 +70,7 @@ def digest_of(events: Sequence[NewEvent]) -> int:
     """
     digest = blake2b(digest_size=7)  # 7 bytes, so that the result still fits in a 64-bit integer after adding 1
     for type, data, _ in events:
-        digest.update(b"%a%d:%b" % (type, len(data), data))
+        digest.update(b"%a%d:%b" % (type, len(data), data))  # the quoted type, then the length and the data
     return int.from_bytes(digest.digest()) + 1
 
 
@@ -70,7 +78,8 @@ def unpack(stored: bytes, shard_index: int = 0, other_parts: int = 0) -> Recorde
     """
     Decode a stored event from shard `shard_index`.
 
-    A position has one part per shard. `other_parts` supplies the parts for all the other shards.
+    A position is an integer with one 64-bit *part* per shard (see `positions`). The stored event has only the part of
+    its own shard. The remaining parts are copied from the position `other_parts`.
     """
     event = _to_recorded(fields_of(stored))
     if shard_index or other_parts:

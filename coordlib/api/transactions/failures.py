@@ -5,8 +5,10 @@ When an exception ends a transaction, `TransactionInitiator` calls `diagnose` to
 *fault*. If there is one, `report` logs a warning with the transaction's id, and adds the same id to the exception.
 
 The application's own exceptions are not faults. Neither is an exception that a service has *declared*, which means
-listed for its method with `raises`. But if a called application has failed or the time has run out, that is
-stored in `TransactionRecord.fault` when it happens, and is reported whichever exception the application raises later.
+listed for its method with `raises`.
+
+A timeout, or a failed call to another service, is stored in `TransactionRecord.fault` when it happens. So it is still
+reported if the application catches that error and raises one of its own.
 """
 
 from __future__ import annotations
@@ -64,8 +66,8 @@ def diagnose(coordinator: Coordinator, record: TransactionRecord, error: BaseExc
         return record.fault  # the failed call has recorded a fault, unless the service declared the exception
     if isinstance(error, TransactionAborted):
         fault = fault_of(error)
+        # `is_declined` means that a service has raised a declared exception. Its NO vote is then not a fault.
         if record.is_declined and fault.reason == "vote-no":
-            # The service refused to commit because it had raised a declared exception, which is not a fault.
             return record.fault
         return fault
     if isinstance(error, WaitTimeout) and coordinator.context.clock() >= record.expires_ms:
@@ -79,20 +81,20 @@ def diagnose(coordinator: Coordinator, record: TransactionRecord, error: BaseExc
 
 def report(record: TransactionRecord, error: BaseException, fault: TransactionFault, now_ms: int) -> None:
     """Log the failure of a transaction, and add the transaction's id to `error` if it lacks it."""
-    name = text_of(record.identify())
+    gtid_text = text_of(record.identify())
     if record.outcome is not State.ABORTED:  # it has committed or may have, so it must not be described as aborted
-        log.warning("%s", fault.for_log, extra={"event": "transaction.indeterminate", "gtid": name})
+        log.warning("%s", fault.for_log, extra={"event": "transaction.indeterminate", "gtid": gtid_text})
         return
     ending = record.describe_abort(fault.reason, now_ms)  # "Transaction <id> was aborted (<reason>)"
-    if not _mentions(error, name):
+    if not _mentions(error, gtid_text):  # add the id, and also the cause unless the error states it already
         if _mentions(error, fault.summary):
             add_explanation(error, ending)
         else:
             add_explanation(error, f"{fault.summary}. {ending}")
-    # A refused operation is usually logged when it happens, and then needs no second warning.
-    is_logged_refusal = isinstance(error, TransactionRefused) and record.logged_reasons
+    # A refused operation is usually logged at once, and noted in `logged_reasons`. It then needs no second warning.
+    is_logged_refusal = isinstance(error, TransactionRefused) and bool(record.logged_reasons)
     if not is_logged_refusal:
-        extra = {"event": "transaction.aborted", "gtid": name, "reason": fault.reason}
+        extra = {"event": "transaction.aborted", "gtid": gtid_text, "reason": fault.reason}
         log.warning("%s. %s", fault.for_log, ending, extra=extra)
 
 

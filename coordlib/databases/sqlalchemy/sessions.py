@@ -37,7 +37,8 @@ class _SessionWatcher:
 
     Args:
         find_transaction: Returns the caller's transaction, or None.
-        peek: A much faster test for plain code, which returns None only if `find_transaction` would too.
+        peek: A much faster check. It returns None if the caller is certainly in no transaction, and anything else if
+            it may be in one.
     """
 
     def __init__(self, find_transaction: Callable[[], CurrentTransaction | None], peek: Callable[[], object]) -> None:
@@ -45,10 +46,16 @@ class _SessionWatcher:
         self._peek = peek
 
     def _report(self, session: Session, use: Callable[..., None], *arguments: object) -> CurrentTransaction | None:
-        """Call `use`, a method of `SessionOwnership`, and return the open transaction that owns the session."""
+        """
+        Report a use of the session, and return the open transaction that then owns it, or None.
+
+        `use` is the method of `SessionOwnership` for this kind of use, such as `before_read`. It raises an error if the
+        caller may not use the session. A session gets its `SessionOwnership`, in the attribute `_coordlib`, when a
+        transaction first uses it.
+        """
         caller = self._find_transaction()
         ownership = vars(session).get("_coordlib")
-        if isinstance(session, EnlistedSession):  # it never changes hands
+        if isinstance(session, EnlistedSession):  # it was created for one transaction, and cannot pass to another
             if caller is not None and caller != session.owner and session.owner.is_open:
                 raise caller.refuse("connection-in-use", IN_USE)
             return session.owner if session.owner.is_open else None
@@ -66,8 +73,8 @@ class _SessionWatcher:
         def report_and_call(session: Session, /, *arguments: Any, **options: Any) -> Any:
             if peek() is not None or "_coordlib" in session.__dict__:
                 if internals.loads_attribute(options):
-                    # The query loads an attribute of an object, and expiring objects in the middle of that is unsafe.
-                    # So only claim the session, which `before_read` would also expire if it is stale.
+                    # SQLAlchemy is in the middle of filling in an object, as in a lazy load. `before_read` might expire
+                    # that object, so use `claim`, which only checks and updates the owner.
                     self._report(session, SessionOwnership.claim)
                 else:
                     self._report(session, use)
@@ -83,6 +90,8 @@ class _SessionWatcher:
         return report_and_roll_back
 
     def wrap_change(self, method: Callable[..., None]) -> Callable[..., None]:
+        """Wrap the method that SQLAlchemy calls when an attribute of a mapped object is changed."""
+
         def report_and_change(state: InstanceState[Any], /, *arguments: Any, **options: Any) -> None:
             session = state.session if state.session_id else None
             if session is not None:

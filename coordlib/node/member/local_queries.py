@@ -7,14 +7,15 @@ long poll: it is answered when something changes, or after `LONG_POLL_MS` at the
 queries, each starting from the revision at which the previous one ended, and a member stores only the current query.
 
 Waiting queries are indexed by *topic*, which is something that can change, such as a map or a stream. After entries
-have been applied, `LocalService.settle` re-evaluates only the queries whose topics and keys have changed. The others
-are known to have been *quiet* up to that point in the log, which means that nothing that they watch has changed. Their
-replies tell the client to continue from that point. Otherwise a watch on a rarely written key would stay at an old
-revision until writes to other keys had pushed that revision out of the map's limited history.
+have been applied, `LocalService.settle` re-evaluates only the queries whose topics and keys have changed.
+
+A query is *quiet* up to a point in the log if nothing that it watches has changed before that point. Its reply tells
+the client to continue from there. Otherwise a watch on a rarely written key would stay at an old revision, and would
+fail once writes to other keys had pushed that revision out of the map's limited history.
 
 This is the member's side, which performs no I/O; the client's side is `node.client.local_queries`. Both sides coalesce
-identical queries, so a thousand tasks that watch one key cost one query and one answer. A *route*, which the code also
-calls a `source`, identifies a client's connection.
+identical queries, so a thousand tasks that watch one key cost one query and one answer. A *source* identifies a
+client's connection.
 """
 
 from __future__ import annotations
@@ -50,14 +51,14 @@ It is None because `Machine.topics` uses that value for a query that declares no
 
 
 class _WaitingQuery:
-    """A local query that is waiting on this member, with the route and query number of each client that sent it."""
+    """A local query that is waiting on this member, with the source and query number of each client that sent it."""
 
     __slots__ = ("askers", "question", "topics", "until_ms")
 
     def __init__(self, question: _Question, until_ms: int) -> None:
         self.question = question
         self.until_ms = until_ms
-        self.askers: dict[tuple[bytes, int], None] = {}  # an ordered set of (route, query number)
+        self.askers: dict[tuple[bytes, int], None] = {}  # an ordered set of (source, query number)
         self.topics: Topics = {}  # for each topic that it watches, the keys that matter, or None for all keys
 
 
@@ -70,7 +71,7 @@ class LocalService:
     `LONG_POLL_MS`.
 
     Attributes:
-        replies: The replies to send, by route. The sender removes them. An empty body means that this member cannot
+        replies: The replies to send, by source. The sender removes them. An empty body means that this member cannot
             answer, because it has not applied the required index, has no leader to receive changes from, or is
             repairing an event.
         timer: Fires when `tick` should be called.
@@ -88,10 +89,10 @@ class LocalService:
         # The machine's progress at the last `settle`. The queries that are still waiting were quiet up to that point.
         self._settled = BEGINNING
         self._askers_count = 0  # the total over all waiting queries
-        # A follower normally applies entries in delayed batches, which `log.wants_commits` turns off while queries are
-        # waiting. The flag stays set until this time, at which the newest waiting query would time out. Even if that
-        # query is answered sooner, its watch is likely to send the next one.
-        self._asked_until_ms = 0
+        # A follower normally learns of commits in delayed batches, which would delay the waiting queries too. Setting
+        # `log.wants_commits` turns that delay off. It stays set until the newest query would time out, even if that
+        # query is answered sooner, because the client's watch is likely to send another one.
+        self._wants_commits_until_ms = 0
 
     def ask(self, source: bytes, query: LocalQuery, now: int) -> None:
         """Answer a local query immediately if possible, or hold it until something changes or it times out."""
@@ -126,7 +127,7 @@ class LocalService:
             waiting = _WaitingQuery(question, now + LONG_POLL_MS)
             self._waiting[question] = waiting
             self._index_by_topic(waiting)
-            self._asked_until_ms = waiting.until_ms
+            self._wants_commits_until_ms = waiting.until_ms
             self._log.wants_commits = True
             self.timer.no_later_than(waiting.until_ms)
         if (source, query.number) not in waiting.askers:
@@ -134,14 +135,14 @@ class LocalService:
             waiting.askers[source, query.number] = None
 
     def _has_applied(self, index: int) -> bool:
-        """Return True if this member has applied the log up to `index`. Before the first leader, nothing counts."""
+        """Return True if this member has applied the log up to `index`. Always return False before the first term."""
         return self._log.term > 0 and self._machine.applied_index >= index
 
-    def _quiet(self, waiting: _WaitingQuery) -> MachineProgress:
+    def _quiet_until(self, waiting: _WaitingQuery) -> MachineProgress:
         """
         Return the point in the log up to which nothing that the query watches has changed.
 
-        For a query without specific topics, that is unknown, so the result is `BEGINNING`.
+        Changes are tracked by topic, so nothing is known about a query without one, and the result is `BEGINNING`.
         """
         return BEGINNING if _ANY_CHANGE in waiting.topics else self._settled
 
@@ -158,7 +159,7 @@ class LocalService:
         else:
             waiting.topics = {_ANY_CHANGE: None}  # it is waiting for its index
         if self._machine.news is None:
-            self._machine.news = {}  # the machine now records the changed keys of each topic here, for `settle`
+            self._machine.news = {}  # start recording changes, for `settle`
         for topic, keys in waiting.topics.items():
             self._by_topic.setdefault(topic, {})[waiting] = keys
 
@@ -173,20 +174,21 @@ class LocalService:
         """
         Re-evaluate the waiting queries after the state has changed, and answer those that are ready.
 
-        `is_restored` means that a snapshot has replaced the whole state, so any query may be affected.
+        The machine records the changed keys of each topic in `Machine.news`, unless that is None. `is_restored` means
+        that a snapshot has replaced the whole state, so any query may be affected.
         """
         if not self._waiting:
             self._machine.news = None  # stop recording changes
             return
         news, self._machine.news = self._machine.news, {}
         if is_restored:
-            concerned = list(self._waiting.values())
+            affected = list(self._waiting.values())
         else:
-            changes: dict[object, list[bytes]] = {_ANY_CHANGE: [], **(news or {})}
-            concerned = list(dict.fromkeys(self._affected_by(changes)))  # without duplicates
-        for waiting in concerned:
+            changes: dict[object, list[bytes]] = {_ANY_CHANGE: [], **(news or {})}  # `_ANY_CHANGE` is always affected
+            affected = list(dict.fromkeys(self._affected_by(changes)))  # without duplicates
+        for waiting in affected:
             index, body = waiting.question
-            if self._has_applied(index) and not self._machine.is_pending(body, self._quiet(waiting)):
+            if self._has_applied(index) and not self._machine.is_pending(body, self._quiet_until(waiting)):
                 self._end(waiting)
             elif _ANY_CHANGE in waiting.topics:
                 # The query may have been waiting for its log index. If that has now been applied, its real topics are
@@ -195,13 +197,13 @@ class LocalService:
                 self._index_by_topic(waiting)
         self._settled = self._machine.progress
 
-    def _affected_by(self, news: dict[object, list[bytes]]) -> Iterator[_WaitingQuery]:
+    def _affected_by(self, changes: dict[object, list[bytes]]) -> Iterator[_WaitingQuery]:
         """
-        Yield the waiting queries that may be affected by the changed keys in `news`.
+        Yield the waiting queries that may be affected by `changes`, which has the changed keys of each topic.
 
         The check for each query must be very cheap, because thousands of them may be watching other keys of a busy map.
         """
-        for topic, changed in news.items():
+        for topic, changed in changes.items():
             watchers = self._by_topic.get(topic)
             if watchers is None:
                 continue
@@ -228,25 +230,25 @@ class LocalService:
             if self._log.leader and self._has_applied(index):
                 self._end(waiting)
             else:
-                self._end(waiting, reply=b"")  # this member cannot tell whether anything has changed
+                self._end(waiting, reply=b"")  # the empty reply means "this member cannot answer"
         oldest = next(iter(self._waiting.values()), None)
         if oldest is not None:
             self.timer.set(oldest.until_ms)
-        elif now < self._asked_until_ms:
-            self.timer.set(self._asked_until_ms)
+        elif now < self._wants_commits_until_ms:
+            self.timer.set(self._wants_commits_until_ms)
         else:
             self.timer.set(NEVER)
             self._log.wants_commits = False
 
     def _end(self, waiting: _WaitingQuery, reply: bytes | None = None) -> None:
         """
-        Answer all askers of a waiting query, from the state unless `reply` is given.
+        Remove a waiting query, and send `reply` to all its askers. By default, compute the reply once from the state.
 
-        The reply is computed once and shared. A small reply that exists already is sent without asking the scheduler.
-        If the scheduler makes a client wait, its reply is computed again later, so that it takes no memory until then.
+        The scheduler may make an asker wait for its turn, unless a small reply is already at hand. The reply is not
+        kept in memory for such an asker, but computed again when its turn comes.
         """
         _, body = waiting.question
-        quiet = self._quiet(waiting)
+        quiet = self._quiet_until(waiting)
         self._remove_from_index(waiting)
         del self._waiting[waiting.question]
         self._askers_count -= len(waiting.askers)
@@ -254,13 +256,13 @@ class LocalService:
             is_cheap = reply is not None and len(reply) <= SMALL_BYTES
             if is_cheap or self._scheduler.admits(WorkKind.ANSWER, source):
                 if reply is None:
-                    reply = self._machine.query(body, None, quiet)
+                    reply = self._machine.query(body, quiet=quiet)
                 self._reply(source, number, reply)
             else:
                 self._defer(source, number, body, partial(self._answer_late, source, number, body, quiet))
 
     def _answer_late(self, source: bytes, number: int, body: bytes, quiet: MachineProgress, now: int) -> None:
-        self._reply(source, number, self._machine.query(body, None, quiet))
+        self._reply(source, number, self._machine.query(body, quiet=quiet))
 
     def _reply(self, source: bytes, number: int, reply: bytes) -> None:
         self._scheduler.charge(source, len(reply))
