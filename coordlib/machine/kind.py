@@ -61,7 +61,8 @@ class EventSource(Protocol):
         At least one event is returned, even if it exceeds `size_bytes_max`.
 
         Raises:
-            EventUnavailable, EventDamaged: The first event is damaged.
+            EventUnavailable: The first event is damaged on this member's disk, and is being repaired.
+            EventDamaged: The first event is damaged, and an attempt to repair it has failed.
             FatalError: The events cannot be read, and the node must stop.
         """
 
@@ -70,7 +71,7 @@ class Context(Space):
     """
     The information and services that are shared by all the kinds of state in one state machine.
 
-    As a `Space`, it also adds up the sizes of the kinds' tables in `size_bytes`.
+    Its base class, `Space`, adds up the sizes of the kinds' tables in `size_bytes`.
 
     The state as a whole:
         limits: The cluster's limits, which are the same on every member.
@@ -94,8 +95,8 @@ class Context(Space):
         news: What has changed since the node last woke the waiting queries. It maps each *topic*, such as a map or a
             stream, to its changed keys in any order. It is None if no query is waiting, and nothing is recorded then.
         recent_changes: The latest changes to anything that a transaction can read.
-        quiet: The revision and position up to which the current query is known to have no relevant changes. The query
-            can resume from this point even if older changes have been dropped.
+        quiet: For a query that waits for changes, such as a watch: the machine's progress when the query last had
+            nothing to report. It searches only from there, so it does not fail if older history has been dropped.
         events: The events that earlier commands appended.
         contacts: Returns the address that this member uses for each member, and whether that member responds.
         scan_items_max: The maximum number of items in one page of a scan.
@@ -106,8 +107,8 @@ class Context(Space):
     The functions that `Sessions` provides to the other kinds:
         is_alive: Returns True if a session is alive.
         owner_of: Returns a session's owner name, or an empty string if the session has ended.
-        withdraw: Takes the sequence of an earlier request of the current session, and ensures that the request is
-            rejected if it arrives later.
+        withdraw: Takes the sequence of a request of the current session, and rejects that request if it reaches the log
+            later. Otherwise an acquire that was overtaken by its own release would still take the lock.
 
     The functions that `Locks` provides to the other kinds:
         check_guard: Takes a lock and a fencing token, and raises `LockLost` unless a holder of the lock has that token.
@@ -182,9 +183,11 @@ class Kind:
     A subclass declares its commands, queries, and transaction conditions and writes with the decorators in `commands`.
     Each of these methods must perform all its checks before changing anything, and must depend only on the log.
 
-    A kind that declares writes also implements `growth` and `change`. A transaction gives it an empty dict, in which
-    its writes collect their `changes` in a form of the kind's own choosing. The transaction passes that dict to
-    `growth` to check it, and then to `change` if it commits.
+    A kind that declares writes also implements `growth` and `change`. A transaction is applied in three steps:
+
+    1. Each write method records its effect in `changes`, a dict that starts empty and whose layout is up to the kind.
+    2. `growth(changes)` checks the limits. Nothing has been changed so far, so the transaction can still abort.
+    3. `change(changes)` updates the state.
 
     The class names, and the names in `FIELDS` and `TABLES`, are stored in snapshots and must not change.
 

@@ -21,7 +21,8 @@ ABORT      roll back, and refuse all later messages                        ENDED
 COMMIT_1P  commit in one phase: this is the only participant               ENDED, VOTED (several branches), NO, ...
 =========  ==============================================================  =======================================
 
-In a transaction, CONFLICT replaces RAISED and NO if the transaction may succeed when it runs again.
+If a call or a vote fails because of a conflict, so that the transaction may succeed when it runs again, the reply is
+CONFLICT instead of RAISED or NO.
 """
 
 from __future__ import annotations
@@ -53,8 +54,7 @@ __all__ = [
 
 FORMAT: Final = 1
 EXECUTION_MIN: Final = 1 << 8
-"""The lowest random branch number. The initiator's own numbers are all smaller."""
-
+"""The lowest value of a random `ServiceCall.branch_number`. Such a number is also called an *execution*."""
 
 _TEXT_MAX: Final = 255  # characters in the name of a service or an operation
 _INT_MAX: Final = 1 << 62  # the numbers in a call must be below this
@@ -89,7 +89,8 @@ class Status(IntEnum):
     # An application that the service has called answered without a vote, and may have committed independently. The
     # payload is the reason, as text.
     UNSURE = 11
-    LATE = 12  # like NO, because the transaction has timed out; only in the vote of a request, as over HTTP
+    # Like NO, but the cause is a timeout. Services never send it: it is only for requests that join, as over HTTP.
+    LATE = 12
 
 
 _VERBS: Final = tuple(Verb)
@@ -102,9 +103,9 @@ class ServiceCall(NamedTuple):
     verb: int  # a `Verb`
     service: str
     gtid: bytes = b""  # the id of the transaction, or empty for a call outside a transaction
-    # Distinguishes the services of one process within the transaction. The process that began the transaction counts
-    # from 0. If a participant calls a service itself, it cannot know which numbers are taken, so it picks a random one
-    # of at least `EXECUTION_MIN`.
+    # Identifies this service's share of the transaction, because one process may host several of its services. The
+    # process that began the transaction numbers the services that it calls from 0. A service that calls another one
+    # cannot know which numbers are taken, so it picks a random number of at least `EXECUTION_MIN`.
     branch_number: int = 0
     # Numbers the calls and the request for the vote, from 1. A repeated message has the same `seq`, so the service
     # sends the same reply instead of running it again.
@@ -172,7 +173,7 @@ def decode_service_call(body: bytes) -> ServiceCall:
     Raises:
         RemoteProtocolError: The body is malformed or uses a different format version.
     """
-    call = ServiceCall(*_decode(body, sizes=(10,), kind="call to a service"))  # the format and nine fields
+    call = ServiceCall(*_decode(body, field_counts=(9,), kind="call to a service"))
     if [type(item) for item in call] != _CALL_FIELD_TYPES or call.verb not in _VERBS:
         raise RemoteProtocolError("malformed call to a service")
     # Only a CALL can be sent outside a transaction.
@@ -191,11 +192,12 @@ def decode_service_reply(body: bytes) -> ServiceReply:
     Raises:
         RemoteProtocolError: The body is malformed or uses a different format version.
     """
-    status, payload, *optional = _decode(body, sizes=(3, 4), kind="reply of a service")
-    names = optional[0] if optional else []  # of the databases that were read
-    if status not in _STATUSES or type(names) is not list or not all(type(name) is str for name in names):
+    status, payload, *optional = _decode(body, field_counts=(2, 3), kind="reply of a service")
+    databases_read = optional[0] if optional else []
+    is_list_of_names = type(databases_read) is list and all(type(name) is str for name in databases_read)
+    if status not in _STATUSES or not is_list_of_names:
         raise RemoteProtocolError("malformed reply of a service")
-    return ServiceReply(status, payload, tuple(names))
+    return ServiceReply(status, payload, tuple(databases_read))
 
 
 def decode_error_report(reply: ServiceReply) -> ErrorReport:
@@ -212,13 +214,13 @@ def decode_error_report(reply: ServiceReply) -> ErrorReport:
     return report
 
 
-def _decode(body: bytes, sizes: tuple[int, ...], kind: str) -> list[Any]:
-    """Decode an array whose length is one of `sizes`, check its format number, and return its other items."""
+def _decode(body: bytes, field_counts: tuple[int, ...], kind: str) -> list[Any]:
+    """Decode the array `[FORMAT, *fields]` and return its fields, whose number must be one of `field_counts`."""
     try:
         items = decode_untrusted(body)
     except CBORError as error:
         raise RemoteProtocolError(f"malformed {kind}: {error}") from error
-    if type(items) is not list or len(items) not in sizes or items[0] != FORMAT:
+    if type(items) is not list or len(items) - 1 not in field_counts or items[0] != FORMAT:
         raise RemoteProtocolError(f"a {kind} has another format: use the same version of coordlib on all nodes")
     return items[1:]
 

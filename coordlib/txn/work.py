@@ -4,6 +4,9 @@ One process's share of a transaction: its deadline, its participants, and the re
 The *initiator* is the process that begins and commits a transaction. A *callee* is a process that joins it to serve a
 call, either to a hosted service or, for example, over HTTP. `Work` is what both of them record while the application
 runs. This module does no I/O apart from logging.
+
+A *branch* is the transaction's work in one database. As in X/Open XA, the id of a transaction is its *gtid*, and the
+name of a branch within it is its *bqual*.
 """
 
 from __future__ import annotations
@@ -33,13 +36,14 @@ _LOGGED_MAX: Final = 16  # the size of `Work.logged_reasons`; a reason that has 
 
 BRANCHES_MAX: Final = 64
 """
-The maximum number of branches in a transaction. A *branch* is the transaction's work in one database.
+The maximum number of branches in a transaction.
 
-It must not exceed the number that a decision can list (`tx_participants_max`), and must fit in one byte of a bqual.
+It must fit in one byte of a bqual, and must not exceed `tx_participants_max`, the number of branches that the log entry
+for a commit can list.
 """
 
 Stage = Literal["active", "preparing", "prepared", "one-phase", "deciding", "committed", "aborted", "unknown", "ended"]
-"""The values of `State`, and of a callee's `BranchState`."""
+"""The values of an initiator's `transaction.State`, and of a callee's `service_record.BranchState`."""
 
 
 def warn_of_refusal(gtid: bytes, why: str) -> None:
@@ -53,15 +57,18 @@ class Work(ABC):
 
     This is a `TransactionRecord` on the initiator, and a `ServiceBranch` on a callee.
 
-    A transaction is *doomed* if it is still running, but can no longer commit. Its `veto` and `fault` keep the original
-    cause for the report of the abort, because the application may catch or wrap the first error. An initiator also
-    refuses to commit once its `fault` is a timeout. To record a problem, choose a method by what has happened:
+    A transaction is *doomed* if it is still running, but can no longer commit. The application may catch or wrap the
+    error that doomed it, so two causes are kept for the report of the abort. The *veto* is the first refusal by
+    coordlib or a callee. The *fault* is the first timeout or failure of a callee.
+
+    To record a problem, choose a method by what has happened:
 
     * `doom` prevents the commit and does nothing else. `fail` does the same, and also accepts an exception.
     * `refuse` is for an operation that coordlib does not allow. It dooms, sets the veto, and logs a warning.
     * `abort_later` is for an operation that has failed, for example by timing out. It dooms, sets the fault, and
       returns the error to raise. The rollback itself comes later.
-    * `note_veto`, `note_fault` and `note_expiry` record a cause without dooming.
+    * `note_veto`, `note_fault` and `note_expiry` record a cause without dooming. Even so, an initiator does not commit
+      once its fault is a timeout.
     """
 
     def __init__(
@@ -69,7 +76,7 @@ class Work(ABC):
     ) -> None:
         # -- identity
         self.gtid = gtid  # the global id of the transaction, or b"" while an initiator has not needed one
-        self.local_id = b""  # stands in for a missing gtid in the report of a failure; see `identify`
+        self.local_id = b""  # reported in place of a missing gtid; see `TransactionRecord.identify`
         self.node = node  # the name under which the replicated log lists this process
         self.node_tag = node_tag  # a short hash of that name, for the names of database branches (bquals)
 
@@ -96,18 +103,18 @@ class Work(ABC):
         self.has_pins = False
 
         # -- ORMs
-        self.has_orm = False  # a rollback does not restore an ORM's objects, so by default this prevents a retry
+        # Whether an ORM has taken part. A rollback does not restore an ORM's objects, so `@transactional` then does not
+        # retry after a conflict, unless it was given `retries`.
+        self.has_orm = False
         # The SQLAlchemy engines and Django aliases through which an ORM may have written. Each maps to the address of
         # its database, if that is known.
         self.written_databases: dict[object, object] = {}
 
         # -- why it cannot commit; each text is "" until there is such a reason
         self.doomed = ""  # the reason that prevents the commit
-        # The first refusal by coordlib or by a callee. It is reported along with any other failure, which is often just
-        # a framework's wrapper for it.
-        self.veto = ""
+        self.veto = ""  # reported along with any later error, which is often just a framework's wrapper for it
         self.missing_vote_reason = ""  # describes a callee that answered without a vote, and so may have committed
-        self.fault: TransactionFault | None = None  # the first timeout or failure of a callee
+        self.fault: TransactionFault | None = None
         self.logged_reasons: deque[str] = deque(maxlen=_LOGGED_MAX)  # so that a reason is not logged twice
         # Whether a service has raised an exception that it has declared with `@raises`. That service votes NO, but its
         # vote is then not reported as a fault.
@@ -256,8 +263,8 @@ class Work(ABC):
         """
         Return the cause of a timeout.
 
-        The operation that was running when the time ran out may not be to blame. If an earlier wait or earlier work has
-        used more than half of the time, the cause therefore names that first.
+        The last operation may have timed out only because little time was left for it. So if an earlier wait or earlier
+        work has used more than half of the time, the text begins with "waiting for ... took" or "earlier work took".
 
         Args:
             why: What the transaction was waiting for when the time ran out, if anything.
@@ -267,15 +274,21 @@ class Work(ABC):
         awaited, longest_wait_ms = max(waits, key=lambda wait: wait[1], default=("", 0))
         half_ms = self.timeout_ms / 2
         if longest_wait_ms > half_ms:
-            why = f"waiting for {awaited} took {longest_wait_ms / 1000:.2f} s, and then {why or 'the time ran out'}"
-        elif since_ms is not None:
+            cause = f"waiting for {awaited} took {longest_wait_ms / 1000:.2f} s, and then {why or 'the time ran out'}"
+            return TransactionFault("deadline", cause)
+        if since_ms is not None:
             earlier_work_ms = since_ms - self._began_ms
             if earlier_work_ms > half_ms:
-                why = f"earlier work took {earlier_work_ms / 1000:.2f} s, and then {why}"
+                cause = f"earlier work took {earlier_work_ms / 1000:.2f} s, and then {why}"
+                return TransactionFault("deadline", cause)
         return TransactionFault("deadline", why or "the application's own code and queries used up the time")
 
     def note_expiry(self, why: str = "") -> TransactionFault:
-        """Record that the deadline has passed outside of any wait, and return the cause to report for that."""
+        """
+        Record that the deadline has passed outside of any wait, and return the fault to report.
+
+        If there is an earlier fault, its text is reported instead of `why`, but with the reason "deadline".
+        """
         if self.fault is None:
             self.fault = self.timeout_fault(why)
         return self.fault._replace(reason="deadline")

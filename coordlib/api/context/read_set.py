@@ -6,7 +6,7 @@ commit that none of the results has changed. The check for one read is its *cond
 
 * A single key of a map.
 * A *scan* of a range of keys.
-* A query about a counter or a stream. Of the *questions* that `write_buffer` asks, only these are stored as questions.
+* A *question*, which here means a query about a counter or a stream.
 
 Queries and conditions are `Part` tuples: the number of a method of the replicated state, followed by its arguments. For
 example, `Maps.get_versioned.part(name, key)` is `(Maps.get_versioned.number, name, key)`. The query that reads a key, a
@@ -35,12 +35,12 @@ KEY_LENGTH_SHOWN: Final = 40
 
 def describe_read(subject: Part) -> tuple[str, str]:
     """
-    Describe what a scan, a query or a condition reads, for the message of a conflict.
+    Describe a read for the message of a conflict. `subject` may also be a `Scan`, or the condition of a scan.
 
     Return one description that omits the key and one that includes it, such as "a key of map 'stock'" and
     "key 'apple' of map 'stock'". They are the same unless a single key was read.
     """
-    if isinstance(subject[0], bytes):  # a `Scan` starts with the map's name, and the others with a number
+    if isinstance(subject[0], bytes):  # a `Scan` starts with the map's name, and a `Part` with a method's number
         source = f"map {_text(subject[0])!r}"
         return source, source
     number, name, *arguments = subject
@@ -111,9 +111,10 @@ class ReadSet:
 
     def depends_on(self, subject: Part) -> bool:
         """Return True if a change to the key, counter or stream that `subject` identifies may invalidate a read."""
-        if subject[0] != Maps.get_versioned.number:
+        is_key = subject[0] == Maps.get_versioned.number
+        if not is_key:
             return subject in self._questions
-        _, name, key = subject
+        _number, name, key = subject
         return (name, key) in self._keys or key in self._spans.get(name, ())
 
     def conditions(self) -> dict[Part, Part]:

@@ -1,9 +1,10 @@
 """
-The responses that carry a callee's vote.
+The HTTP responses of a request that has joined its caller's transaction.
 
-The vote is a header, but it is only known once the handler's work has been prepared. So `HeldASGIResponse` and
-`HeldWSGIResponse` *hold back* the application's response until then, and *release* it with the vote added.
-`MiddlewareResponse` takes its place if the request cannot join, or if the handler raises an exception.
+Each response carries a *vote*, which tells the caller whether the request's work can commit. The vote is a header,
+but it is only known once that work has been prepared. So `HeldASGIResponse` and `HeldWSGIResponse` *hold back* the
+application's response until then, and *release* it with the vote added. A `MiddlewareResponse` is sent instead if the
+request cannot join, or if the handler raises an exception.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ class MiddlewareResponse(NamedTuple):
             return cls(HTTPStatus.FORBIDDEN, str(error), error.details.get("vote", REJECTED_VOTE))
         if error.reason == "refused":  # the endpoint is not in `paths`
             return cls(HTTPStatus.FORBIDDEN, str(error), error.vote)
+        # Either the transaction's time is up, or this process cannot serve it, for example because it is closing.
         status = HTTPStatus.FORBIDDEN if error.reason == "deadline" else HTTPStatus.SERVICE_UNAVAILABLE
         return cls(status, f"the transaction was aborted ({error.reason})", error.vote)
 
@@ -79,7 +81,7 @@ class MiddlewareResponse(NamedTuple):
 
 class HeldASGIResponse:
     """
-    An ASGI response that ends the request's transaction just before it starts, and carries the vote.
+    An ASGI response that makes the transaction vote just before the headers are sent, and adds the vote to them.
 
     FastAPI runs the code after a dependency's `yield`, which often commits a SQLAlchemy session, only after it has sent
     the response. So while a session has unfinished work, the response is held back until the application returns. It is
@@ -145,16 +147,17 @@ class HeldASGIResponse:
     async def release(self) -> None:
         """Vote, and send the messages that have been held back."""
         if not self._held_messages:
-            if not self.has_started:
+            if not self.has_started:  # the application has returned without responding
                 self._transaction.fail("it sent no response")
             return
         start, *later_messages = self._held_messages
         self._held_messages = []
         app_headers = list(start.get("headers", ()))
         decoded = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in app_headers]
-        note_response(self._transaction, start["status"], decoded)
+        note_response(self._transaction, start["status"], decoded)  # a status of 400 or above fails the transaction
         await self.transaction_block.aclose()  # the transaction votes here
 
+        # Replace any vote that the application has passed on, because `note_response` has included it in ours.
         headers = [header for header in app_headers if header[0].lower() != _ASGI_VOTE_HEADER]
         self.has_started = True
         headers.append((_ASGI_VOTE_HEADER, self._transaction.vote.encode()))

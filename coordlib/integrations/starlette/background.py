@@ -15,12 +15,7 @@ A task runs in one of two places:
 
 A task that was created in `with coordlib.independent():` is *independent*, and runs whatever the outcome is.
 
-A task remembers its transaction in the attribute `_coordlib_outcome`, which has three states:
-
-* An `_Outcome`: the task was created in a transaction, and depends on it.
-* None: the task was created in a joined request, but is independent.
-* Absent: the task was created elsewhere, or has been called before. It depends on the transaction that calls it if
-  there is one.
+A task that is created outside any transaction, or is called a second time, depends on the transaction that calls it.
 
 In this module, a `Scope` is coordlib's state of a transaction. The ASGI scope is always called `asgi_scope`.
 """
@@ -112,6 +107,7 @@ def joined_request(asgi_scope: Mapping[str, Any], is_answered: Callable[[], bool
 )
 def _wrap_init(init: Function) -> Function:
     def init_and_register(task: Any, /, *arguments: Any, **options: Any) -> None:
+        """Store the outcome that the task depends on in `_coordlib_outcome`, or leave that for `_take_outcome`."""
         init(task, *arguments, **options)
         outcome = _subscribe_to_outcome(task)
         if outcome is not None:
@@ -143,8 +139,8 @@ def _wrap_call(call: Function) -> Function:
 )
 def _wrap_call_all(call: Function) -> Function:
     async def call_all(task_list: Any, /, *arguments: Any, **options: Any) -> None:
-        # Once a joined request has responded, its transaction's block has ended, and only `request` still refers to it.
-        scope = innermost_scope() or current_context.get().request
+        # Once a joined request has responded, its transaction's block has ended, so `innermost_scope` returns None.
+        scope = innermost_scope() or _scope_of_joined_request()
         await call(task_list, *arguments, **options)
         if scope in _detached:
             _detached[scope].note_end_of_list(task_list)
@@ -153,6 +149,11 @@ def _wrap_call_all(call: Function) -> Function:
 
 
 # -- deciding whether and where a task runs
+
+
+def _scope_of_joined_request() -> Scope | None:
+    """Return the transaction that the current request has joined, if any, even after the response has been sent."""
+    return current_context.get().request
 
 
 def _subscribe_to_outcome(task: Any) -> _Outcome | None:
@@ -177,7 +178,7 @@ async def _run_or_detach(start: _TaskCall, outcome: _Outcome | None) -> None:
     """Run a task in the request if that is possible, and otherwise queue it to run after the request."""
     run = partial(_run_if_committed, start, outcome)
     # An independent task has no transaction of its own, but keeps its place among the other tasks of the request.
-    scope = current_context.get().request if outcome is None else outcome.scope
+    scope = _scope_of_joined_request() if outcome is None else outcome.scope
     if scope in _detached:
         _detached[scope].add(run)  # an earlier task has been detached, and this one must not overtake it
         return
@@ -185,12 +186,12 @@ async def _run_or_detach(start: _TaskCall, outcome: _Outcome | None) -> None:
         await run()
         return
     with _new_activity(outcome.scope):
-        is_decided = await _wait_in_request(outcome)
-        if is_decided:
+        can_run_now = await _wait_in_request(outcome)
+        if can_run_now:
             await run()
         else:
             sessions = await _watch_sessions(outcome.scope)
-            detached = _DetachedTasks(outcome.scope, sessions)
+            detached = _DetachedTasks(outcome.scope, sessions)  # adds itself to `_detached`, and starts its runner
             detached.add(run)
 
 
@@ -216,9 +217,9 @@ async def _run_if_committed(start: _TaskCall, outcome: _Outcome | None) -> None:
         is_committed = await asyncio.wrap_future(outcome.is_committed)
         if not is_committed:
             return
-    if not is_deferring():
-        # No transaction is pending any more. `IndependentBlock` would hide the finished one from the task alone. Leave
-        # it for the rest of the request too, because a dependency with `yield` may still commit the task's writes.
+    if not is_deferring():  # the transaction has committed, or there is none
+        # A dependency with `yield` may commit the task's writes after the task has returned, and so outside the
+        # `IndependentBlock` below. That commit must not be taken for a part of the transaction that has finished.
         leave_finished_transactions()
     with IndependentBlock():
         await start()

@@ -47,9 +47,6 @@ class Acceptor:
     """
     Completes the handshakes of incoming connections, and admits each peer as a member or a client.
 
-    Several methods test `kernel.can_reach(route)`, which is True if the peer is a client that the kernel has
-    registered. It is never True for the route of a member.
-
     Args:
         name: The name of this member.
         on_restart: Called with the name of a member that connects from a new process.
@@ -99,9 +96,9 @@ class Acceptor:
                 return
             # The frame that completes a handshake also carries the peer's first batch.
             self._add(route, result.channel)
-            # If the kernel already knows this client, it has only repeated the handshake to renew its encryption keys.
-            # Its earlier batches may still be waiting in the scheduler, and this one must not overtake them.
-            if self._kernel.can_reach(route) and self.defers(route, result.plaintext):
+            # A client that is already registered has only repeated the handshake to renew its encryption keys. Its
+            # earlier batches may still be waiting in the scheduler, and this batch must not overtake them.
+            if self._is_registered_client(route) and self.defers(route, result.plaintext):
                 return
             messages = decode_messages(result.plaintext, is_from_client=not result.channel.peer.is_member)
         except ProtocolError as error:
@@ -131,7 +128,7 @@ class Acceptor:
                 connections[oldest.address] = connections.pop(oldest.address)
             else:
                 self.drop(oldest.address)
-        connections[route] = PeerConnection(route, channel, self._admit, route)
+        connections[route] = PeerConnection(route, channel, handler=self._admit, source=route)
 
     def drop(self, route: bytes, unsent: Batch = ()) -> None:
         """
@@ -142,7 +139,7 @@ class Acceptor:
         self.connections.pop(route, None)
         self._responder.drop(route)
         self._kernel.scheduler.forget(route)
-        if unsent or self._kernel.can_reach(route):
+        if unsent or self._is_registered_client(route):
             self._kernel.client_gone(route, unsent)
 
     def route_ended(self, route: bytes) -> None:
@@ -151,7 +148,7 @@ class Acceptor:
 
         The encryption keys of a member's connection are kept, because its last frames may still arrive.
         """
-        if self._kernel.can_reach(route):
+        if self._is_registered_client(route):
             self._kernel.scheduler.finish_frames(route)  # its last batches may contain answers to calls
             self.drop(route)
 
@@ -161,6 +158,10 @@ class Acceptor:
         self._responder.wipe()
 
     # -- admission -----------------------------------------------------------------------------------------
+
+    def _is_registered_client(self, route: bytes) -> bool:
+        """Return True if the peer at `route` is a client, and `_admit_client` has registered it with the kernel."""
+        return self._kernel.can_reach(route)
 
     def _admit(self, route: bytes, messages: Batch, now: int) -> None:
         connection = self.connections[route]
@@ -173,7 +174,7 @@ class Acceptor:
         """Register a client with the kernel if it is new, install its handler, and pass `messages` to that handler."""
         kernel = self._kernel
         route = connection.address
-        if not kernel.can_reach(route):  # the kernel does not know this client yet
+        if not self._is_registered_client(route):
             if not self._transport.has_room():
                 text = "refused a client: there are too many for this process's limit of open files (ulimit -Hn)"
                 self._faults.report("", "no-room", text, now)
@@ -194,7 +195,11 @@ class Acceptor:
             connection.handler(route, messages, now)
 
     def defers(self, route: bytes, plaintext: bytes) -> bool:
-        """Pass a client's batch to the scheduler and return True if the member has no time to decode it now."""
+        """
+        Queue a client's batch in the scheduler if the member is too busy to decode it now.
+
+        Return True if the batch has been queued, and False if the caller must handle it.
+        """
         scheduler = self._kernel.scheduler
         if scheduler.admits(WorkKind.FRAME, route, len(plaintext)):
             return False
@@ -261,19 +266,20 @@ class Acceptor:
             return
         # Frames from a member's previous process can still arrive after it has restarted. Incarnations are random, so
         # they do not show which process is newer, but the order of their handshakes does.
-        known_incarnation, hello_number = self._incarnations.get(name, (incarnation, 0))
-        is_other_run = incarnation != known_incarnation
-        if is_other_run and channel.hello_number < hello_number:
-            self._faults.counters["stale-incarnation"] += 1  # sent by an earlier run of the member
+        known_incarnation, known_hello_number = self._incarnations.get(name, (incarnation, 0))
+        is_other_process = incarnation != known_incarnation  # False for a member's first connection
+        is_older_process = is_other_process and channel.hello_number < known_hello_number
+        if is_older_process:
+            self._faults.counters["stale-incarnation"] += 1
             self.drop(connection.address)
             return
-        self._incarnations[name] = incarnation, max(hello_number, channel.hello_number)
+        self._incarnations[name] = incarnation, max(known_hello_number, channel.hello_number)
         kernel.peer_incarnation(name, incarnation)
-        if is_other_run:
-            self.recheck_members()  # so that the previous process's connection fails the check above
+        if is_other_process:  # the member has restarted
+            self.recheck_members()  # the previous process's connection is then dropped if it delivers another batch
             self._on_restart(name)
         connection.handler = kernel.peer_messages
-        connection.source = name
+        connection.source = name  # the kernel identifies a member by its name instead of its route
         kernel.peer_messages(name, messages, now)
 
     def recheck_members(self) -> None:
@@ -288,5 +294,6 @@ class Acceptor:
         self.recheck_members()
 
     def _reset(self, connection: PeerConnection[bytes]) -> None:
+        """Make the connection's next batch go through admission again."""
         connection.handler = self._admit
         connection.source = connection.address

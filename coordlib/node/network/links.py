@@ -30,7 +30,7 @@ from coordlib.node.network.connection import Batch, FaultLog, MemberListener, Pe
 from coordlib.node.network.handshake_failures import explain_incoming_failure, explain_outgoing_failure
 from coordlib.node.timers import Timer
 from coordlib.wire.channel import Channel, ChannelIdentity, Opened
-from coordlib.wire.handshake_initiator import Initiator, RehelloWanted
+from coordlib.wire.handshake_initiator import Initiator, RehelloWanted, Rejected
 from coordlib.wire.handshake_responder import Responder
 from coordlib.wire.keys import ClusterKeys
 from coordlib.wire.schema import decode_messages, encode_messages
@@ -53,13 +53,14 @@ HELLO_AGAIN_MS_MAX: Final = 8000
 """
 The limit up to which a client doubles its interval between handshakes.
 
-Each HELLO invalidates the previous one, so with a fixed interval a busy member might never catch up.
+Starting a handshake abandons the previous one, so with a fixed interval a busy member might always answer too late.
 """
 
 CLIENTS_NAMED_MAX: Final = 20
 """The maximum number of clients that `Links.keys_status` lists."""
 
 _INCOMING: Final = 0  # the id with which the transport reports every incoming connection
+_NEWEST_SECRET: Final = 0  # its index in `ClusterKeys.epochs`
 
 
 class _Dialer:
@@ -98,10 +99,11 @@ class Links:
         wall_clock: Returns the current time in milliseconds since 1970, which determines when client keys expire.
 
     Attributes:
-        faults: The counters and log lines for dropped messages and failed handshakes.
+        faults: Counts and logs every dropped message and failed handshake.
         names: For each endpoint, the name of the peer that last answered there.
-        problems: For each peer or endpoint without a connection, an explanation.
-        refusals: Those `problems` that say that a peer has rejected a handshake. Any successful handshake clears them.
+        problems: Why each peer (or endpoint) cannot be reached at present, for error messages and the node's status.
+        refusals: Like `problems`, but only for the peers that have rejected our handshake, for example because of a
+            wrong secret. A successful handshake with any peer clears all of them.
         on_send: A hook that lets the simulator observe the messages sent to each peer.
     """
 
@@ -134,7 +136,7 @@ class Links:
 
         # The outgoing connections, by the transport's id.
         self._dialers: dict[int, _Dialer] = {}  # all of them, connected or not
-        self._outgoing: dict[int, PeerConnection[int]] = {}  # those that have keys with which to open incoming frames
+        self._outgoing: dict[int, PeerConnection[int]] = {}  # those that have a `Channel` to decrypt frames with
         # For each lane, the connection on which messages are sent to a member, by the member's name.
         self._control_lane: dict[str, PeerConnection[int]] = {}
         self._bulk_lane: dict[str, PeerConnection[int]] = {}
@@ -298,9 +300,8 @@ class Links:
         """Connect this client to each member in `endpoints` (name -> endpoint) to which it has no connection yet."""
         dialed_endpoints = {dialer.endpoint for dialer in self._dialers.values()}
         connected_names = set(self._control_lane)
-        covered = dialed_endpoints | connected_names
         for name, endpoint in endpoints.items():
-            if endpoint and name not in covered and endpoint not in covered:
+            if endpoint and name not in connected_names and endpoint not in dialed_endpoints:
                 self.connect(endpoint, name)
 
     def disconnect_former(self, endpoints: dict[str, str]) -> None:
@@ -311,8 +312,11 @@ class Links:
         opened without a name, which are those to the endpoints in the client's settings, are always kept.
         """
         for dialer in list(self._dialers.values()):
+            if not dialer.is_name_fixed:
+                continue
+            has_left = dialer.name not in endpoints
             has_moved = not dialer.is_established and endpoints.get(dialer.name) != dialer.endpoint
-            if dialer.is_name_fixed and (dialer.name not in endpoints or has_moved):
+            if has_left or has_moved:
                 self._disconnect(dialer)
 
     def _disconnect(self, dialer: _Dialer) -> None:
@@ -327,7 +331,7 @@ class Links:
         dialer.is_transport_up = is_up
         if is_up:
             # Offer our newest secret first. Even if the peer lacked it before, it may have restarted with it since.
-            dialer.initiator.use_epoch(0)
+            dialer.initiator.use_epoch(_NEWEST_SECRET)
             self._restart_handshake(dialer, now)
             return
         was_just_established = dialer.is_established and now - dialer.established_ms < HELLO_AGAIN_MS
@@ -347,11 +351,18 @@ class Links:
         del lane[dialer.name]
         if dialer.lane == Lane.CONTROL:
             self._kernel.peer_down(dialer.name)
-            # A client may have a second, unused connection to the same member. Make `tick` repeat the handshake there,
-            # so that `_finish_handshake` puts that connection in the place of the lost one.
-            for other in self._dialers.values():
-                if other.name == dialer.name and other.lane == Lane.CONTROL:
-                    other.is_established = False
+            self._fail_over(dialer.name)
+
+    def _fail_over(self, name: str) -> None:
+        """
+        Let a spare connection to the member `name` replace the control connection that has been lost.
+
+        A client has a spare if it reaches the member at two addresses. A connection is only put to use at the end of a
+        handshake, so mark the spare as needing a new handshake, which `tick` will start.
+        """
+        for dialer in self._dialers.values():
+            if dialer.name == name and dialer.lane == Lane.CONTROL:
+                dialer.is_established = False
 
     def wipe(self) -> None:
         """Erase the keys of all connections. This is called in a forked child."""
@@ -371,7 +382,7 @@ class Links:
             if not dialer.is_transport_up:
                 continue  # the transport is still trying to connect
             if dialer.is_established:
-                dialer.initiator.forget_previous_keys()
+                dialer.initiator.forget_previous_keys()  # does nothing until the peer uses the new keys
                 needs_rekey = dialer.initiator.needs_rekey((now - dialer.established_ms) / 1000)
                 if needs_rekey and now - dialer.hello_sent_ms >= HELLO_AGAIN_MS:
                     self._send_hello(dialer, now, is_rekey=True)
@@ -410,13 +421,18 @@ class Links:
             self._finish_handshake(dialer, result, now)
         elif isinstance(result, RehelloWanted):  # the peer no longer has our connection's keys
             self._restart_handshake(dialer, now)
-        elif result.retry_epoch_index is not None:  # rejected, but the peer accepts another of our secrets
-            dialer.initiator.use_epoch(result.retry_epoch_index)
+        else:
+            self._handle_rejection(dialer, result, now)
+
+    def _handle_rejection(self, dialer: _Dialer, rejection: Rejected, now: int) -> None:
+        """Try another of our secrets if the peer accepts it, and otherwise report why the peer rejected our HELLO."""
+        if rejection.retry_epoch_index is not None:
+            dialer.initiator.use_epoch(rejection.retry_epoch_index)
             self._restart_handshake(dialer, now)
         else:
-            self.problems[dialer.label] = result.message
-            self.refusals[dialer.label] = result.message
-            self.faults.report(dialer.label, result.code, result.message, now)
+            self.problems[dialer.label] = rejection.message
+            self.refusals[dialer.label] = rejection.message
+            self.faults.report(dialer.label, rejection.code, rejection.message, now)
 
     def _finish_handshake(self, dialer: _Dialer, channel: Channel, now: int) -> None:
         """Start to use the `channel` that a handshake has produced, and report a new peer to the kernel."""
