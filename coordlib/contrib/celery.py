@@ -160,7 +160,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         """
         Claim and send the task of `entry` if it is due, and return the number of seconds until its next check.
 
-        If another beat is first to claim the run, this sends nothing, but returns the same result.
+        If another beat is first to claim the run, this sends nothing, and still returns the normal pause.
         """
         start = self._entry_starts[entry.name]
         is_first_use = entry.name not in self._entries_in_use

@@ -94,7 +94,7 @@ def _patterns(dialect: Dialect) -> tuple[re.Pattern[str], re.Pattern[str]]:
     flags = re.ASCII | re.DOTALL
     kinds = "|".join(f"(?P<{kind}>{pattern})" for kind, pattern in rules.items())
     token = rf"\s*+(?:{kinds}|(?P<other>{_NUMBER}|{_PLACEHOLDER}|%%|::|.))"
-    # A run contains - and $ only before a digit, as in -1 and $1, because they could also begin a comment or a string.
+    # A run skips a lone - or $ only before a digit, as in -1 and $1, because it could also begin a comment or a string.
     run = rf"(?:[\s\d(),.:%=]+|{rules['string']}|{rules['word']}|{rules['name']}|[-$]\d)*+"
     return re.compile(token, flags), re.compile(run, flags)
 

@@ -102,7 +102,7 @@ EVIDENCE_SIZE_MAX: Final = 16
 
 EXECUTION: Final = 2
 """
-The flag for a bqual that contains the random number of a callee's execution.
+The flag for a bqual that contains the random number of an execution, which the initiator may be unaware of.
 
 If a request runs twice, the initiator receives the vote of only one execution. A branch with this flag therefore
 commits only if the transaction's commit record in the log names it.

@@ -64,7 +64,7 @@ class BranchWait:
         if why is None:
             return
         if why == UNDECIDED:
-            # Recovery can do nothing until the initiator has decided, so its `PATIENCE_MS` start again.
+            # Recovery can do nothing until the initiator has decided, so the `PATIENCE_MS` countdown restarts.
             self._patience_ends_ms = now_ms + PATIENCE_MS
             if self._undecided_since_ms is None:
                 self._undecided_since_ms = now_ms

@@ -9,7 +9,8 @@ transaction as *pending*. A branch also *pins* its transaction's locks, so that 
 If the process that should send the report dies, a sweep checks the branch and sends the report instead.
 
 A sweep also handles `Listener` branches. A *callee*, an application that has joined the transaction, is only sent the
-outcome if it has a branch. If it has written nothing, it adds a listener: an empty branch that exists only in memory.
+outcome if it has a prepared branch. So if it needs the outcome, for example for its hooks, it adds a listener: an empty
+branch that exists only in memory.
 
 The destinations `ALL_*` send a query to every shard of the cluster, and merge the replies.
 """

@@ -22,10 +22,11 @@ These terms are used below:
 * A *gtid* is the id of a transaction, and a *bqual* is the name of a database branch.
 * A branch's own *participants* are its database branches, and the services and callees that it has called.
 * A vote of *YES* is a reply with the status VOTED. A *doomed* branch is still running, but can only vote against the
-  commit. Its *veto* is the first refusal by coordlib or by a callee, which leads any error message.
+  commit. Its *veto* is the first refusal by coordlib or by a callee, and is reported before any later error.
 * The *hooks* are the application's functions that wait for the outcome, such as those of `on_commit`.
 * A service that the initiator calls directly gets its branch number from the initiator. Any other branch, such as a
-  callee's, `has_random_number`. Its request may be delivered twice, and the number tells the two executions apart.
+  callee's, has a random number (`has_random_number`). If its request is delivered twice, the number tells the two
+  executions apart.
 """
 
 from __future__ import annotations
@@ -667,9 +668,9 @@ class ServiceBranches:
                 branch.is_left_to_recovery = True
                 return
 
-        # A branch that has written nothing has no database to reveal which reason applies. It has a *listener* instead:
-        # an empty database branch that votes YES, so that the hooks receive the outcome. No other process removes a
-        # listener from the log while its owner's session is open. So if that session is still open, reason 1 applies.
+        # A *listener* is an empty database branch that votes YES, so that even a branch that wrote nothing receives the
+        # outcome. Rolling it back reveals nothing, but its session does: no other process removes a listener from the
+        # log while its owner's session is open. So if that session is still open, reason 1 applies.
         listener_bquals = {each.bqual for each in database_branches if each.resource is LISTENERS}
         was_never_listed = False
         if listener_bquals:

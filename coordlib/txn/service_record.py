@@ -43,7 +43,7 @@ SERVICE_BRANCHES_MAX: Final = BRANCHES_MAX // 8
 """The maximum number of database branches that one service or callee has in a transaction."""
 
 _SERVICE_NUMBERS: Final = range(BRANCHES_MAX, 256)
-"""The numbers for services' database branches. A bqual has one byte for the number, shared with the initiator's."""
+"""The numbers for services' database branches. A bqual has one byte for the number; the initiator uses lower ones."""
 
 Key = tuple[bytes, int]
 """The (gtid, branch_number) that names a service branch."""

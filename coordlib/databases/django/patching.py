@@ -3,7 +3,7 @@ Installing the patches of Django's classes, and the other uses of its internals 
 
 A *patch* is the replacement of a method, and is declared in `catalogue`. It *fits* if the installed version of Django
 has everything that the patch relies on. `fits` checks that for the method itself, and `require` for other attributes.
-Neither raises: they log a warning, record the misfit for `coordlib.patches.check`, and return False.
+On a misfit, they do not raise, but log a warning, record it for `coordlib.patches.check`, and return False.
 """
 
 from __future__ import annotations

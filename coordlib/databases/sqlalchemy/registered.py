@@ -114,7 +114,7 @@ class RegisteredEngine:
         """
         Report to the checkout a statement that SQLAlchemy is about to run on the driver's own cursor.
 
-        Such cursors are only used outside transactions. The checkout still needs to know, because it may not join a
+        Such cursors are only used outside transactions. The checkout still needs to know, because it cannot join a
         transaction later if it has uncommitted writes or locks.
         """
         checkout = context.root_connection.connection
