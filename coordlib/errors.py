@@ -22,7 +22,7 @@
     ├─ ValueUnreadable            a stored value does not match the map's value_type
     ├─ ProtocolError              LocalProtocolError · RemoteProtocolError · AuthenticationError
     └─ FatalError                 the node has stopped
-       └─ StorageCorrupt · StorageFailed · InvariantViolation · MemberRemoved
+       └─ StorageCorrupt · StorageFailed > StorageFull · InvariantViolation · MemberRemoved
 
 In this tree, "A > B" means that B is a subclass of A. The classes that follow B on its line are not.
 

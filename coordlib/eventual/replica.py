@@ -567,8 +567,8 @@ class Replica:
         """
         Rebuild the replica's indexes if a write was interrupted.
 
-        A signal handler may close the cluster in the middle of a write. coordlib's background thread needs `lock` in
-        order to stop, so the handler releases it. It must call this first, or that thread would see half a write.
+        A signal handler may close the cluster in the middle of a write. The node thread needs `lock` in order to stop,
+        so the handler releases it. The handler must call this first, or that thread would see a half-finished write.
         """
         with self.lock:
             if self._unfinished_writes:

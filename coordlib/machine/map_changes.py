@@ -125,8 +125,8 @@ class MapChanges:
 
     def _changed_since(self, names: frozenset[bytes], since: int) -> frozenset[bytes]:
         """Return the subset of `names` that may have changed after `since`, usually without examining every map."""
-        # `unreadable` is the latest revision in any history that has been discarded. If `since` precedes it, no map may
-        # be skipped, or `find` would fail to report the maps whose changes are lost.
+        # `unreadable` is the latest revision in any forgotten history that queries can no longer read. If `since`
+        # precedes it, no map may be skipped, or `find` would fail to report the maps whose changes are lost.
         if len(names) > 1 and self._histories.unreadable <= since:
             changed: set[bytes] = set()
             for revision, name in reversed(self._recent):

@@ -40,7 +40,7 @@ SHRINK_BYTES_MAX = 2 << 20  # the most that `_shrink` aims to drop at once; more
 
 # Two bounds on the number of histories, as multiples of `maps_max`.
 _IN_USE_FACTOR = 2  # once this many maps have keys or custom limits, no further map may get custom limits
-_TOTAL_FACTOR = 3  # once there are this many histories, defunct ones are discarded to make room for a new one
+_TOTAL_FACTOR = 3  # once there are this many histories, defunct ones are forgotten to make room for a new one
 
 
 class MapHistories:

@@ -353,8 +353,8 @@ class Maps(Kind):
         """
         history = self.histories.by_name.get(name)
         if history is None:
-            # Either the map has never changed, or its history was discarded. `forgotten` is the newest revision in any
-            # discarded history, so the map has not changed since then.
+            # Either the map has never changed, or its history was forgotten. `forgotten` is the newest revision in any
+            # such history, so the map has not changed since then.
             return self.histories.forgotten <= revision
         # The history is complete only after the revision `compacted`.
         if history.compacted > revision or history.count_after(revision) > _LOOKBACK_MAX:
@@ -877,7 +877,7 @@ class Maps(Kind):
     @forgotten.setter
     def forgotten(self, revision: int) -> None:
         self.histories.forgotten = revision
-        # While a member runs, its queries may still read some discarded histories. A snapshot does not contain them.
+        # While a member runs, its queries may still read some forgotten histories. A snapshot does not contain them.
         self.histories.unreadable = revision
 
     @property

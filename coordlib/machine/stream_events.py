@@ -68,7 +68,7 @@ def id_of(event: EventFields) -> bytes:
 # A stored event consists of a header, a trail, the stream's name, the type, the metadata and the data. The *trail* has
 # the positions of some earlier events of the stream, one of 8 bytes for each of its *levels* (see `stream_trails`).
 # The header has these fields:
-#   Q position, Q version, Q time in ms, 16s id,
+#   Q position, Q version, Q date in ms, 16s id,
 #   H size of the stream's name, H size of the type, I size of the metadata, B number of levels
 EVENT_HEADER = struct.Struct(">QQQ16sHHIB")
 # The same header, skipping (x) all but the version, the size of the stream's name and the number of levels.
@@ -80,7 +80,7 @@ class StoredEvent(NamedTuple):
 
     position: int  # among the events of all streams
     version: int  # within its own stream
-    time_ms: int
+    time_ms: int  # the date
     id: bytes
     stream: bytes
     type: str

@@ -388,7 +388,7 @@ class Streams(Kind):
                     revision=after,
                     oldest=rest.version + 1,
                 )
-            page_last = after + len(events)  # try a shorter page, with as many events as have just fitted
+            page_last = after + len(events)  # try a shorter page, with as many events as the last read returned
         return StreamPage(version, deleted, revision, is_more=False, events=[])
 
     @read.waits_for

@@ -172,7 +172,7 @@ class Transactions(Kind):
         # None of these times ever goes backwards.
         self.offset_ms = 0  # see `now_ms`
         self.horizon_ms = 0  # the *horizon*: the records of commits that were minted before it may have been dropped
-        self.close_ms = 0  # the *closing time*: the records of aborts minted before it may have been dropped early
+        self.close_ms = 0  # the *closing time*: an unrecorded gtid that was minted before it can no longer commit
 
         # These indexes are derived from the tables.
         self._note_indexes: dict[bytes, int] = {}  # the log index of each note, by its key in `heuristics`

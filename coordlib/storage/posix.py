@@ -158,7 +158,7 @@ class _PosixFile:
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
-        fork.register(self, is_kept=False)  # a forked child calls `after_fork_in_child`, and may then collect this
+        fork.register(self, is_kept=False)  # a forked child will call `after_fork_in_child`
 
     def pread(self, size: int, offset: int) -> bytes:
         data = os.pread(self._fd, size, offset)

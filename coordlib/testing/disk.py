@@ -378,7 +378,7 @@ class SimulatedFileSystem:
         return sorted(self._names)
 
     def pending(self) -> list[tuple[str, PendingChange]]:
-        """Return the unsynced changes to file contents, in the order in which `crash_with` processes them."""
+        """Return the unsynced changes to file contents, sorted by path. Those of one file are oldest first."""
         names = self._names
         changed = sorted([path for path, inode in names.items() if inode.pending])
         return [(path, change) for path in changed for change in names[path].pending]

@@ -7,8 +7,8 @@ branch manually, or is about to. Recovery follows that note if the log no longer
 failover. `forget` removes the note.
 
 A *gtid* identifies a transaction. A *branch* is its work in one database, and a *bqual* identifies the branch. A branch
-is *pending* if its transaction has committed but the branch has not yet. It is *in doubt* if it is still prepared after
-a database failover, and waits for an operator's decision.
+is *pending* if its transaction has committed but the branch has not yet. These commands use *in doubt* in a narrow
+sense, for a branch that is still prepared after a database failover and waits for an operator's decision.
 """
 
 from __future__ import annotations

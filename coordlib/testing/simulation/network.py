@@ -3,7 +3,7 @@ The simulation's clock and the state of its network, on which `World` runs the p
 
 `Network` has the virtual time and the queue of scheduled events, and knows which traffic is blocked. `wires` defines
 its connections, and `transport` sends frames over them. A `Wire` is one connection, from the *dialer* that opened it to
-a *listener*. A `Link` is the dialer's standing wish to be connected, and gets a new wire whenever the old one breaks.
+a *listener*. The dialer refers to it by a `Link`, which gets a new wire whenever the old one breaks.
 
 A *host* is a simulated machine. It runs either a single client, or a member and possibly one application, and has the
 name of that client or member. Traffic between hosts can be blocked in two ways. A *cut* makes their connections time

@@ -48,7 +48,7 @@ class SimulatedTransport:
         self.world = world
         self.process = process
         self.inbox: list[TransportEvent] = []  # the events that the next `poll` returns
-        self.links: dict[int, Link] = {}  # the connections that this process has dialled, by id
+        self.links: dict[int, Link] = {}  # the connections that this process has dialed, by id
         self.routes: dict[bytes, Wire] = {}  # the connections that it has accepted, by route
         self._link_count = 0
 
@@ -140,7 +140,7 @@ class SimulatedTransport:
     # -- frames
 
     def send(self, connection: int, frame: bytes) -> bool:
-        """Send a frame on a link that this process has dialled. Return False if it is down or its queue is full."""
+        """Send a frame on a link that this process has dialed. Return False if it is down or its queue is full."""
         if self.process.sends_left is not None:
             self.process.count_send()  # raises if the test has planned a crash before this send
         link = self.links.get(connection)
