@@ -72,7 +72,7 @@ class ElectionState:
         Discard the votes received so far, and pick a random election timeout that starts at the next tick.
 
         Args:
-            supporters: The voters whose votes count as granted from the start, such as a candidate's own.
+            supporters: The voters whose votes count as granted from the start, such as a node's own pre-vote.
         """
         self.votes = dict.fromkeys(supporters, True)
         self._timeout = self._random_ticks(self._silence_ticks, self._timeout_max)

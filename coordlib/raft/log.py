@@ -226,7 +226,7 @@ class RaftLog:
         Add the leader's entries that this log lacks. They must follow an entry that both logs have.
 
         The log is truncated only at a real conflict, and never just because the message ends before the log does.
-        Otherwise a late message could remove entries that this node has already acknowledged.
+        Otherwise a late message could remove entries that this node has already acknowledged (CCF #5674).
 
         Returns:
             False if an entry contradicts a committed one, which means that safety was violated elsewhere. The log is

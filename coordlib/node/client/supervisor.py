@@ -180,7 +180,7 @@ class Supervisor:
         return is_connected
 
     def _note_member(self, now: int) -> None:
-        """Record that the correct member is running and that the client is connected to it. `now` is for overrides."""
+        """Record that the correct member is running and that the client is connected to it."""
         if self._client.cluster_uuid:  # empty until a cluster has formed
             self.has_run = True
         self.problem = "does its disk answer?"  # shown only if the member stops answering

@@ -39,7 +39,7 @@ class SnapshotReceiver:
     3. `stored` offers the snapshot to the Raft core (`RawNode`), once the file is durable.
     4. `take_state` hands over the new state, if the core has accepted the snapshot.
 
-    Disk actions are queued in `out.disk`. Their argument `RECEIVED` tells this snapshot from the member's own.
+    Disk actions are queued in `out.disk`. Their argument `RECEIVED` distinguishes this snapshot from the member's own.
     """
 
     def __init__(

@@ -9,9 +9,9 @@ stored as one or more *pieces*, each under its own etcd key. The archive's *labe
 every write. Every new member, and every new leader, first merges the archive into its own replica.
 
 A deletion must be remembered for days, so that a stale copy of the key cannot bring the key back. The *horizon* is the
-time before which deletions may have been forgotten. A *checkpoint* is a time and the latest change number at that time,
-so it shows which deletions have become old enough. A member may live for only minutes, so the archive carries the
-horizon and the checkpoints from one member to the next.
+time before which deletions may have been forgotten. A *checkpoint* is a time and the number of the last change that a
+majority of the members had by then, so it shows which deletions have become old enough. A member may live for only
+minutes, so the archive carries the horizon and the checkpoints from one member to the next.
 
 Invariant: no replica has a higher horizon than the archive. Otherwise, if all members were replaced, the new members
 would start with a lower horizon than a client that is still running. That client would then refuse all their changes,

@@ -300,8 +300,9 @@ class Links:
         """Connect this client to each member in `endpoints` (name -> endpoint) to which it has no connection yet."""
         dialed_endpoints = {dialer.endpoint for dialer in self._dialers.values()}
         connected_names = set(self._control_lane)
+        covered = dialed_endpoints | connected_names
         for name, endpoint in endpoints.items():
-            if endpoint and name not in connected_names and endpoint not in dialed_endpoints:
+            if endpoint and name not in covered and endpoint not in covered:
                 self.connect(endpoint, name)
 
     def disconnect_former(self, endpoints: dict[str, str]) -> None:
