@@ -5,8 +5,8 @@ Creating the `ClusterNode` of a cluster object from its settings. There are two 
 * The result of `member_node` also keeps this host's member running, through a `Supervisor`.
 
 Nothing is started here. A node only gets a function `make_driver`, which creates the loop that talks to the cluster.
-The node calls it on first use, and again after a fork, a restart or a failed start. Its argument
-`is_inherited` is True in a forked child that continues with its parent's cluster object, and matters only to a member.
+The node calls it on first use, and again after a fork, a restart or a failed start. Its argument `is_inherited` is True
+in a forked child that continues with its parent's cluster object, and matters only to a member.
 """
 
 from __future__ import annotations

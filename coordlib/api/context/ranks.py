@@ -14,6 +14,10 @@ rules prevent this:
 2. If every slot is held by work of a lower rank, `ConnectionLimit` grants an extra slot instead of making the work
    wait. So a nested transaction runs, and its outer transaction can then finish.
 
+In general, the highest-ranking work that is waiting for a slot, in any process, waits for a holder that ranks at least
+as high (rule 2). Whatever that holder is waiting for ranks higher still (rule 1), and is therefore not waiting for a
+slot. So the holder finishes, and the queue moves.
+
 Rule 1 always holds for nested transactions and for HTTP calls, because the waiting transaction is known. But we cannot
 know which transactions are waiting for a lock or a row. A transaction that holds a lock or a row therefore just gains
 one rank. That is not enough if a more deeply nested transaction waits for it, and such a deadlock only ends at the

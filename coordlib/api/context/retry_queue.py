@@ -55,8 +55,8 @@ class RetryTicket:
 
     Args:
         timeout_ms: The time that the call has for all its attempts.
-        ignored: The subjects that earlier calls of the function only read. A read of these never joins the queue,
-            because readers do not conflict with each other.
+        ignored: The subjects for which earlier calls of the function queued, but committed no write. A read of these
+            never joins the queue, because readers do not conflict with each other.
 
     Attributes:
         subjects: The subjects that this call has queued for.

@@ -100,7 +100,7 @@ class Scope:
         is_async: True if the transaction belongs to an `AsyncCluster`, whose hooks may be coroutines.
         blocks_event_loop: True if the transaction was started by a plain `with` inside a coroutine.
         has_blocked_loop: True if the application has used a blocking database on the thread of an event loop.
-        loop: The event loop in which the transaction's block runs, or None if it does not run in one.
+        loop: The event loop that has to keep running for the transaction's block to end, or None if there is none.
         inner_blocks: The nested blocks that have joined the transaction and are still running.
         is_serving: True during `serving_request`.
         enlisting: A lock held while a database is added, because several threads may add the same one at once.

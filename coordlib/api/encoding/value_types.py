@@ -103,7 +103,7 @@ def _check_equal(value: Any, decoded: Any) -> None:
     if names is not None:
         _check_attributes(value, decoded, names)
     elif isinstance(decoded, dict) and isinstance(value, abc.Mapping) and value.keys() == decoded.keys():
-        _check_items(value, decoded, keys=value)  # iterating over a mapping gives its keys
+        _check_items(value, decoded, keys=value)
     elif isinstance(value, (list, tuple)) and isinstance(value, type(decoded)) and len(value) == len(decoded):
         # `value` may be of a subclass of the decoded type, but a list must not come back as a tuple, or the reverse.
         _check_items(value, decoded, keys=range(len(value)))

@@ -26,8 +26,8 @@ class EventFilter:
     Args:
         types: Event classes, event methods of aggregates, or type names. If it is empty, all events are selected and
             are decoded as dicts.
-        is_confined: True if the events come from only one stream or category. Two event classes that are stored under
-            the same name normally raise UsageError. If both are confined, they may never meet, so it is only a warning.
+        is_confined: True if the events come from only one stream or category. Selecting two unrelated classes with the
+            same default name raises UsageError. If both uses are confined, they may never meet, so it only warns.
 
     Attributes:
         names: The stored names of the selected types, or an empty list if all events are selected.

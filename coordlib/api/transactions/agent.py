@@ -10,7 +10,7 @@ or rolled back. A prepared branch keeps its rows locked, so some process must fi
 agent's thread hands those that are due to a pool, so that a database that hangs does not delay anything else.
 
 * A *search* lists the prepared branches in one resource, and finishes those whose outcome the log knows.
-* A *sweep* starts from the log, which lists each committed branch as *pending* until it is told to *forget* it.
+* A *sweep* starts from the log, where each branch of a committed transaction is *pending* until it is *forgotten*.
 * An *inquiry* concerns this process's work in another application's transaction. It asks the log for the outcome of
   prepared work, and rolls back unprepared work that has timed out or lost its caller.
 """

@@ -34,9 +34,7 @@ S = TypeVar("S", bound=OrmSessions)
 
 @dataclass(frozen=True)
 class AutoEnlisterFinder:
-    """
-    The `txn.frameworks.TransactionFinder` of the cluster object that `node` belongs to.
-    """
+    """The `txn.frameworks.TransactionFinder` of the cluster object that `node` belongs to."""
 
     node: Node
 
@@ -143,7 +141,7 @@ class AutoEnlister:
 
     def sessions(self, create: Callable[[], S]) -> S:
         """Return the transaction's record of ORM sessions, which `create` makes on first use."""
-        with self.scope.enlisting:  # a lock
+        with self.scope.enlisting:
             if self.scope.sessions is None:
                 sessions = create()
                 self.scope.sessions = sessions

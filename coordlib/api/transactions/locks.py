@@ -347,7 +347,7 @@ class TransactionLocks:
         Return the error for a wait that has reached its `_deadlock_limit_ms`.
 
         If the transaction held nothing, it cannot have been in a deadlock, and has simply timed out. Otherwise, the
-        error is a `TransactionConflict`. After a timeout, `abort_later` also prevents the transaction from committing.
+        error is a `TransactionConflict`. If the transaction has timed out, this also prevents it from committing.
         """
         now_ms = self._node.clock()
         if not (self._retained or self._work.participants):
