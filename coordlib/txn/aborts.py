@@ -49,12 +49,20 @@ _DATABASE_ERRORS: Final = frozenset(("DatabaseError", "InterfaceError", "Postgre
 # Matches the first line of a database's message from the first quoted value onwards. MySQL puts values in single
 # quotes. PostgreSQL and SQLite use double quotes, but mostly for names, which are worth keeping. They quote a value
 # only after a colon, after "near" in a syntax error, or in a DataError, whose message is never shown at all.
-_QUOTED_VALUES: Final = re.compile(r"(?<!\w)'.*|(?<=near )\".*|(?<=: )\".*")
+_QUOTED_VALUES: Final = re.compile(
+    r"""
+      (?<!\w) '.*       # Duplicate entry 'alice' ..., but not the apostrophe in "doesn't"
+    | (?<=near[ ]) ".*  # syntax error at or near "alice"
+    | (?<=:[ ]) ".*     # unrecognized token: "alice"
+    """,
+    re.VERBOSE,
+)
 
 # The errors for RAISE in PostgreSQL and SIGNAL in MySQL. The application's SQL writes their messages, which may
 # therefore contain any data.
 _RAISED_IN_SQL: Final = ("RaiseException", "RaiseError")
 _MYSQL_SIGNAL: Final = 1644
+_RAISED_IN_SQL_TEXT: Final = "a trigger or a function in the database reported an error"
 
 # These errors of MySQL and MariaDB quote only the names of users, hosts, databases, tables and columns: access is
 # denied, a column needs a value, a name is unknown, or the server is unreachable.
@@ -64,7 +72,8 @@ _MYSQL_ERRORS_WITHOUT_VALUES: Final = frozenset((1044, 1045, 1142, 1143, 1048, 1
 _VIOLATED_KEY: Final = re.compile(r" for key '[\w.$]+'$")
 _MYSQL_DUPLICATE_ENTRY: Final = 1062
 
-# Matches the "raised KeyError: " with which a cause introduces the message of an exception.
+# Matches the "raised KeyError: " that introduces the message of an exception. Every cause that quotes an exception has
+# to use this wording, as in f"{operation} raised {quote_error(error)}", or `loggable` would let the message through.
 _QUOTED_EXCEPTION: Final = re.compile(r"\braised (?P<class_name>\w+): ")
 
 
@@ -180,18 +189,28 @@ def _driver_message_without_data(error: BaseException) -> str:
     """Return as much of a database driver's message as can be shown without revealing a value."""
     if "DataError" in _class_names(error):
         return f"the database rejected a value ({type(error).__name__})"
-    is_numbered = len(error.args) == 2 and isinstance(error.args[0], int)  # MySQL's drivers give a code and a text
-    code = error.args[0] if is_numbered else None
-    if type(error).__name__ in _RAISED_IN_SQL or code == _MYSQL_SIGNAL:
-        return "a trigger or a function in the database reported an error"
-    message = f"error {code}, {error.args[1]}" if is_numbered else str(error)
-    first_line = message.strip().partition("\n")[0]  # the other lines quote rows and statements
+    if type(error).__name__ in _RAISED_IN_SQL:
+        return _RAISED_IN_SQL_TEXT
+    if len(error.args) == 2 and isinstance(error.args[0], int):  # MySQL's drivers give a code and a text
+        return _mysql_message_without_data(*error.args)
+    return _QUOTED_VALUES.sub("...", _first_line(str(error))) or type(error).__name__
+
+
+def _mysql_message_without_data(code: int, text: object) -> str:
+    if code == _MYSQL_SIGNAL:
+        return _RAISED_IN_SQL_TEXT
+    message = f"error {code}, {text}"
     if code in _MYSQL_ERRORS_WITHOUT_VALUES:
-        return first_line
-    masked = _QUOTED_VALUES.sub("...", first_line) or type(error).__name__
+        return _first_line(message)
+    masked = _QUOTED_VALUES.sub("...", _first_line(message))
     if code == _MYSQL_DUPLICATE_ENTRY and (key := _VIOLATED_KEY.search(message)):
         return masked + key[0]
     return masked
+
+
+def _first_line(message: str) -> str:
+    """Return the first line of a database's message. The other lines quote rows and statements."""
+    return message.strip().partition("\n")[0]
 
 
 def _is_from_database(error: BaseException) -> bool:

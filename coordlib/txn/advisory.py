@@ -68,41 +68,44 @@ class AdvisoryLocks:
         own_branch = next((branch for branch in branches if branch.connection is connection), None)
         if Impact.RELEASES_ADVISORY in statement.impact:
             self.outside_holders.discard(connection)
-            return self._protect_from_unlock(statement, own_branch, participants)
+            keeper = _keep_locks(statement, own_branch)
+            return not self._exposes_writes(statement, keeper, participants)
+
         # The statement requests a lock, either at session level or at transaction level.
         if self._voted_before_lock is None:
             self._voted_before_lock = [participant for participant in participants if participant.prepared]
         is_session_level = Impact.ACQUIRES_ADVISORY in statement.impact
         if own_branch is None:
-            self.outside_holders.add(connection)
+            self.outside_holders.add(connection)  # a lock of either level may end before our commit
         elif is_session_level:
             own_branch.note_advisory_lock()
         return True
 
-    def _protect_from_unlock(
-        self, statement: Statement, own_branch: FrameworkBranch | None, participants: Sequence[Participant]
+    def _exposes_writes(
+        self, unlock: Statement, keeper: FrameworkBranch | None, participants: Sequence[Participant]
     ) -> bool:
         """
-        Keep the locks that `statement` releases, if possible. Return True if that leaves no write unprotected.
+        Return True if a write could still be invisible when the next holder gets the lock that `unlock` releases.
 
-        Args:
-            own_branch: The branch on whose connection the statement runs, or None if it runs outside the transaction.
+        Two kinds of participant are safe: those that voted before the lock was requested, and `keeper`, the branch that
+        keeps the lock, if there is one.
         """
         voted_before_lock = self._voted_before_lock or ()
-        # `exposed` lists the participants whose writes could still be invisible when the next holder gets the lock.
         exposed = [participant for participant in participants if participant not in voted_before_lock]
-        if own_branch is not None:
-            has_kept_locks = own_branch.keep_advisory_locks()
-            # Only the locks that are held before the statement runs can be kept. If the statement takes another lock,
-            # it may release that one too.
-            takes_another_lock = Impact.ACQUIRES_ADVISORY in statement.impact
-            if has_kept_locks and not takes_another_lock:
-                # The branch's own writes are protected, so only those of the other participants matter.
-                others = [participant for participant in exposed if not _is_participant_for(participant, own_branch)]
-                return not may_have_written(others)
-        if statement.impact & Impact.CHANGES:
-            return False  # the statement itself may write, and no kept lock protects that write
-        return not may_have_written(exposed)
+        if keeper is not None:
+            exposed = [participant for participant in exposed if not _is_participant_for(participant, keeper)]
+        elif unlock.impact & Impact.CHANGES:
+            return True  # the statement itself may write
+        return may_have_written(exposed)
+
+
+def _keep_locks(unlock: Statement, branch: FrameworkBranch | None) -> FrameworkBranch | None:
+    """Ask `branch` to keep the locks that `unlock` releases. Return it if it keeps all of them, and otherwise None."""
+    if branch is None or not branch.keep_advisory_locks():
+        return None
+    if Impact.ACQUIRES_ADVISORY in unlock.impact:
+        return None  # the statement takes another lock, and may release that one too before it can be kept
+    return branch
 
 
 def _is_participant_for(participant: Participant, branch: FrameworkBranch) -> bool:
@@ -110,7 +113,7 @@ def _is_participant_for(participant: Participant, branch: FrameworkBranch) -> bo
 
 
 def may_have_written(participants: Sequence[Participant]) -> bool:
-    """Return False only if all `participants` are local branches that have certainly written nothing."""
+    """Return True if any of `participants` has written or is a callee, whose writes this process cannot see."""
     return any(
         not isinstance(participant, LocalParticipant) or participant.branch.has_written()
         for participant in participants

@@ -13,6 +13,7 @@ a function that merges the shards' replies into one.
 Invariant: a transaction has exactly one outcome, because DECIDE is sent to only one shard. The transaction counts as
 committed if any shard has committed it. It counts as aborted if DECIDE itself has ended in an abort. Any other abort
 counts only once every shard reports it, because until then DECIDE may still commit on one of the remaining shards.
+`_Precedence` ranks the answers accordingly.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ Replies = list[list[Any]]
 """The decoded replies of the shards, in the order of the shards."""
 
 _IS_INITIATOR_ALIVE: Final = TxReport._fields.index("is_initiator_alive")
+_ABORTED_BY_RESOLVE: Final = "resolved"  # the reason that RESOLVE records
 
 
 class _Precedence(IntEnum):
@@ -39,13 +41,6 @@ class _Precedence(IntEnum):
     UNDECIDED = 2  # this shard may still commit it
     DECIDE_FAILED = 3  # DECIDE has aborted it here, so this is the deciding shard, and no other can commit it
     COMMITTED = 4
-
-
-_PRECEDENCES: Final[dict[int, _Precedence]] = {
-    TxStatus.UNKNOWN: _Precedence.UNKNOWN,
-    TxStatus.NONE: _Precedence.UNDECIDED,
-    TxStatus.COMMITTED: _Precedence.COMMITTED,
-}
 
 
 def is_presumed_abort(status: int, revision: int) -> bool:
@@ -60,12 +55,16 @@ def is_presumed_abort(status: int, revision: int) -> bool:
 
 
 def _precedence(answer: TxVerdict | TxRow) -> _Precedence:
-    if answer.status != TxStatus.ABORTED:
-        return _PRECEDENCES[answer.status]
-    # An abort with a revision was recorded by a log entry. Unless that entry was RESOLVE, it was DECIDE.
-    if answer.revision and answer.reason != "resolved":
-        return _Precedence.DECIDE_FAILED
-    return _Precedence.ABORTED_HERE
+    if answer.status == TxStatus.COMMITTED:
+        return _Precedence.COMMITTED
+    if answer.status == TxStatus.NONE:
+        return _Precedence.UNDECIDED
+    if answer.status == TxStatus.UNKNOWN:
+        return _Precedence.UNKNOWN
+    # An abort is presumed from the transaction's age, or has been recorded by either RESOLVE or DECIDE.
+    if is_presumed_abort(answer.status, answer.revision) or answer.reason == _ABORTED_BY_RESOLVE:
+        return _Precedence.ABORTED_HERE
+    return _Precedence.DECIDE_FAILED
 
 
 def _reports_commit(reply: list[Any]) -> bool:
@@ -93,6 +92,7 @@ def _merge_highest(replies: Replies) -> list[Any]:
 
 
 def _merge_clocks(replies: Replies) -> list[Any]:
+    """Return the highest value of each field of a `TxClock`, followed by the time of the slowest shard."""
     slowest_ms = min(TxClock(*reply).now_ms for reply in replies)
     return [*_merge_highest(replies), slowest_ms]
 
@@ -130,7 +130,12 @@ It takes each field's maximum. With several shards, it appends one more field, t
 """
 
 ALL_HIGHEST: Final = AllShards(_merge_highest)
-"""The destination for `Transactions.clock`, `catch_up`, `forget` and `heuristic`, which takes each field's maximum."""
+"""
+The destination for `Transactions.clock`, `catch_up`, `forget` and `heuristic`, which takes each field's maximum.
+
+For `clock`, that is the time of the fastest shard. `forget` and `heuristic` report whether branches were pending,
+which they can only be in the shard that decided their transaction.
+"""
 
 ALL_JOINED: Final = AllShards(_join_rows)
 """The destination for `Locks.pinning`, which concatenates the rows of all shards."""

@@ -4,6 +4,13 @@ Creating the `ClusterNode` of a cluster object from its settings. There are two 
 * The result of `client_node` only connects to members elsewhere.
 * The result of `member_node` also keeps this host's member running, through a `Supervisor`.
 
+Where the member runs and keeps its data depends on these settings:
+
+* With a `data_dir`, or with its log in etcd, it has a `directory`. Under ZeroMQ, it also has a `local_socket` there,
+  through which all processes of the host share it. It then runs in its own process, unless `isolation` is "thread".
+* With a `directory` but no `local_socket`, it runs in a thread of this process.
+* With neither, it runs in a thread and keeps its data in memory.
+
 Nothing is started here. A node only gets a function `make_driver`, which creates the loop that talks to the cluster.
 The node calls it on first use, and again after a fork, a restart or a failed start. Its argument `is_inherited` is True
 in a forked child that continues with its parent's cluster object, and matters only to a member.
@@ -44,7 +51,7 @@ def client_node(settings: ClientSettings, *, closes_at_exit: bool = True) -> Clu
     def make_driver(is_inherited: bool) -> NodeDriver:
         if is_for_one_shard:
             return ClientDriver(settings, known=known)
-        shard_count = node.shard_count
+        shard_count = node.shard_count  # `node` is assigned below, long before it calls this function
         if shard_count == UNKNOWN_SHARD_COUNT:
             return ClientDriver(settings, known=known)
         # An earlier driver has learned the number of shards, and existing locks and maps have chosen their shards by
@@ -81,7 +88,7 @@ def member_node(
         member_settings: The settings of the whole member, from which each shard derives its own port and directory.
         name, journal_directory: See `ClusterNode`.
     """
-    if member_settings.log and shard_count > 1:  # `log` is the address of an etcd cluster that stores the log, or ""
+    if member_settings.has_log_in_etcd and shard_count > 1:
         raise ConfigError("a member with its log in etcd has no shards: remove that setting")
     settings = member_settings.for_shard(shard_index, shard_count)
     # A member can only run in a separate process if it has a Unix socket through which this process can reach it.
@@ -118,14 +125,15 @@ def member_node(
         settings.timing,
         name=name,
         journal_directory=journal_directory,
-        is_local=settings.local_socket is None and not settings.log,  # a forked child could not share this member
+        is_local=settings.local_socket is None and not settings.has_log_in_etcd,  # a forked child cannot share it
         observer_settings=settings.for_client(),
         closes_at_exit=is_root,
         shard_count=shard_count if is_root else _OWN_SHARD_ONLY,
         make_shard=make_shard,
     )
-    # Reading `shards` creates the other shards' nodes, so that a port that is out of range is reported now.
-    node.shards  # noqa: B018
+    if is_root:
+        for index in range(1, shard_count):
+            node.shard(index)  # create its node now, so that a port that is out of range is reported at once
     return node
 
 
@@ -143,7 +151,7 @@ def _supervisor_maker(settings: MemberSettings, *, in_thread: bool) -> Callable[
         from coordlib.node.process.host_supervisor import HostSupervisor
 
         make_server = None  # None makes the supervisor start the member in a separate process
-        if in_thread or settings.log:
+        if in_thread or settings.has_log_in_etcd:
             from coordlib.node.process.server import Server, driver_maker
 
             # This raises if the optional dependency for etcd is missing. Call it even for a member in a separate

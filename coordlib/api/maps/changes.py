@@ -92,11 +92,11 @@ class MapFeed(Feed):
         self.since, self.found, self._partial = revision, deque(rows), []
 
     def _next_question(self) -> bytes:
-        """Return the query for the next page, which skips the changes that are already being held back."""
+        """Return the constructor's query, extended so that it skips the changes that are being held back."""
         return changes_query(self.name, *self.span, self.since, len(self._partial))
 
     def _accept(self, up_to: int, rows: list[Any]) -> None:
-        """Store a page of changes. Hold back those after the revision `up_to`, whose log entry is incomplete."""
+        """Store a page in the empty `found`. Hold back the changes after `up_to`, whose log entry is incomplete."""
         complete, incomplete = split_page(self._partial + rows, up_to)
         # A single statement, so that Ctrl-C cannot separate the cursor from the items.
         self.since, self.found, self._partial = up_to, deque(complete), incomplete
@@ -122,7 +122,8 @@ def wait_for_gen(
     if predicate is not None and not isinstance(predicate, Absent):
         check_callable(predicate, "predicate")
     until_ms = deadline_of(node, timeout)
-    query = Transactions.read.encode((), Maps.get.part(name, key))
+    no_conditions = ()
+    query = Transactions.read.encode(no_conditions, Maps.get.part(name, key))
     read_key_gen = partial(ask_gen, node, RequestKind.QUERY, query)
     feed: MapFeed | None = None  # None until the key has been read
     while True:

@@ -46,22 +46,29 @@ def lock_tables(names: object, aliases: Sequence[str]) -> None:
         _lockable.clear()
         return
     metas = [_meta_of(name) for name in names]
+    lockable = _lockable_aliases(aliases)
+
+    tables = _describe_tables(metas)
+    _lockable.update(lockable)
+    for alias in db.connections.settings:
+        _tables[alias] = tables  # the models are the same in every database
+    connection_created.connect(_add_execute_wrapper)
+    for alias in _tables:
+        _add_execute_wrapper(Connection.peek(alias).wrapper)  # it may already be open
+    for model in _all_models():
+        if _tables_of(model) & tables.keys.keys():
+            post_init.connect(_note_object, model)
+            pre_save.connect(_check_object, model)
+
+
+def _describe_tables(metas: list[Any]) -> LockedTables:
+    """Collect the keys of the models with these `_meta` objects, and the tables that they inherit from."""
     keys = {_table_of(meta): _keys_of(meta) for meta in metas}
     ancestors: list[Any] = []
     for meta in metas:
         ancestors.extend(model._meta for model in meta.get_parent_list())
     parents = {_table_of(meta): _parents_of(meta) for meta in (*metas, *ancestors)}
-    lockable = _lockable_aliases(aliases)
-
-    _lockable.update(lockable)
-    _tables.update(dict.fromkeys(db.connections.settings, LockedTables(keys, parents)))
-    connection_created.connect(_add_execute_wrapper)
-    for alias in _tables:
-        _add_execute_wrapper(Connection.peek(alias).wrapper)  # it may already be open
-    for model in _all_models():
-        if _tables_of(model) & keys.keys():
-            post_init.connect(_note_object, model)
-            pre_save.connect(_check_object, model)
+    return LockedTables(keys, parents)
 
 
 def _lockable_aliases(aliases: Sequence[str]) -> list[str]:
@@ -169,7 +176,12 @@ def _check_object(sender: Any, instance: Any, using: str, **_: object) -> None:
     Refuse to save an object that an unlocked read has loaded, as happens in a view without `atomic()`.
 
     Checking the statements is not enough, because a model's own `save()` may open a transaction and read the row again
-    to validate it. Those statements look like a correct update, although the object keeps its old values.
+    to validate it. Those statements look like a correct update, although the object keeps its old values::
+
+        item = Item.objects.get(pk=7)   # adds the table to `unlocked_tables`, and the object to `unlocked_objects`
+        with atomic():
+            Item.objects.get(pk=7)      # takes the lock, and removes the table from `unlocked_tables`
+            item.save()                 # refused here, because the object is still in `unlocked_objects`
     """
     block = current_block.get()
     if block is None or not block.is_locking or id(instance) not in block.unlocked_objects:
@@ -177,10 +189,12 @@ def _check_object(sender: Any, instance: Any, using: str, **_: object) -> None:
     if instance._state.adding or instance.pk is None:
         del block.unlocked_objects[id(instance)]  # saving it inserts a new row, which erases nothing
         return
-    if not block.unlocked_tables.isdisjoint(_tables_of(sender)):
-        return  # the table has not been read again with a lock, so `_lock_and_execute` will refuse the write
+    if block.unlocked_tables & _tables_of(sender):
+        return  # the table has not been read again with a lock, so `_lock_and_execute` will refuse the UPDATE itself
     if db.connections.settings[using]["ATOMIC_REQUESTS"]:
-        return  # a middleware may have loaded the object, and the view must be able to refresh it and save it
+        # A middleware may have loaded the object, and the view must be able to refresh it and save it. We cannot tell
+        # whether it has, so this lets a stale object through if the view has read the table again in another way.
+        return
     raise UsageError(
         f"this {sender.__name__} was read in autocommit mode or from a replica, where a row cannot stay locked, so "
         "saving it could erase another request's change. Load it in the atomic() block or the transaction that "
@@ -215,6 +229,7 @@ class _OrmConnection(NamedTuple):
         with self.connection.wrapper.cursor() as cursor:
             cursor.execute(sql, parameters)
             if not self.is_distributed:
-                # These locks keep a later distributed transaction from using the connection. Its error names the table.
+                # These locks keep a later distributed transaction from using the connection. Remember the table, so
+                # that the error from `explain_earlier_lock` can name it.
                 self.connection.locked_table = table
             return list(cursor.fetchall())
