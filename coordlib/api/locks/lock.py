@@ -34,7 +34,7 @@ from coordlib.api.locks.grants import Grant, cancel_task
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.owners import Owner, current_owner, has_finished
-from coordlib.errors import CoordError, FlavourError, LockCancelled, LockTimeout, NotHolder, UsageError
+from coordlib.errors import CoordError, FlavourError, LockCancelled, LockLost, LockTimeout, NotHolder, UsageError
 from coordlib.frameworks import frameworks
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import OpGen
@@ -275,12 +275,14 @@ class LockBase:
         hold = self._pop_exiting_block()
         task = current_owner()
         wait = True
+        is_stopped = False  # True if `cancel_task`, and nothing else, has ended the block
         if task in hold.acquisition.cancelled_tasks and isinstance(task, asyncio.Task):
             # `cancel_task` has cancelled this task to stop the block. Take the cancellation back, like asyncio.timeout.
             hold.acquisition.cancelled_tasks.remove(task)
-            wait = False  # the lock has been lost, and the cluster may well be unreachable
+            wait = False  # the lock is lost or suspended, so the cluster may well be unreachable
             other_cancellations = task.uncancel()
-            if other_cancellations == 0 and isinstance(error, asyncio.CancelledError):
+            is_stopped = other_cancellations == 0 and isinstance(error, asyncio.CancelledError)
+            if is_stopped:
                 error = None  # so that the release's LockLost is raised in place of the CancelledError
         try:
             await self._node.arun(hold.release_gen(wait=wait), "locks.release", self.name)
@@ -288,6 +290,12 @@ class LockBase:
             self._handle_release_error(hold, release_error, error)
         finally:
             self._forget_block(hold)
+        if is_stopped:
+            # The lock was only suspended. A TaskGroup would ignore a CancelledError, as if the block had finished.
+            raise LockLost(
+                f"cancel_task stopped the block of lock {self.name!r} before it had finished, and gave the lock up",
+                token=hold.acquisition.token,
+            )
 
     def _pop_exiting_block(self) -> Hold:
         """

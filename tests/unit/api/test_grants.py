@@ -291,6 +291,16 @@ def test_cancel_task_spares_a_task_that_has_released_and_keeps_another_cancellat
         asyncio.run(hold())
 
 
+def test_cancel_task_raises_lock_lost_even_if_the_lock_was_only_suspended() -> None:
+    async def hold() -> None:
+        async with AsyncLock(ScriptedLockNode(GRANTED).spec) as grant:
+            cancel_task(grant)
+            await asyncio.sleep(0)
+
+    with pytest.raises(LockLost, match="cancel_task stopped the block"):
+        asyncio.run(hold())
+
+
 def test_a_lost_lock_does_not_hide_a_cancellation_that_it_has_not_caused() -> None:
     async def hold() -> None:
         async with AsyncLock(ScriptedLockNode(GRANTED, ("none",)).spec) as grant:
