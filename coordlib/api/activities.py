@@ -358,38 +358,37 @@ class Activities:
         """Return the running activities that are not overdue, and need nothing that the caller is holding up."""
         activities = self._all.copy()
         running = [activity for activity in activities if activity.is_running]
-        stuck = self._held_up_by_caller(activities.keys(), running)
+        blocked = {activity for activity in running if self._is_blocked_by_caller(activity)}
+        stuck = _with_dependents(blocked, activities.keys(), running)  # waiting for these would deadlock
         now_ms = self._clock()
         return [activity for activity in running if activity not in stuck and not activity.is_overdue(now_ms)]
 
-    def _held_up_by_caller(self, activities: Set[Activity], running: list[Activity]) -> set[Activity]:
-        """
-        Return the *stuck* activities, which cannot finish while the caller is blocked. Waiting for them would deadlock.
-
-        `activities` is the whole record, including the idle activities that `running` leaves out.
-        """
-        stuck = set()
-        for activity in running:
-            is_blocked = activity in self._waiting_in_close or not activity.runs_in_parallel
-            # `runs_in_parallel` is also False if the activity has just ended and its thread has exited. If that counted
-            # as stuck, the caller would not wait for the other activities of the same transaction.
-            has_ended = activity not in self
-            if is_blocked and not has_ended:
-                stuck.add(activity)
-        # An activity that needs a stuck one is stuck too. Its owner then never gets to its other activities, so those
-        # are stuck as well. Repeat this until no more are found.
-        while True:
-            dependents = {activity for activity in activities - stuck if activity.depends_on(stuck)}
-            if not dependents:
-                return stuck
-            blocked_owners = {activity.owner for activity in dependents} - {None}
-            stuck |= dependents
-            stuck |= {activity for activity in running if activity.owner in blocked_owners}
+    def _is_blocked_by_caller(self, activity: Activity) -> bool:
+        """Return True if the work of `activity` cannot continue while the caller is waiting."""
+        is_blocked = activity in self._waiting_in_close or not activity.runs_in_parallel
+        # `runs_in_parallel` is also False if the activity has just ended and its thread has exited. If that counted as
+        # blocked, the caller would not wait for the other activities of the same transaction.
+        return is_blocked and activity in self
 
     def _warn_of_lost_hooks(self) -> None:
         for activity in self._all.copy():
             if activity not in self._waiting_in_close:
                 activity.warn_of_lost_hooks()
+
+
+def _with_dependents(blocked: set[Activity], activities: Set[Activity], running: list[Activity]) -> set[Activity]:
+    """
+    Return the `blocked` activities, and all others that cannot finish until those continue.
+
+    `activities` is the whole record, including the idle activities that `running` leaves out.
+    """
+    stuck = set(blocked)
+    while dependents := {activity for activity in activities - stuck if activity.depends_on(stuck)}:
+        # The owner of a dependent activity never gets to its other activities, so those are stuck as well.
+        blocked_owners = {activity.owner for activity in dependents} - {None}
+        stuck |= dependents
+        stuck |= {activity for activity in running if activity.owner in blocked_owners}
+    return stuck
 
 
 def _describe(activities: list[Activity]) -> str:

@@ -226,21 +226,19 @@ class WindowKeeper:
             # Minting continues until the old window expires, and a later mint triggers a retry.
             self.minter.retry_renewal(RETRY_MS)
             if not self._is_revoked:
-                # Waiting callers receive the error anyway, and a warning for each one could flood the log.
-                level = logging.DEBUG if self._waiters else logging.WARNING
-                log.log(
-                    level,
-                    "ids %r: no new window: %s",
-                    self.name,
-                    refusal,
-                    extra={"event": "ids.refused", "generator": self.name, "code": refusal.code},
-                )
+                self._log_refusal(refusal)
         except BaseException:
             self._in_flight.pop(_REQUEST, None)
             raise
         # Clear the entry first, so that a caller that arrives too late to be woken sends a new request.
         self._in_flight.pop(_REQUEST, None)
         self._wake_waiters(error)
+
+    def _log_refusal(self, refusal: CoordError) -> None:
+        # Waiting callers receive the error anyway, and a warning for each one could flood the log.
+        level = logging.DEBUG if self._waiters else logging.WARNING
+        extra = {"event": "ids.refused", "generator": self.name, "code": refusal.code}
+        log.log(level, "ids %r: no new window: %s", self.name, refusal, extra=extra)
 
     # -- the commands that lease and renew a window
     #
@@ -352,15 +350,17 @@ class WindowKeeper:
             # killed process blocks its worker number until its window expires.
             behind_ms = (previous_end_unit - date_unit) * self.layout.unit_ms
             wanted_ms = min(window_ms + behind_ms, WINDOW_MS_MAX)
+        raise self._date_too_early_error(date_unit)
 
-        # Both attempts fell short. The date in the last reply shows why.
+    def _date_too_early_error(self, date_unit: int) -> IdLeaseExpired:
+        """Return the error for a window that cannot grow, because the cluster's date `date_unit` is too far behind."""
         if date_unit == _UNIT_BEFORE_EPOCH:
-            raise IdLeaseExpired(
+            return IdLeaseExpired(
                 f"the time of ids {self.name!r} begins at their epoch, {self.layout.start_of(0)}, which the cluster's "
                 "time has not reached; no id was minted. Set the clocks, or use another name with an earlier epoch",
                 name=self.name,
             )
-        raise IdLeaseExpired(
+        return IdLeaseExpired(
             f"ids {self.name!r} of this process are ahead of the cluster's date by more than "
             f"{WINDOW_MS_MAX} ms, the longest window; no id was minted. Wait, or restart this process",
             name=self.name,

@@ -163,12 +163,24 @@ class GroupWorker:
         if self._name not in self._stored:  # the key has been lost, so join again in the next round
             yield from self.leave_gen()
             return []
-        # Every worker computes the same assignment from the names of the workers, so no coordinator is needed.
         roster = Roster({item: None for item in self._stored if item.startswith(WORKER_PREFIX)})
         # Each worker's key lists the events that it handles. Log a warning if they differ from ours.
         self._interest.compare({self._stored[worker] for worker in roster})
+        owners = self._review_claims(roster)
+        is_stored = yield from self._store_claims_gen(owners)
+        if not is_stored:
+            return []
+        return [partition for partition, owner in owners.items() if owner != NO_OWNER]
+
+    def _review_claims(self, roster: Roster) -> dict[str, str]:
+        """
+        Adopt the progress in the stored claims, and return the new owner of each claim that this worker has to store.
+
+        That is this worker for a partition that it keeps or takes over, and `NO_OWNER` for one that it releases.
+        """
+        # Every worker computes the same assignment from the names of the workers, so no coordinator is needed.
         assigned = roster.share(ALL_PARTITIONS)[self._name]
-        owners = {}  # the new owner of each partition that this worker keeps, claims or releases
+        owners = {}
         for partition in ALL_PARTITIONS:
             claim = Claim.of(self._stored.get(partition))
             is_owned = claim.owner == self._name
@@ -181,10 +193,7 @@ class GroupWorker:
                 owners[partition] = self._name
             elif is_owned:
                 owners[partition] = NO_OWNER
-        is_stored = yield from self._store_claims_gen(owners)
-        if not is_stored:
-            return []
-        return [partition for partition, owner in owners.items() if owner != NO_OWNER]
+        return owners
 
     def _join_gen(self) -> OpGen[None]:
         """Join the group under a new name, after withdrawing any earlier key."""
@@ -281,31 +290,31 @@ class GroupWorker:
         """
         owners = dict.fromkeys(owned, self._name)
         page_done_up_to = self._subscription.position  # the end of the page, unless the loop stops early
-        is_complete = True
+        has_reached_end = True
         is_page_recorded = False  # the claims record an attempt at this whole page
         for event in events:
             partition = partition_of(event.stream)
             if partition not in ready or reaches(self._done_up_to[partition], event.position):
                 continue
-            attempts = self._attempts[partition].get(event.position, 0)
-            is_suspect = attempts > 0 or reaches(self._suspect_up_to[partition], event.position)
+            earlier_attempts = self._attempts[partition].get(event.position, 0)
+            is_suspect = earlier_attempts > 0 or reaches(self._suspect_up_to[partition], event.position)
             self.is_busy = True
-            can_continue = not self.is_stopped and self._has_ephemeral_key and self._clock() < end_ms
+            may_attempt = not self.is_stopped and self._has_ephemeral_key and self._clock() < end_ms
 
             # Record the attempt. If that write is refused, this worker may have lost its partitions, and must stop too.
-            if can_continue and is_suspect:
-                self._attempts[partition][event.position] = attempts + 1
-                can_continue = yield from self._store_claims_gen(owners)
+            if may_attempt and is_suspect:
+                self._attempts[partition][event.position] = earlier_attempts + 1
+                may_attempt = yield from self._store_claims_gen(owners)
                 is_page_recorded = False  # that write has replaced this worker's record of the page, if it had one
-            elif can_continue and not is_page_recorded:
-                can_continue = yield from self._store_claims_gen(owners, attempted_up_to=events[-1].position)
+            elif may_attempt and not is_page_recorded:
+                may_attempt = yield from self._store_claims_gen(owners, attempted_up_to=events[-1].position)
                 is_page_recorded = True
-            if not can_continue:
+            if not may_attempt:
                 page_done_up_to = just_before(event.position)
-                is_complete = False
+                has_reached_end = False
                 break
 
-            is_done = yield from self._handle_gen(partition, event, attempts + 1)
+            is_done = yield from self._handle_gen(partition, event, earlier_attempts + 1)
             if is_done:
                 self._done_up_to[partition] = latest(self._done_up_to[partition], event.position)
             else:
@@ -314,7 +323,7 @@ class GroupWorker:
         # The partitions without a failure also move past the events of other partitions and of unhandled types.
         for partition in ready:
             self._done_up_to[partition] = latest(self._done_up_to[partition], page_done_up_to)
-        return is_complete
+        return has_reached_end
 
     def _fetch_gen(self, partitions: list[str], until_ms: int) -> OpGen[list[Event]]:
         """Fetch the next batch of events, starting from the position of the partition that is furthest behind."""
@@ -324,18 +333,22 @@ class GroupWorker:
         try:
             return (yield from self._subscription.batch_gen(until_ms))
         except RevisionCompacted as error:
-            resumed = error.oldest - 1  # the position from which reading can continue
+            resume_after = error.oldest - 1
             if not error.is_lost:
                 raise  # the events were dropped as too old, and not lost in a restore, so the application must act
-            # A position has one part per shard. The difference is non-zero only in the part of the failing shard.
-            shard = index_of(resumed - since)
-            if part_of(since, shard) == part_of(self._group.after, shard):
-                raise  # the lost position is the application's own argument `after`, so the application must correct it
+            if self._is_argument_lost(since, resume_after):
+                raise  # the application must correct its `after`
             # The backup copied the shard with the claims later than the shard with the events, so the claims cover
             # events that the backup lacks. Those events have already been handled, so the group can continue.
             self._warn("has handled events that were lost in a restore, and continues with the new ones", error)
-            self._subscription.seek(resumed)
+            self._subscription.seek(resume_after)
             return []
+
+    def _is_argument_lost(self, since: int, resume_after: int) -> bool:
+        """Return True if the lost part of the position `since` comes from the group's argument `after`."""
+        # A position has one part per shard, and these two differ only in the part of the shard that has lost events.
+        shard = index_of(resume_after - since)
+        return part_of(since, shard) == part_of(self._group.after, shard)
 
     def _handle_gen(self, partition: str, event: Event, attempt: int) -> OpGen[bool]:
         """

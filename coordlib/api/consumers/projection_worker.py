@@ -199,12 +199,16 @@ class ProjectionWorker:
     # -- taking over the work
 
     def _take_over(self) -> _Tenure | None:
-        """
-        Acquire the projection's lock, open its view and subscribe to the events after its checkpoint.
+        """Prepare to apply events, or return None if another process holds the projection's lock."""
+        grant = self._acquire_lock()
+        if grant is None:
+            return None
+        view = self._open_view()
+        subscription = self._check_and_subscribe(grant, view)
+        return _Tenure(grant, view, subscription)
 
-        Return None if another process holds the lock.
-        """
-        projection = self._projection
+    def _acquire_lock(self) -> Grant | None:
+        """Wait for the projection's lock and return the grant, or become a standby and return None."""
         timeout = None if self._is_standby else LOCK_SECONDS
         self._is_standby = False  # if `acquire` raises, the next wait has a timeout again
         grant = self._lock.acquire(timeout=timeout)
@@ -213,17 +217,24 @@ class ProjectionWorker:
             self.failure = None  # the failed event is now up to the worker that holds the lock
             return None
         self._tenure_cleanup.callback(self._lock.release)
+        return grant
 
+    def _open_view(self) -> View:
+        """Open the projection's view, and read its stored checkpoint into `_checkpoint`."""
         self.current = "the connection to its view"
-        view = self._tenure_cleanup.enter_context(closing(projection.open_view()))
+        view = self._tenure_cleanup.enter_context(closing(self._projection.open_view()))
         view.prepare()
         checkpoint = view.read()
         self.current = None
         if checkpoint != self._checkpoint:
             self._checkpoint = checkpoint
             self.failure = None  # the checkpoint has moved, so the event that failed may no longer be the next one
+        return view
 
-        # Raise if the view was built from another cluster, or includes events that were lost in a restore.
+    def _check_and_subscribe(self, grant: Grant, view: View) -> BatchSubscription:
+        """Subscribe to the events after the checkpoint. Raise if the view cannot continue there (see `view_checks`)."""
+        projection = self._projection
+        checkpoint = self._checkpoint
         check_not_ahead(projection, checkpoint, store=partial(self._advance, grant, view, change=_no_change))
         after = resume_position(projection, checkpoint.position, self._warn)
         # A view may only go live if it has seen every event, unless the application accepts dropped ones.
@@ -232,8 +243,7 @@ class ProjectionWorker:
         check_has_first_events(projection, checkpoint, grant, needs_all_events=needs_all_events)
         types = projection.handlers.types
         # With `is_whole`, reading from position 0 raises if the first events have been dropped, and does not skip them.
-        subscription = BatchSubscription(self._node, after, types, category=None, is_whole=needs_all_events)
-        return _Tenure(grant, view, subscription)
+        return BatchSubscription(self._node, after, types, category=None, is_whole=needs_all_events)
 
     # -- applying events
 
@@ -243,10 +253,10 @@ class ProjectionWorker:
             self._events = self._node.run(subscription.batch_gen())
         self.is_busy = bool(self._events)
         if self._events and not self.is_stopped:
-            self._apply_batch(grant, view, subscription.position)
-        has_batch_failed = self._tenure is None  # a failed batch gives up the lock and discards the events
-        has_applied_all = not has_batch_failed and not self._events
-        if has_applied_all and not self.is_stopped:
+            is_applied = self._apply_batch(grant, view, subscription.position)
+            if not is_applied:
+                return
+        if not self._events and not self.is_stopped:
             self._go_live_or_checkpoint(grant, view, subscription.position)
 
     def _go_live_or_checkpoint(self, grant: Grant, view: View, position: int) -> None:
@@ -294,11 +304,12 @@ class ProjectionWorker:
         self._checkpoint = checkpoint
         self.current = None
 
-    def _apply_batch(self, grant: Grant, view: View, fetched_up_to: int) -> None:
+    def _apply_batch(self, grant: Grant, view: View, fetched_up_to: int) -> bool:
         """
-        Apply the next batch of events to the view, and adjust the batch size.
+        Apply the next batch of events to the view, adjust the batch size, and return True.
 
-        If a batch fails, the next round retries with a smaller one. The error is only raised for a batch of one event.
+        If a batch of several events fails, give up the lock and return False, so that the next round retries with a
+        smaller one. If a batch of one event fails, raise the error.
 
         Args:
             fetched_up_to: The position that the view reaches once all the fetched events have been applied.
@@ -325,7 +336,7 @@ class ProjectionWorker:
             where = "" if self.current is None else f", at {self.current!r}"
             log.warning("projection %r continues with a smaller batch: %r%s%s", name, error, where, note)
             self._give_up_lock()
-            return
+            return False
         self._events = self._events[len(batch) :]
         self.failure = None
 
@@ -334,6 +345,7 @@ class ProjectionWorker:
         size_by_time = len(batch) * BATCH_SHARE * self._projection.timeout_seconds / seconds
         size_by_growth = self._batch_size * self._growth + 1  # without the 1, rounding could prevent any growth
         self._batch_size = max(1, int(min(size_by_time, size_by_growth, view.batch_events)))
+        return True
 
     def _call_handlers(self, view: View, events: Sequence[Event], *target: Any) -> None:
         """Call the handler of each event. `target` is the map or the cursor that the view passes, if any."""

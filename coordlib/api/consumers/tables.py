@@ -24,7 +24,7 @@ import os
 import sqlite3
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import zip_longest
 from typing import Any, Final, NamedTuple
@@ -185,32 +185,28 @@ class DatabaseView:
             return ""
         return f"{TIMED_OUT} {describe_times(1000 * (time.monotonic() - began), 1000 * self._timeout_seconds)}"
 
-    @contextmanager
-    def _forbid_commit(self) -> Iterator[None]:
-        """
-        Prevent the code in the `with` block from committing the database transaction.
+    def _forbid_commit(self) -> AbstractContextManager[None]:
+        """Return a context manager that prevents the code in its block from committing the database transaction."""
+        if self._resource is None:  # only SQLite has no resource
+            return self._forbid_commit_sqlite()
+        if "psycopg" in self._drivers:
+            return self._forbid_commit_postgresql(self._resource)
+        return nullcontext()  # MySQL and MariaDB already reject COMMIT inside an XA transaction
 
-        Nothing needs to be done for MySQL and MariaDB, which already reject COMMIT inside an XA transaction.
-        """
-        if self._resource is None:
-            with self._forbid_commit_sqlite():
-                yield
-        elif "psycopg" in self._drivers:
-            # A commit evaluates the query of a cursor declared WITH HOLD. This query fails, because it casts our
-            # message to an integer, so a handler's commit raises an error that quotes the message. `random()` keeps the
-            # server from evaluating the cast at once. Closing the cursor makes a commit possible again.
-            self._execute(
-                f"DECLARE coordlib_guard CURSOR WITH HOLD FOR SELECT ('{_NO_COMMIT_MESSAGE} ' || random())::int"
-            )
-            yield
-            try:
-                self._execute("CLOSE coordlib_guard")
-            except self._connection.Error as error:
-                # Any other error means that the transaction has failed or ended, which the commit will report.
-                if self._resource.is_timeout(error):
-                    raise
-        else:
-            yield
+    @contextmanager
+    def _forbid_commit_postgresql(self, resource: databases.Resource[Any]) -> Iterator[None]:
+        """Make any commit in the block fail, by keeping a special cursor open."""
+        # A commit evaluates the query of a cursor declared WITH HOLD. This query fails, because it casts our message to
+        # an integer, so a handler's commit raises an error that quotes the message. `random()` keeps the server from
+        # evaluating the cast at once. Closing the cursor makes a commit possible again.
+        self._execute(f"DECLARE coordlib_guard CURSOR WITH HOLD FOR SELECT ('{_NO_COMMIT_MESSAGE} ' || random())::int")
+        yield
+        try:
+            self._execute("CLOSE coordlib_guard")
+        except self._connection.Error as error:
+            # Any other error means that the transaction has failed or ended, which the commit will report.
+            if resource.is_timeout(error):
+                raise
 
     @contextmanager
     def _forbid_commit_sqlite(self) -> Iterator[None]:
@@ -272,8 +268,8 @@ class DatabaseView:
 
     def read(self) -> Checkpoint:
         """Return the stored checkpoint. Without a row for shard 0, the projection starts from the beginning."""
-        rows = self._read_rows()
-        if not rows or 0 not in rows:
+        rows = self._read_rows() or {}
+        if 0 not in rows:
             return Checkpoint()
         # `with_part` shifts each shard's part into its own range of bits, so the sum is the whole position.
         position = sum(with_part(0, shard, row.position) for shard, row in rows.items())
@@ -283,19 +279,24 @@ class DatabaseView:
         """Create the checkpoint table and the projection's row for shard 0, if they are missing."""
         rows = self._read_rows()
         if rows is None:
-            # The default collations of MySQL and MariaDB ignore case.
-            collation = " COLLATE utf8mb4_bin" if self._drivers & _MARIADB_DRIVERS else ""
-            self._execute(
-                f"CREATE TABLE IF NOT EXISTS coordlib_projections (name VARCHAR(255){collation} NOT NULL PRIMARY KEY, "
-                "position BIGINT NOT NULL, is_live INTEGER NOT NULL)"
-            )
-            self._connection.commit()
-        if not rows or 0 not in rows:
-            with self._transaction():
-                self._insert_row(self._name)
-                # An operator rebuilds a view by deleting its row for shard 0. The other shards must start again too.
-                for shard in rows or ():
-                    self._execute(f"DELETE FROM coordlib_projections WHERE name = '{self._name}@{shard}'")
+            self._create_table()
+            rows = {}
+        if 0 in rows:
+            return
+        with self._transaction():
+            self._insert_row(self._name)
+            # An operator rebuilds a view by deleting its row for shard 0. The other shards must start again too.
+            for shard in rows:
+                self._execute(f"DELETE FROM coordlib_projections WHERE name = '{self._name}@{shard}'")
+
+    def _create_table(self) -> None:
+        # The default collations of MySQL and MariaDB ignore case.
+        collation = " COLLATE utf8mb4_bin" if self._drivers & _MARIADB_DRIVERS else ""
+        self._execute(
+            f"CREATE TABLE IF NOT EXISTS coordlib_projections (name VARCHAR(255){collation} NOT NULL PRIMARY KEY, "
+            "position BIGINT NOT NULL, is_live INTEGER NOT NULL)"
+        )
+        self._connection.commit()
 
     def advance(self, before: Checkpoint, after: Checkpoint, change: Callable[..., object], grant: object) -> None:
         """

@@ -15,8 +15,9 @@ from __future__ import annotations
 import inspect
 import logging
 import threading
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from functools import partial
+from typing import Any
 
 from coordlib.api.base import Node
 from coordlib.api.context.hooks import Hook, Moment, PendingHook
@@ -68,22 +69,23 @@ class HookRunner:
 
     def call_gen(self, hook: PendingHook) -> OpGen[None]:
         """Call `hook`, and let its exception propagate."""
-        # `hook.in_thread` is a function such as `asyncio.to_thread`, through which a coroutine must call the hook.
-        call_in_thread = None if hook.in_thread is None else partial(hook.in_thread, hook)
-        if self._is_async:
-            with like_a_request():
-                # The origin holds the context variables of the code that registered the hook. Restore them around the
-                # `await` too, because a coroutine only runs then. On a thread, `PendingHook.__call__` restores them.
-                origin = nullcontext() if call_in_thread else hook.origin.restored()
-                call = call_in_thread or hook.function
-                with origin:
-                    result = call()
-                    if inspect.isawaitable(result):
-                        yield Do(run=lambda: None, arun=lambda: result)  # in effect, `await result`
-            return
+        return self._call_for_async_cluster_gen(hook) if self._is_async else self._call_for_blocking_cluster_gen(hook)
 
-        # The transaction belongs to a blocking `Cluster`, so the hook may block. If a coroutine has entered the
-        # transaction with `async with`, this step runs on a thread, through `call_in_thread` if there is one.
+    def _call_for_async_cluster_gen(self, hook: PendingHook) -> OpGen[None]:
+        with like_a_request():
+            if hook.in_thread is None:
+                # The origin holds the context variables of the code that registered the hook. Restore them around the
+                # `await` too, because a coroutine only runs then.
+                with hook.origin.restored():
+                    yield from _await_if_needed_gen(hook.function())
+            else:
+                # `in_thread` is a function such as `asyncio.to_thread`. There, the hook restores its own origin.
+                yield from _await_if_needed_gen(hook.in_thread(hook))
+
+    def _call_for_blocking_cluster_gen(self, hook: PendingHook) -> OpGen[None]:
+        # The hook may block. If a coroutine has entered the transaction with `async with`, this step runs on a thread,
+        # through `hook.in_thread` if there is one.
+        call_in_thread = None if hook.in_thread is None else partial(hook.in_thread, hook)
         result = yield Do(run=partial(self._call_blocking, hook), arun=call_in_thread)
         if inspect.iscoroutine(result):
             result.close()  # avoids Python's warning that the coroutine was never awaited
@@ -107,3 +109,8 @@ class HookRunner:
             if threading.current_thread() is not self._thread:
                 for framework in frameworks:
                     framework.release_thread()
+
+
+def _await_if_needed_gen(result: Any) -> OpGen[None]:
+    if inspect.isawaitable(result):
+        yield Do(run=lambda: None, arun=lambda: result)  # in effect, `await result`

@@ -136,7 +136,8 @@ def _union_converter(union: Any, is_restoring: bool) -> Converter:
     """
     Return a converter that uses the first type in `union` that accepts a value.
 
-    The value's own type is tried first. For a dict, classes are tried in order of how closely their fields match.
+    The value's own type is tried first, so `float | int` keeps 1 an int. For a dict, classes are tried in order of how
+    closely their fields match, so with `Card | Transfer`, a dict that has the fields of `Transfer` tries that first.
     """
     options = []
     for argument in get_args(union):
@@ -188,22 +189,26 @@ def _dict_converter(arguments: tuple[Any, ...], is_restoring: bool) -> Converter
 
 def _key_converter(kind: Any, is_restoring: bool) -> Converter:
     """Return a converter for the keys of a dict. Integer keys are stored as strings, as in JSON."""
-    convert_value = converter_for(kind, is_restoring=is_restoring)
+    convert = converter_for(kind, is_restoring=is_restoring)
 
-    def convert(key: Any) -> Any:
+    def store(key: Any) -> Any:
         try:
-            key = convert_value(key)
+            stored = convert(key)
+        except Unfit as unfit:
+            raise _wrong_key(key, unfit) from None
+        return str(stored) if type(stored) is int else stored
+
+    def restore(key: Any) -> Any:
+        try:
+            return convert(key)
         except Unfit as unfit:
             # A stored key such as "7" does not fit an integer type as it is, so try it again as a number.
             is_number = type(key) is str and len(key) <= DECIMAL_DIGITS_MAX and key.removeprefix("-").isdecimal()
-            if not (is_restoring and is_number):
-                raise Unfit(f"its key {key!r:.50} has a wrong type: {unfit.why}") from None
-            return convert_value(int(key))
-        if type(key) is int and not is_restoring:
-            return str(key)
-        return key
+            if is_number:
+                return convert(int(key))
+            raise _wrong_key(key, unfit) from None
 
-    return convert
+    return restore if is_restoring else store
 
 
 def _set_converter(origin: type, arguments: tuple[Any, ...], is_restoring: bool) -> Converter:
@@ -396,6 +401,10 @@ def _constructor(kind: Any) -> Callable[..., Any]:
 
 
 # --- refusals ---------------------------------------------------------------------------------------------
+
+
+def _wrong_key(key: Any, unfit: Unfit) -> Unfit:
+    return Unfit(f"its key {key!r:.50} has a wrong type: {unfit.why}")
 
 
 def _raise_unsupported(kind: Any, _: Any) -> NoReturn:

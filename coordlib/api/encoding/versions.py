@@ -41,21 +41,26 @@ def is_equal(codec: TypedCodec, stored: bytes, expected: bytes) -> bool:
     # If `stored` lacks a field whose default varies, such as a new id or the current time, no expected value would ever
     # equal it. Decode it a second time to find such fields, and leave them out of the comparison.
     known_again = _known_part(codec, stored)
-    if not known_again or known_again == known:
+    if known_again is None or known_again == known:
         return False
-    return _matches(decode_value(expected), decode_value(known), decode_value(known_again))
+    return _matches_stable_parts(decode_value(expected), decode_value(known), decode_value(known_again))
 
 
-def _matches(expected: Any, first: Any, second: Any) -> bool:
-    """Return True if `expected` matches two decodings of one value, ignoring the parts in which those two differ."""
+def _matches_stable_parts(expected: Any, first: Any, second: Any) -> bool:
+    """
+    Return True if `expected` matches two decodings of one value, ignoring the parts in which those two differ.
+
+    If they are `{"qty": 1, "id": 7}` and `{"qty": 1, "id": 8}`, then `expected` needs a `qty` of 1, and any `id`.
+    """
     if _is_same(first, second):
         return _is_same(expected, first)
     have_same_type = type(expected) is type(first) is type(second)
     if have_same_type and type(first) is dict:
-        keys = first.keys()
-        return expected.keys() == keys and all(_matches(expected[k], first[k], second.get(k)) for k in keys)
+        if expected.keys() != first.keys():
+            return False
+        return all(_matches_stable_parts(expected[name], first[name], second.get(name)) for name in first)
     if have_same_type and type(first) in (list, tuple):
-        return len(expected) == len(first) and all(map(_matches, expected, first, second))
+        return len(expected) == len(first) and all(map(_matches_stable_parts, expected, first, second))
     return True  # this part varies, so anything matches it
 
 
@@ -74,8 +79,8 @@ def merge(codec: TypedCodec, stored: bytes, new: bytes) -> bytes:
         return new
     old_object = codec.decode(stored)
     new_object = codec.decode(new)
-    merged_value = _merge(decode_value(stored), decode_value(known), decode_value(new), old_object, new_object)
-    merged = encode_value(merged_value)
+    combined = _merge_value(decode_value(stored), decode_value(known), decode_value(new), old_object, new_object)
+    merged = encode_value(combined)
     # Reading the merged value back must give what the application has written.
     if not is_equal(codec, merged, new):
         raise Unfit("it has fields that this version does not know, and they would change the new value")
@@ -109,18 +114,18 @@ def _check_replaceable(unreadable: bytes, new: Sequence[bytes]) -> None:
     stored = _decode_or_none(unreadable)
     # Writing no values at all is checked like writing None, because neither keeps any field.
     replacements = [decode_value(data) for data in new] or [None]
-    lost_paths = [_lost_part(stored, replacement) for replacement in replacements]
+    lost_paths = [_first_lost_path(stored, replacement) for replacement in replacements]
     if all(lost_paths):  # every replacement would lose something
         raise Unfit(f"it cannot be read, and the write would erase {lost_paths[0]}")
 
 
-def _lost_part(stored: Any, new: Any) -> str:
+def _first_lost_path(stored: Any, new: Any) -> str:
     """Return the path of a field or item that is in `stored` but not in `new`, or "" if there is none."""
     new_parts = _parts(new)
     for name, part in _parts(stored).items():
         if name not in new_parts:
             return f"[{name!r:.50}]"
-        if lost := _lost_part(part, new_parts[name]):
+        if lost := _first_lost_path(part, new_parts[name]):
             return f"[{name!r:.50}]{lost}"
     return ""
 
@@ -132,7 +137,7 @@ def _parts(value: Any) -> dict[Any, Any]:
     return value if type(value) is dict else {}
 
 
-def _merge(stored: Any, known: Any, new: Any, old_object: Any, new_object: Any) -> Any:
+def _merge_value(stored: Any, known: Any, new: Any, old_object: Any, new_object: Any) -> Any:
     """
     Return `new` with the unknown fields of `stored` added, at any depth. `known` is the known part of `stored`.
 
@@ -149,7 +154,7 @@ def _merge(stored: Any, known: Any, new: Any, old_object: Any, new_object: Any) 
                 old_field = _field_of(old_object, name)
                 new_field = _field_of(new_object, name)
                 try:
-                    merged[name] = _merge(stored[name], known[name], new[name], old_field, new_field)
+                    merged[name] = _merge_value(stored[name], known[name], new[name], old_field, new_field)
                 except Unfit as unfit:
                     unfit.path.append(f"[{name!r:.50}]")
                     raise
@@ -166,9 +171,10 @@ def _merge_items(stored: Sequence[Any], known: Sequence[Any], new: Sequence[Any]
     Return the items of the list `new`, with the undeclared fields of the matching `stored` items restored.
 
     `known` is `stored` without the fields that the class does not declare. List items have no names, so only unchanged
-    items can be matched.
+    items can be matched. If `[{"qty": 1, "note": "x"}]` is stored, a new `{"qty": 1}` gets its note back at any index,
+    but writing `[{"qty": 2}]` is refused.
     """
-    if not _has_unknown(stored, known):
+    if not _has_unknown_parts(stored, known):
         return new
     if len(stored) != len(known):
         raise Unfit("it has items that this version does not know, and the write would erase them")
@@ -189,17 +195,17 @@ def _merge_items(stored: Sequence[Any], known: Sequence[Any], new: Sequence[Any]
     if has_new_items:
         # A stored item without a match may have been removed, but it may also have been changed into a new item.
         for stored_item, known_item in chain.from_iterable(unmatched.values()):
-            if _has_unknown(stored_item, known_item):
+            if _has_unknown_parts(stored_item, known_item):
                 raise Unfit("the write changes an item that has fields which this version does not know")
     return merged
 
 
-def _has_unknown(stored: Any, known: Any) -> bool:
+def _has_unknown_parts(stored: Any, known: Any) -> bool:
     """Return True if `stored` has a field or item, at any depth, that is missing from its known part."""
     if type(stored) is type(known) is dict:
-        return any(name not in known or _has_unknown(part, known[name]) for name, part in stored.items())
+        return any(name not in known or _has_unknown_parts(part, known[name]) for name, part in stored.items())
     if type(stored) in (list, tuple) and type(known) in (list, tuple):
-        return len(stored) > len(known) or any(map(_has_unknown, stored, known))
+        return len(stored) > len(known) or any(map(_has_unknown_parts, stored, known))
     return False
 
 

@@ -85,17 +85,19 @@ class Feed:
         """
         Fetch the next items into `found`, which must be empty. Wait until there are some, or until the poll times out.
 
+        Reaching `until_ms` is not an error: `found` then stays empty.
+
         Raises:
             RevisionCompacted: Some of the items have been dropped, or the cursor was lost in a restore.
             NoQuorum: No member answered within the request timeout. The next call resumes from the same cursor.
         """
         body = self._next_question()
-        deadline_ms = self._deadline_ms()
-        self.request = Request(RequestKind.LOCAL_QUERY, body, min(until_ms, deadline_ms))
+        outage_deadline_ms = self._outage_deadline_ms()
+        self.request = Request(RequestKind.LOCAL_QUERY, body, min(until_ms, outage_deadline_ms))
         try:
             reply = yield self.request
         except NoQuorum:
-            if until_ms < deadline_ms:  # only the caller's own time has run out
+            if until_ms < outage_deadline_ms:  # only the caller's own time has run out
                 return
             raise
         except Overloaded:
@@ -128,14 +130,14 @@ class Feed:
 
     def ask_leader_gen(self, body: bytes) -> OpGen[list[Any]]:
         """Send a query to the leader of the shard that `found` came from. `interrupt` makes it raise NoQuorum."""
-        self.request = Request(RequestKind.QUERY, body, self._deadline_ms(), to=self.shard)
+        self.request = Request(RequestKind.QUERY, body, self._outage_deadline_ms(), to=self.shard)
         try:
             reply = yield self.request
             return commands.decode_reply(reply)
         finally:
             self.request = None
 
-    def _deadline_ms(self) -> int:
+    def _outage_deadline_ms(self) -> int:
         """Return the time at which a request that is sent now fails with NoQuorum if no member has answered."""
         return self._node.clock() + max(self._node.request_timeout_ms, POLL_MS_MIN)
 
@@ -179,8 +181,8 @@ class ShardsFeed(Feed):
                 self._router.submit(Interruption(request))
 
     def fill_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
-        deadline_ms = self._deadline_ms()
-        end_ms = min(until_ms, deadline_ms)
+        outage_deadline_ms = self._outage_deadline_ms()
+        end_ms = min(until_ms, outage_deadline_ms)
         try:
             # This request is never sent. It gives `count_gen` the deadline, and shows that no leader is needed.
             shard_count = yield from count_gen(self._node, Request(RequestKind.LOCAL_QUERY, b"", end_ms))
@@ -189,15 +191,15 @@ class ShardsFeed(Feed):
                 return
             # Only the poll of shard 0 is limited by the caller's `until_ms`, so that one poll completes by then. The
             # others get the full timeout, and may stay outstanding for later calls.
-            self._ensure_poll(0, end_ms, is_short=end_ms < deadline_ms)
+            self._ensure_poll(0, end_ms, is_short=until_ms < outage_deadline_ms)
             for index in range(1, shard_count):
-                self._ensure_poll(index, deadline_ms, is_short=False)
+                self._ensure_poll(index, outage_deadline_ms, is_short=False)
             yield Join(self._add_waiter, end_ms)  # waits until any of the polls has completed
         except NoQuorum:
             # No poll has completed, not even with an error. After a fork, for example, the polls belong to the parent's
             # node thread and never will. Forget them, so that the next call sends new ones.
             self._polls = {}
-            if until_ms < deadline_ms:  # only the caller's own time has run out
+            if until_ms < outage_deadline_ms:  # only the caller's own time has run out
                 return
             raise
         answered = self._answered_shard()

@@ -275,14 +275,14 @@ class LockBase:
         hold = self._pop_exiting_block()
         task = current_owner()
         wait = True
-        is_stopped = False  # True if `cancel_task`, and nothing else, has ended the block
+        is_ended_by_cancel_task = False  # stays False if the task was also cancelled for another reason
         if task in hold.acquisition.cancelled_tasks and isinstance(task, asyncio.Task):
             # `cancel_task` has cancelled this task to stop the block. Take the cancellation back, like asyncio.timeout.
             hold.acquisition.cancelled_tasks.remove(task)
             wait = False  # the lock is lost or suspended, so the cluster may well be unreachable
             other_cancellations = task.uncancel()
-            is_stopped = other_cancellations == 0 and isinstance(error, asyncio.CancelledError)
-            if is_stopped:
+            is_ended_by_cancel_task = other_cancellations == 0 and isinstance(error, asyncio.CancelledError)
+            if is_ended_by_cancel_task:
                 error = None  # so that the release's LockLost is raised in place of the CancelledError
         try:
             await self._node.arun(hold.release_gen(wait=wait), "locks.release", self.name)
@@ -290,7 +290,7 @@ class LockBase:
             self._handle_release_error(hold, release_error, error)
         finally:
             self._forget_block(hold)
-        if is_stopped:
+        if is_ended_by_cancel_task:
             # The lock was only suspended. A TaskGroup would ignore a CancelledError, as if the block had finished.
             raise LockLost(
                 f"cancel_task stopped the block of lock {self.name!r} before it had finished, and gave the lock up",
@@ -306,18 +306,18 @@ class LockBase:
         own blocks or, if it has none, all of them. Among these, a block that has lost the lock comes first, because
         guessing wrongly and releasing a grant that another block still uses would admit a second holder.
         """
-        blocks = list(self._running_blocks)  # in the order in which to try them
-        if len(blocks) > 1:
+        try_order = list(self._running_blocks)
+        if len(try_order) > 1:
             caller = current_owner()
             # `hold_references` has weak references to the holds that have begun in this context, outermost first.
             innermost_first = [reference() for reference in reversed(hold_references.get())]
             own = [hold for hold in innermost_first if hold and hold in self._running_blocks and hold.owner is caller]
-            candidates = own or blocks
+            candidates = own or try_order
             # Ctrl-C in this method would leave the lock held, so keep it short: sort only if the order can change.
             if len({hold.acquisition for hold in candidates}) > 1:
                 candidates.sort(key=lambda hold: not hold.acquisition.lost)  # lost ones first
-            blocks = candidates + blocks  # the others are a fallback, in case another thread claims the candidates
-        for hold in blocks:
+            try_order = candidates + try_order  # the others are a fallback, if another thread claims the candidates
+        for hold in try_order:
             if self._running_blocks.pop(hold, False):
                 return hold
         raise UsageError(f"lock {self.name!r} cannot be left, because no `with` block has entered it")

@@ -2,7 +2,7 @@
 Watches of eventual maps, which follow this process's replica and not the cluster.
 
 The *replica* is this process's copy of the eventual maps. For each key it stores a *state*, which is *live* if it holds
-a value, and otherwise records that the key was deleted.
+a value, and otherwise records that the key was deleted. The empty state b"" stands for a key that has none.
 
 A watch registers a `Watcher` with the replica, which records each changed key and its previous state in
 `watcher.pending`. `Replica.collect_changes` moves these pairs to `watcher.ready`, from which the inherited iteration
@@ -80,19 +80,21 @@ class _ReplicaWatchBase(WatchBase[K, V]):
         that have already arrived too.
         """
         replica, contents = self._loader.open(wait=False)
-        has_waited_for_any_map = any(other.was_awaited for other in list(replica.maps.values()))
-        # The cluster's id is empty until this process has reached a member.
-        is_cut_off = has_waited_for_any_map and not self._node.driver.cluster_uuid
-        if is_cut_off:
-            is_downloaded = False  # do not wait in vain again, or the waits of several watches would add up
-        else:
-            is_downloaded = self._loader.wait_on_first_use(contents)
+        is_downloaded = self._wait_for_download(replica, contents)
         replica.check_strategy(contents)
         with replica.lock:
             self._attach(replica, contents)
             if not is_downloaded:
                 for key in filter(contents.live, contents.entries):
-                    self._watcher.changed(key, b"")  # as if the key had just been created
+                    self._watcher.changed(key, old=b"")  # as if the key had just been created
+
+    def _wait_for_download(self, replica: Replica, contents: Contents) -> bool:
+        """Wait for the map's keys on its first use. Return False if the wait times out or is not worth trying."""
+        has_waited_for_any_map = any(other.was_awaited for other in list(replica.maps.values()))
+        # The cluster's id is empty until this process has reached a member.
+        if has_waited_for_any_map and not self._node.driver.cluster_uuid:
+            return False  # do not wait in vain again, or the waits of several watches would add up
+        return self._loader.wait_on_first_use(contents)
 
     def _attach(self, replica: Replica, contents: Contents) -> None:
         watcher = Watcher(*self._span)
@@ -143,35 +145,35 @@ class _ReplicaWatchBase(WatchBase[K, V]):
         replica = self._replica
         watcher = self._watcher
 
-        def wake_on_change(request: Request) -> None:
-            """Complete `request`, the `Join` step below, as soon as there is a change. Nothing is sent."""
+        def complete_on_change(step: Request) -> None:
+            def complete() -> None:
+                step.reply = b""
+                wake_all([step])
 
-            def wake() -> None:
-                request.reply = b""
-                wake_all([request])
-
-            replica.collect_changes(watcher, wake)
+            replica.collect_changes(watcher, complete)  # if there is no change yet, the next one calls `complete`
             if watcher.ready:
-                wake()
+                complete()
 
         while not watcher.ready and not self._is_closed:
             if replica_of(node) is not replica:
                 raise ForkedError(
                     "this watch was started before a fork or a restart and no longer receives changes: start a new one"
                 )
-            with suppress(NoQuorum):  # this is how a `Join` times out, so it only means that nothing has changed yet
-                yield Join(wake_on_change, node.clock() + CLOSE_CHECK_MS)
-            replica.collect_changes(watcher, wake=lambda: None)  # this also unregisters the finished step's `wake`
+            # A `Join` step sends nothing. It passes itself to its callback, and waits until it is given a reply. At its
+            # deadline it raises NoQuorum, which here only means that nothing has changed yet.
+            with suppress(NoQuorum):
+                yield Join(complete_on_change, node.clock() + CLOSE_CHECK_MS)
+            replica.collect_changes(watcher, wake=lambda: None)  # this also unregisters the step's `complete`
 
     def _to_item(self, found: Any) -> Change[K, V]:
         key_data, old_state = found
         key: K = decode_key(key_data)
         strategy = self._contents.strategy
         new_state, _change_number = self._contents.entries.get(key_data, (b"", 0))
-        new = new_state if new_state and strategy.is_live(new_state) else None
-        old = old_state if old_state and strategy.is_live(old_state) else None
+        new_if_live = new_state if new_state and strategy.is_live(new_state) else None
+        old_if_live = old_state if old_state and strategy.is_live(old_state) else None
         time = datetime.fromtimestamp(milliseconds_of(strategy.time(new_state)) / 1000, UTC)
-        value, previous = self._decode_values(key, new, old)
+        value, previous = self._decode_values(key, new_if_live, old_if_live)
         return Change(Revision(0), time, key, value, previous)
 
 

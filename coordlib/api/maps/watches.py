@@ -206,7 +206,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         self._needs_initial_reload = starts_at_present and self._node.clock() >= self._begin_by_ms
         super()._set_start(since)
 
-    def _wait_in_application_gen(self) -> OpGen[None]:
+    def _wait_briefly_for_start_gen(self) -> OpGen[None]:
         """
         Make the application wait a limited time for a watch with a callback to begin.
 
@@ -218,22 +218,24 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         """
         if self._has_start:
             return
-        node = self._node
         if not self._overdue_watches:
-            self._begin_by_ms = node.clock() + min(node.request_timeout_ms, START_WAIT_MS_MAX)
+            self._begin_by_ms = self._node.clock() + min(self._node.request_timeout_ms, START_WAIT_MS_MAX)
             with suppress(NoQuorum, Overloaded):
                 yield from self._fetch_start_gen(self._begin_by_ms)
-        # The application stops waiting now, so if the watch has not begun yet, it will need an initial reload.
-        self._begin_by_ms = node.clock()
+        self._stop_waiting_for_start()
+
+    def _stop_waiting_for_start(self) -> None:
+        """If the watch has not begun, mark it as overdue, or close it and raise NoQuorum if a setting seems wrong."""
+        self._begin_by_ms = self._node.clock()  # if it begins from now on, it is late
         # Add the watch before checking `_has_start`, because the node thread may receive the answer at any time.
         self._overdue_watches.add(self)
         if self._has_start:
             self._overdue_watches.discard(self)
-        elif problems := node.driver.setting_problems():
+        elif problems := self._node.driver.setting_problems():
             self.close()
             raise NoQuorum(f"the watch of map {self._name!r} cannot begin: {'; '.join(problems)}")
 
-    def _wait_in_callback_loop_gen(self) -> OpGen[None]:
+    def _poll_for_start_gen(self) -> OpGen[None]:
         """
         Make the callbacks' thread or task wait for the watch to begin, or raise NoQuorum after `CLOSE_CHECK_MS`.
 
@@ -306,12 +308,12 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         while not self._is_closed:
             try:
                 if not self._has_start:
-                    yield from self._wait_in_callback_loop_gen()
+                    yield from self._poll_for_start_gen()
                 if has_missed_changes:
-                    yield from self._reload_gen(at=None)
+                    yield from self._reload_at_present_gen()
                     has_missed_changes = False
                 elif self._needs_initial_reload:
-                    yield from self._reload_gen(at=self._feed.since)
+                    yield from self._reload_at_start_gen()
                 yield from self._deliver_next_gen()
             except (ClusterClosed, ForkedError):
                 return
@@ -372,29 +374,34 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
 
     # -- reloading
 
-    def _reload_gen(self, at: int | None) -> OpGen[None]:
-        """
-        Read the watched keys, queue a change for each of them, and make the feed continue after what was read.
+    def _reload_at_start_gen(self) -> OpGen[None]:
+        start = self._feed.since
+        _, keys_and_values = yield from self._scan_gen(revision=start)
+        yield from self._report_reload_gen(start, keys_and_values)
 
-        Args:
-            at: The revision as of which to read the keys, or None for the present.
+    def _reload_at_present_gen(self) -> OpGen[None]:
+        present = yield from revision_gen(self._node)
+        last_change, keys_and_values = yield from self._scan_gen(revision=None)
+        # If the map has changed since `present` was read, the scan includes that, so the feed must not repeat it.
+        yield from self._report_reload_gen(max(present, last_change), keys_and_values)
+
+    def _scan_gen(self, revision: int | None) -> OpGen[tuple[int, list[bytes]]]:
         """
-        feed = self._feed
-        revision = at
-        if revision is None:
-            revision = yield from revision_gen(self._node)
+        Read the watched keys as of `revision`, or as of the map's last change if that is None.
+
+        Return the revision that was read, and a list that alternates between keys and values.
+        """
         ask = partial(ask_gen, self._node, RequestKind.QUERY)
-        scan = scan_gen(ask, feed.name, feed.span, limit=None, keys_only=False, revision=at)
-        scanned_at, keys_and_values = yield from scan
-        # For a scan of the present, `scanned_at` is the revision of the map's last change. If that change came after
-        # the revision read above, the scan already includes it, and the feed must not deliver it again.
-        revision = max(revision, scanned_at)
+        return scan_gen(ask, self._feed.name, self._feed.span, limit=None, keys_only=False, revision=revision)
+
+    def _report_reload_gen(self, revision: int, keys_and_values: list[bytes]) -> OpGen[None]:
+        """Call `on_reload`, queue the changes that report a scan, and make the feed continue after `revision`."""
         rows = self._rows_of_reload(revision, keys_and_values)
         if self._on_reload is not None and not self._is_closed:
             with self._callback_activity():
                 yield from self._call_and_log_errors_gen(self._on_reload)
         self._revision_before_reload = self.revision
-        feed.move_to(revision, rows)
+        self._feed.move_to(revision, rows)
         self._needs_initial_reload = False
 
     def _rows_of_reload(self, revision: int, keys_and_values: list[bytes]) -> list[ChangeRow]:
@@ -515,7 +522,7 @@ class Watch(WatchBase[K, V], FeedIterator[Change[K, V]]):
         if on_change is None:
             self._node.run(self._fetch_start_gen())
         else:
-            self._node.run(self._wait_in_application_gen())
+            self._node.run(self._wait_briefly_for_start_gen())
             self._register_as_background_work()
             self._resume()
         return self
@@ -576,7 +583,7 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     async def __aenter__(self) -> Self:
         has_callback = self._task is not None
         if has_callback:
-            await self._node.arun(self._wait_in_application_gen())
+            await self._node.arun(self._wait_briefly_for_start_gen())
         else:
             await self._node.arun(self._fetch_start_gen())
         return self

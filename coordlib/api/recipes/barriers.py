@@ -16,7 +16,7 @@ Invariant: a round has exactly `parties` parties. If one of them passes, none of
 from __future__ import annotations
 
 import threading
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
 from inspect import isawaitable, iscoroutinefunction
@@ -57,6 +57,11 @@ _NO_VALUE: Final = encode_value(None)  # only the presence of a marker matters
 def _parties_of(items: Iterable[str]) -> list[str]:
     """Return the names of the waiting parties in order of arrival, skipping the marker keys."""
     return [item for item in items if item not in (_BROKEN, _PASSED)]
+
+
+def _index_in_round(party: str, parties: list[str]) -> int:
+    """Return the place of `party` among the sorted names of its round, so that each party computes a different one."""
+    return sorted(parties).index(party)
 
 
 async def _call_in_task(action: Callable[[], object]) -> None:
@@ -162,48 +167,53 @@ class _BarrierBase:
 
         Return None if the party was removed from the barrier without passing. The party's key has been written, but
         it only appears in the cache when the watch has caught up.
-
-        The index is the party's place among the sorted names of its round, so that each party computes a different one.
         """
         node = self._node
         break_at_ms = until_ms  # when to break the barrier, if this party is still waiting
         give_up_ms = until_ms + node.request_timeout_ms  # when to stop waiting for the cluster to say what has happened
-        items = cache.items  # the current keys, which `step_gen` updates in place
         # The round for which this party last tried to open the barrier. After a failed attempt, the cache takes a
         # while to show the reason, and the action must not run again for the same round in the meantime.
         attempted_round: list[str] | None = None
         while True:
             # The party cannot break the barrier until its own key has appeared in the cache.
-            step_until_ms = break_at_ms if party in items else give_up_ms
-            # Wait briefly for the next atomic write. `changes` has the keys that it set or deleted, and may be empty.
-            changes = yield from cache.step_gen(step_until_ms)
-            is_waiting = party in items
-            was_removed = party in changes and not is_waiting
-            if was_removed:
-                if _PASSED not in changes:
-                    return None
-                return sorted(_parties_of(changes)).index(party)
-            has_just_arrived = party in changes  # so all earlier parties are known by now
-            if is_waiting and (has_just_arrived or _BROKEN in changes):
-                self._check_can_wait(items, party)
-            has_unapplied_changes = bool(cache.feed.found)
-            if has_unapplied_changes:
-                continue  # catch up with the latest revision before deciding
-            if is_waiting:
-                waiting = _parties_of(items)
+            step_until_ms = break_at_ms if party in cache.items else give_up_ms
+            removal = yield from self._catch_up_gen(cache, party, step_until_ms)
+            if removal is not None:
+                return _index_in_round(party, _parties_of(removal)) if _PASSED in removal else None
+            if party in cache.items:
+                waiting = _parties_of(cache.items)
                 next_round = waiting[: self.parties]
                 is_last_of_round = waiting.index(party) == self.parties - 1
                 if is_last_of_round and next_round != attempted_round:
                     attempted_round = next_round
                     has_opened = yield from self._try_to_open_gen(next_round)
                     if has_opened:
-                        return sorted(next_round).index(party)
+                        return _index_in_round(party, next_round)
                 elif node.clock() >= break_at_ms:
                     yield from self._break_if_waiting_gen(party, arrived=len(waiting))
                     # That did not raise, so the party's key is already gone. Wait for the changes that show why.
                     break_at_ms = give_up_ms
             if node.clock() >= give_up_ms:
                 raise CommitTimeout(f"barrier {self.name!r}: no answer in time; the others may have passed it")
+
+    def _catch_up_gen(self, cache: WatchCache, party: str, until_ms: int) -> OpGen[Collection[str] | None]:
+        """
+        Wait briefly for changes, and apply them to `cache` one atomic write at a time, until none is left.
+
+        If a write has deleted the key of `party`, stop there and return all the keys that it changed. Otherwise, return
+        None.
+        """
+        while True:
+            changes = yield from cache.step_gen(until_ms)  # this only waits if there are no unapplied changes
+            is_waiting = party in cache.items
+            if party in changes and not is_waiting:
+                return changes.keys()
+            has_just_arrived = party in changes  # so all earlier parties are known by now
+            if is_waiting and (has_just_arrived or _BROKEN in changes):
+                self._check_can_wait(cache.items, party)
+            has_unapplied_changes = bool(cache.feed.found)
+            if not has_unapplied_changes:
+                return None
 
     def _break_if_waiting_gen(self, party: str, *, arrived: int) -> OpGen[None]:
         """Break the barrier and raise an error, unless `party` has been removed from it in the meantime."""

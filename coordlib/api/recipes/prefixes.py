@@ -20,7 +20,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from coordlib.api.base import Node, ask_gen, encode_name
 from coordlib.api.encoding.codec import decode_key, encode_key, key_range
@@ -55,6 +55,8 @@ T = TypeVar("T")
 
 Items = dict[str, bytes]
 """The encoded values under a key prefix, keyed by item name and ordered from oldest to newest."""
+
+_NO_STATE_YET: Final = object()  # None would not do, because it is the state of an election without a leader
 
 
 def unique_name() -> str:
@@ -95,30 +97,28 @@ class KeyPrefix:
 
     def read_gen(self) -> OpGen[tuple[int, Items]]:
         """Read all items under the prefix, and return them together with the log index at which they were read."""
-        node = self.node
         start, stop = self.span
-        flat: list[bytes] = []  # keys and their records, alternating
-        first_log_index = 0  # how far the log had been applied when the first page was read
-        map_revision = None  # the map's latest change at that time; later pages ask for it, so they show the same state
-        is_more = True
-        while is_more:
-            scan = Maps.scan.part(self.map, start, stop, revision=map_revision, has_revisions=True)
-            question = Transactions.read.encode((), scan)
-            _failed_condition, log_index, *fields = yield from ask_gen(node, RequestKind.QUERY, question)
-            page = ScanPage(*fields)
-            map_revision = page.revision
-            is_more = page.has_more
-            if first_log_index == 0:
-                first_log_index = log_index
-            flat += page.flat
+        log_index, page = yield from self._read_page_gen(start, stop, revision=None)
+        keys_and_records = list(page.flat)
+        while page.has_more:
             if page.flat:
                 last_key = page.flat[-2]
                 start = last_key + b"\0"  # the first possible key after it
-        keys = flat[::2]
-        records = flat[1::2]
+            # Ask for the revision of the previous page, so that all pages show the same state.
+            _, page = yield from self._read_page_gen(start, stop, revision=page.revision)
+            keys_and_records += page.flat
+        keys = keys_and_records[::2]
+        records = keys_and_records[1::2]
         # A record begins with the revision that created its key, in big-endian form, so records sort by age.
         oldest_first = sorted(zip(records, keys, strict=True))
-        return first_log_index, {self.item_of(key): record[VALUE_AT:] for record, key in oldest_first}
+        return log_index, {self.item_of(key): record[VALUE_AT:] for record, key in oldest_first}
+
+    def _read_page_gen(self, start: bytes, stop: bytes | None, revision: int | None) -> OpGen[tuple[int, ScanPage]]:
+        """Return the current log index, and a page of the map as of `revision`, or of the present if that is None."""
+        scan = Maps.scan.part(self.map, start, stop, revision=revision, has_revisions=True)
+        query = Transactions.read.encode((), scan)  # with no conditions, this only adds the log index to the reply
+        _failed_condition, log_index, *fields = yield from ask_gen(self.node, RequestKind.QUERY, query)
+        return log_index, ScanPage(*fields)
 
     def write_gen(self, changes: Mapping[str, bytes | None], conditions: Sequence[Part] = ()) -> OpGen[bool]:
         """
@@ -274,26 +274,26 @@ class WatchCache:
             del unapplied[0]  # done last, so that the next call reapplies the change after Ctrl-C
         return changes
 
-    def follow_gen(self, until_ms: int = FOREVER_MS, *, may_raise: bool = False) -> OpGen[None]:
+    def follow_gen(self, until_ms: int = FOREVER_MS, *, raise_no_quorum: bool = False) -> OpGen[None]:
         """
         Advance the cache by one revision, or load it if it is new or has fallen too far behind, skipping revisions.
 
         Args:
-            may_raise: Raise NoQuorum if the cluster does not respond, instead of pausing so that the caller can retry.
+            raise_no_quorum: Raise NoQuorum if the cluster does not respond, instead of pausing and returning.
         """
         try:
             if not self.is_loaded:
                 yield from self.load_gen()
                 return
             if not self.feed.found:
-                # Do not leave the fetching to `step_gen`, which swallows NoQuorum and so would ignore `may_raise`.
+                # Do not leave the fetching to `step_gen`, which would swallow NoQuorum.
                 yield from self.feed.fill_gen(until_ms)
             if self.feed.found:
                 yield from self.step_gen()
         except RevisionCompacted:
             self.is_loaded = False
         except (NoQuorum, Overloaded) as error:
-            if may_raise and isinstance(error, NoQuorum):
+            if raise_no_quorum and isinstance(error, NoQuorum):
                 raise
             yield Pause(RETRY_SECONDS)
 
@@ -309,10 +309,8 @@ class _ObserverBase(FeedIteratorBase[T]):
         self._cache = WatchCache(prefix)
         super().__init__(node, self._cache.feed, has_start=True)  # the cache finds its own starting revision
         self._state_of = show
-        # Each of these holds one state or is empty. None cannot stand for "no state", because it is the state of an
-        # election without a leader.
-        self._last: list[T] = []  # the latest state that was found, so that an equal state is not yielded again
-        self._next: deque[T] = deque()  # the state that the iterator has yet to return
+        self._last_state: object = _NO_STATE_YET  # kept so that an equal state is not yielded again
+        self._next: deque[T] = deque()  # the one state that the iterator has yet to return, if any
 
     @property
     def _found(self) -> deque[T]:
@@ -326,12 +324,12 @@ class _ObserverBase(FeedIteratorBase[T]):
         """Wait until there is a state that differs from the last one, or until the iterator is closed."""
         cache = self._cache
         while not self._next and not self._is_closed:
-            yield from cache.follow_gen(may_raise=True)
+            yield from cache.follow_gen(raise_no_quorum=True)
             if cache.is_loaded and not cache.feed.found:  # all fetched changes have been applied
                 state = self._state_of(cache.items)
-                if [state] != self._last:
+                if state != self._last_state:
                     self._next = deque([state])
-                    self._last = [state]
+                    self._last_state = state
 
 
 class Observer(_ObserverBase[T], FeedIterator[T]):

@@ -136,17 +136,24 @@ class ReplicatedStreams:
         if expected in (ANY, EXISTS):  # the events could be at any version
             return None
         with suppress(RevisionCompacted):  # the events at that version have been dropped
-            start = expected  # the earlier attempt's events would follow this version
-            if expected == NO_STREAM:  # they would follow the deleted events, if there are any
-                empty_page = yield from self.page_gen(stream, after=UINT_MAX)  # only reads the stream's state
-                start = empty_page.deleted_up_to
-            # Read the one event at the version that the append's last event would have.
-            page = yield from self.page_gen(stream, after=start + len(events) - 1, limit=1)
-            if page.events:
-                stored = page.events[0]
-                id, type, data, _metadata = events[-1]
-                if (stored.id, stored.type, stored.data) == (id, type, data):
-                    return stored.version, stored.position
+            return (yield from self._find_at_expected_version_gen(stream, expected, events))
+        return None
+
+    def _find_at_expected_version_gen(
+        self, stream: str, expected: int, events: list[EventFields]
+    ) -> OpGen[tuple[int, int] | None]:
+        """Return the version and position of the last of `events` if it is stored where this append would put it."""
+        base_version = expected
+        if expected == NO_STREAM:  # the events would follow the deleted ones, if there are any
+            empty_page = yield from self.page_gen(stream, after=UINT_MAX)  # only reads the stream's state
+            base_version = empty_page.deleted_up_to
+        last_version = base_version + len(events)
+        page = yield from self.page_gen(stream, after=last_version - 1, limit=1)
+        if page.events:
+            stored = page.events[0]
+            id, type, data, _metadata = events[-1]
+            if (stored.id, stored.type, stored.data) == (id, type, data):
+                return stored.version, stored.position
         return None
 
     # -- reading one stream
@@ -322,9 +329,11 @@ class TransactionStreams(ReplicatedStreams):
         buffered = self._buffered_events(name)
 
         buffered_digest = self._buffered_digest(name, append_id)
-        if buffered_digest != _NO_DIGEST:  # the transaction repeats one of its appends, so return the same result
-            check_digest(buffered_digest, digest)
-            last_version = base_version + [id_of(event) for event in buffered].index(last_id) + 1
+        is_already_buffered = buffered_digest != _NO_DIGEST
+        if is_already_buffered:  # the transaction repeats one of its appends, so return the same result
+            check_digest(buffered_digest, digest)  # raises if the id was used for other events
+            buffered_ids = [id_of(event) for event in buffered]
+            last_version = base_version + buffered_ids.index(last_id) + 1
         else:
             version = base_version + len(buffered) if buffered else stored_version
             if not is_expected(version, expected):
@@ -354,21 +363,22 @@ class TransactionStreams(ReplicatedStreams):
     ) -> OpGen[Page]:
         """Read a page as `ReplicatedStreams` does, as if the buffered events followed the stored ones."""
         name = encode_name(stream, "stream")
-        version, deleted_up_to = yield from self._stored_version_gen(name)
-        buffered = as_recorded(name, self._buffered_events(name), first_version=(version or deleted_up_to) + 1)
-        newest = buffered[-1].version if buffered else version
+        stored_version, deleted_up_to = yield from self._stored_version_gen(name)
+        base_version = stored_version or deleted_up_to  # the buffered events follow this, even in a deleted stream
+        buffered = as_recorded(name, self._buffered_events(name), first_version=base_version + 1)
+        version = buffered[-1].version if buffered else stored_version
         before = before or UINT_MAX
-        buffered = [event for event in buffered if after < event.version < before]
-        if is_backward and buffered:  # the stored events come on later pages
-            return Page(newest, deleted_up_to, revision, is_more=True, events=buffered[::-1][:limit])
-        if not version:  # there are no stored events
-            return Page(newest, deleted_up_to, revision, is_more=False, events=buffered)
+        buffered_in_range = [event for event in buffered if after < event.version < before]
+        if is_backward and buffered_in_range:  # the stored events come on later pages
+            return Page(version, deleted_up_to, revision, is_more=True, events=buffered_in_range[::-1][:limit])
+        if stored_version == 0:  # there are no stored events
+            return Page(version, deleted_up_to, revision, is_more=False, events=buffered_in_range)
 
-        before = min(before, version + 1)  # ignore what was appended after the transaction read the version
+        before = min(before, stored_version + 1)  # ignore what was appended after the transaction read the version
         page = yield from super().page_gen(
             stream, after, before, is_backward=is_backward, limit=limit, revision=revision
         )
         if page.deleted_up_to > deleted_up_to:
             raise self._buffer.conflict(f"stream {stream!r} was deleted while the transaction was reading it")
-        events = page.events if page.is_more else page.events + buffered
-        return Page(newest, deleted_up_to, page.revision, page.is_more, events)
+        events = page.events if page.is_more else page.events + buffered_in_range
+        return Page(version, deleted_up_to, page.revision, page.is_more, events)

@@ -19,7 +19,7 @@ the reader receives an inherited event anyway, provided that it has selected the
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from coordlib.api.encoding.codec import decode_value
 from coordlib.api.stored_names import NameUse, StoredNames, is_same_class
@@ -41,6 +41,11 @@ def _categories_of(kind: type[object]) -> Iterator[str]:
         yield from _categories_of(subclass)
 
 
+class _ThroughClass(NamedTuple, Generic[T]):
+    aggregate_class: type  # the class through which an inherited method was selected: `Order` for `Order.cancelled`
+    value: T
+
+
 class Selection(Generic[T]):
     """
     A mapping from each selected event type (a `kind`) to its `value`, which is a decoder or a handler.
@@ -55,9 +60,8 @@ class Selection(Generic[T]):
         self._stored_names = stored_names
         self._is_confined = is_confined
         self._in_any_stream: dict[str, T] = {}  # the decoders or handlers of the normal types, by stored name
-        # Those of inherited methods, by stored name and then by category, each with the class that it was selected
-        # through. For example, `Order.cancelled` gives {"Document.cancelled": {"Order": (Order, handler)}}.
-        self._inherited: dict[str, dict[str, tuple[type, T]]] = {}
+        # Those of inherited methods, by stored name and then by category, such as "Document.cancelled" and "Order".
+        self._inherited: dict[str, dict[str, _ThroughClass[T]]] = {}
 
     @property
     def names(self) -> list[str]:
@@ -92,19 +96,23 @@ class Selection(Generic[T]):
         names, _ = names_and_decoder_of(kind)
         for name in names:
             if isinstance(kind, EventMethod) and kind.is_shared(name):  # other classes store events under this name too
-                selected_class = kind.reached_through  # `Order` for `Order.cancelled`
-                self._stored_names.add([category_use(selected_class)])
-                category = category_of(selected_class)
-                by_category = self._inherited.setdefault(name, {})
-                if category in by_category:
-                    _, old_value = by_category[category]
-                    replaced[name] = old_value
-                by_category[category] = (selected_class, value)
+                earlier = self._add_inherited(name, _ThroughClass(kind.reached_through, value))
+                if earlier is not None:
+                    replaced[name] = earlier.value
             else:
                 if name in self._in_any_stream:
                     replaced[name] = self._in_any_stream[name]
                 self._in_any_stream[name] = value
         return replaced
+
+    def _add_inherited(self, name: str, selected: _ThroughClass[T]) -> _ThroughClass[T] | None:
+        """Select the events called `name` in the streams of one class. Return the entry that this replaces, if any."""
+        self._stored_names.add([category_use(selected.aggregate_class)])
+        category = category_of(selected.aggregate_class)
+        by_category = self._inherited.setdefault(name, {})
+        earlier = by_category.get(category)
+        by_category[category] = selected
+        return earlier
 
     def _uses_of(self, kind: Any) -> Iterator[NameUse]:
         """
@@ -132,8 +140,8 @@ class Selection(Generic[T]):
             return self._in_any_stream.get(name)
         by_category = self._inherited[name]
         stream_classes = classes_of_stream(stream)  # the aggregate classes with the stream's category, newest first
-        if self._is_confined and not stream_classes and len(by_category) == 1:
-            # We cannot tell the stream's class, but the reader has chosen this stream or category itself.
+        trusts_reader = self._is_confined and not stream_classes  # it has itself chosen a stream of an unknown class
+        if trusts_reader and len(by_category) == 1:
             ((_, only_value),) = by_category.values()
             return self._in_any_stream.get(name, only_value)
         for stream_class in stream_classes:

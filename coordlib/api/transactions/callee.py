@@ -87,7 +87,7 @@ def _refuse_write(branch: ServiceBranch) -> UsageError:
     return TransactionRefused(_NO_CHANGES, reason="initiator-only")
 
 
-class _Subscribers:
+class _WaitingHooks:
     """
     The calls of one branch whose hooks are waiting for its outcome. Calling this object runs those hooks in order.
 
@@ -177,21 +177,21 @@ class _Callee:
         triggers.SERVING_CALL.fire()
 
     def enter_loop_gen(self, loop: asyncio.AbstractEventLoop) -> OpGen[None]:
-        self._depend_on(loop)
+        self._watch_loop(loop)
         yield from ()
 
-    def _depend_on(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _watch_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Record that the block runs in `loop`, and have that loop watched in case it gets blocked."""
         self.scope.loop = loop
         self._node.component(Coordinator).stalls.watch(loop, self._branch, self._locks)
 
-    def _subscribe(self) -> None:
+    def _run_hooks_at_outcome(self) -> None:
         """Arrange for the hooks to be called when the outcome arrives."""
-        subscribers = self._branch.on_outcome
-        if not isinstance(subscribers, _Subscribers):
-            subscribers = _Subscribers(self._node)
-            self._branch.on_outcome = subscribers
-        subscribers.scopes[self.scope] = self._hook_loop
+        waiting_hooks = self._branch.on_outcome
+        if not isinstance(waiting_hooks, _WaitingHooks):
+            waiting_hooks = _WaitingHooks(self._node)
+            self._branch.on_outcome = waiting_hooks
+        waiting_hooks.scopes[self.scope] = self._hook_loop
 
 
 class ServiceCallee(_Callee):
@@ -202,7 +202,7 @@ class ServiceCallee(_Callee):
         super().__init__(node, branch, ScopeRole.SERVICE, failures=branch, hook_loop=hook_loop)
         rank_service(branch)  # gives it a high priority in the queue for database connections
         if runs_in_loop:
-            self._depend_on(node.loop)
+            self._watch_loop(node.loop)
 
     def flush_gen(self) -> OpGen[None]:
         """Send the ORM sessions' pending changes to their databases, and listen for the outcome if it is needed."""
@@ -214,10 +214,11 @@ class ServiceCallee(_Callee):
             yield flush
         self.scope.check_sessions()
         if self.scope.hooks.need_outcome or self.scope.has_running_jobs:
-            if branch.on_outcome is None:  # otherwise an earlier call has already added a listener
+            needs_listener = branch.on_outcome is None  # otherwise an earlier call has already added one
+            if needs_listener:
                 session = yield from self._node.component(Coordinator).gtids.session_gen()
                 branch.enlist(Listener(branch.name_branch(LISTENERS.tag), session))
-            self._subscribe()
+            self._run_hooks_at_outcome()
         else:
             # This call will not receive the outcome. A hook that is added after it has returned, for example to send a
             # task queue's message, would never run, so make adding one raise an error.
@@ -232,7 +233,7 @@ class ServiceCallee(_Callee):
         # The error propagates to `ServiceBranches`, which prevents the branch from committing. The on-abort hooks run
         # when the branch is rolled back, so they need no listener.
         if self.scope.hooks.need_outcome:
-            self._subscribe()
+            self._run_hooks_at_outcome()
         return self.scope.reset_sessions_gen(is_aborted=True)
 
     def abandon(self) -> None:
@@ -266,20 +267,21 @@ class _RequestFailure:
 
     def fail(self, why: BaseException | str) -> None:
         """Record `why` as the reason, unless there is one already. Also note on the branch if it is a conflict."""
-        if isinstance(why, BaseException):
-            self._coordinator.explain_timeout(self._branch, why)
-            is_conflict = self._coordinator.is_conflict(why)
-            if is_conflict:
-                self._branch.has_conflict = True
-            is_expected = is_conflict or timeout_note_of(why)
-            first_line = quote_error(why).splitlines()[0]  # this goes to the caller, in a header
-            # An unexpected exception's message may contain private data. `txn.aborts.loggable` recognises the words
-            # "raised SomeError: ", and keeps what follows them out of the log.
-            reason = first_line if is_expected else f"it raised {first_line}"
-        else:
-            reason = why
+        reason = self._examine(why) if isinstance(why, BaseException) else why
         if not self.reason:
             self.reason = reason or "it failed"
+
+    def _examine(self, error: BaseException) -> str:
+        """Note on the branch if `error` is a timeout or a conflict, and return a one-line reason for the caller."""
+        self._coordinator.explain_timeout(self._branch, error)
+        is_conflict = self._coordinator.is_conflict(error)
+        if is_conflict:
+            self._branch.has_conflict = True
+        is_expected = is_conflict or timeout_note_of(error)
+        first_line = quote_error(error).splitlines()[0]
+        # An unexpected exception's message may contain private data. `txn.aborts.loggable` recognises the words
+        # "raised SomeError: ", and keeps what follows them out of the log.
+        return first_line if is_expected else f"it raised {first_line}"
 
     def fail_request(self, error: Exception) -> None:
         """Record an exception that a web framework is about to turn into a response."""
@@ -311,7 +313,7 @@ class HttpCallee(_Callee):
         self._branches = branches
         self._session = session
         self._ballot = ballot
-        self._is_voting = False
+        self._has_begun_voting = False
         self._coordinator.admission.admit_callee(branch)
         branches.add(branch)
 
@@ -337,21 +339,23 @@ class HttpCallee(_Callee):
 
     def fail_gen(self, error: BaseException) -> OpGen[None]:
         """Vote on a request that has raised `error`, unless the error came from the voting itself."""
-        if not self._is_voting:
-            self._failure.fail(error)
-            if not isinstance(error, Exception):
-                # A failed request normally prepares, to find out whether it has written. An interrupted one must not.
-                self._branch.doom(self._failure.reason)
-            yield from self.finish_gen()
+        if self._has_begun_voting:
+            return
+        self._failure.fail(error)
+        is_interrupted = not isinstance(error, Exception)
+        if is_interrupted:
+            # A failed request normally prepares, to find out whether it has written. An interrupted one must not.
+            self._branch.doom(self._failure.reason)
+        yield from self.finish_gen()
 
     def _vote_gen(self) -> OpGen[None]:
         """Prepare the branch and cast its vote. Any vote but yes (`VOTED`) ends the branch, and runs on-abort hooks."""
-        self._is_voting = True
+        self._has_begun_voting = True
         triggers.SERVING_CALL.fire()  # again, because the handler may have imported a task queue in the meantime
         # The request may continue after the vote, and a task queue's message that it sends then adds another hook.
-        self.scope.hooks.on_added = self._subscribe
+        self.scope.hooks.on_added = self._run_hooks_at_outcome
         if self.scope.hooks.need_outcome:
-            self._subscribe()
+            self._run_hooks_at_outcome()
 
         voting = self._branches.vote_gen(self._branch, self._failure.reason, self._ballot.explain_oversize)
         blocking_seconds = BLOCKING_VOTE_SECONDS if self.scope.has_blocked_loop else 0
@@ -362,7 +366,8 @@ class HttpCallee(_Callee):
 
         # The ORM sessions must not show their next user rows that were rolled back, or that still may be. If a
         # middleware is still serving the request, `Scope.serving_request` expires them at its end instead.
-        if self._failure.reason or vote.status not in (Status.VOTED, Status.READ_ONLY):
+        has_failed = self._failure.reason or vote.status not in (Status.VOTED, Status.READ_ONLY)
+        if has_failed:
             yield from self.scope.reset_sessions_gen(is_aborted=True)
         elif not self.scope.is_current_request:
             self.scope.expire_sessions()
@@ -376,7 +381,7 @@ class HttpCallee(_Callee):
             yield from self.scope.outcome_hooks_gen(is_committed=False)
 
     def abandon(self) -> None:
-        if not self._is_voting:
+        if not self._has_begun_voting:
             # Detach the databases from the application's connections, which the server's next request may use.
             abandon_branches(self._branch.participants)
             self._branches.give_up(self._branch)

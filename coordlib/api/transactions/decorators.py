@@ -36,7 +36,7 @@ from coordlib.operations.request import OpGen, Pause, RequestDriver, run
 from coordlib.operations.tasks import arun
 from coordlib.timeouts import add_explanation
 from coordlib.txn.aborts import TransactionFault, fault_of
-from coordlib.txn.transaction import State
+from coordlib.txn.transaction import State, TransactionRecord
 
 __all__ = ["Transactional"]
 
@@ -158,9 +158,9 @@ class _Call:
 
         # What the runs so far have left for the next one.
         self._conflict: Exception | None = None  # the error of the most recent conflict
-        self._expires_ms = 0  # the deadline of the first run, which retries inherit; 0 until there is a retry
+        self._expires_ms = 0  # the deadline of the first run, which retries inherit; set at the first conflict
         self._spent_ms = 0  # the time that had been used when the latest run began
-        self._retries = 0
+        self._retries = 0  # one for each conflict that `should_run_again` has recorded
         self._pauses = 0
         self._locks = LockHistory()
 
@@ -194,11 +194,12 @@ class _Call:
         """Begin the transaction of a run with the time that is left, or join the caller's transaction."""
         options = self._decorator.options
         is_async = self._decorator.is_async
-        if self._expires_ms:
-            self._spent_ms = options.timeout_ms - (self._expires_ms - self._node.clock())
+        if self._retries > 0:
+            left_ms = self._expires_ms - self._node.clock()
+            self._spent_ms = options.timeout_ms - left_ms
             options = options._replace(spent_ms=self._spent_ms)
-        retries = self._decorator.retries
-        retries_left = None if retries is None else retries - self._retries
+        retries_max = self._decorator.retries
+        retries_left = None if retries_max is None else retries_max - self._retries
         self._locks.begin_run(retries_left)
         finisher = join_or_begin(self._node, options, is_async=is_async, ticket=self._ticket, history=self._locks)
         if isinstance(finisher, TransactionInitiator):
@@ -249,7 +250,7 @@ class _Call:
         # `error` can only be the timeout of an independent transaction that the function has begun.
         is_retry = self._conflict is not None
         if has_timed_out and is_retry and self._node.clock() >= self._expires_ms:
-            raise self._out_of_time(fault)
+            raise self._timeout_error(fault)
 
         if not self._node.component(Coordinator).is_conflict(error):
             return False
@@ -262,11 +263,11 @@ class _Call:
             return False
 
         self._conflict = error
-        if not self._expires_ms:
+        if self._retries == 0:
             self._expires_ms = record.expires_ms
         self._retries += 1
         if self._node.clock() >= self._expires_ms:
-            raise self._out_of_time()
+            raise self._timeout_error()
         return True
 
     @property
@@ -294,9 +295,9 @@ class _Call:
             left_ms = self._expires_ms - self._node.clock()
             yield Pause(max(1, min(pause_ms, left_ms)) / 1000)
         if self._node.clock() >= self._expires_ms:
-            raise self._out_of_time()
+            raise self._timeout_error()
 
-    def _out_of_time(self, timeout_fault: TransactionFault | None = None) -> Exception:
+    def _timeout_error(self, timeout_fault: TransactionFault | None = None) -> Exception:
         """
         Return the error for a call that has run out of time, which is based on its last conflict.
 
@@ -306,6 +307,20 @@ class _Call:
         assert self._initiator is not None and self._conflict is not None
         record = self._initiator.record
         conflict = self._conflict
+        fault = self._explain_timeout(record, conflict, timeout_fault)
+        record.fault = fault
+        error = record.error_for(fault, self._node.clock(), TransactionConflict)
+        if isinstance(conflict, TransactionConflict):
+            error.__cause__ = conflict.__cause__
+            return error.with_traceback(conflict.__traceback__)
+        # The conflict came from a database driver. Keep its exception, because the application may catch that class.
+        add_explanation(conflict, error.message)
+        return conflict
+
+    def _explain_timeout(
+        self, record: TransactionRecord, conflict: Exception, timeout_fault: TransactionFault | None
+    ) -> TransactionFault:
+        """Return a fault that says what has used up the call's time, and how many conflicts it has had."""
         if isinstance(conflict, TransactionConflict):
             conflict_fault = fault_of(conflict)
             summary = conflict_fault.summary  # safe to log
@@ -323,15 +338,7 @@ class _Call:
         tally = f". @transactional had {self._retries} {noun} in all"
         if cause_with_key:
             cause_with_key += tally
-        fault = TransactionFault("deadline", summary + tally, cause_with_key)
-        record.fault = fault
-        error = record.error_for(fault, self._node.clock(), TransactionConflict)
-        if isinstance(conflict, TransactionConflict):
-            error.__cause__ = conflict.__cause__
-            return error.with_traceback(conflict.__traceback__)
-        # The conflict came from a database driver. Keep its exception, because the application may catch that class.
-        add_explanation(conflict, error.message)
-        return conflict
+        return TransactionFault("deadline", summary + tally, cause_with_key)
 
     def give_up(self, error: Exception) -> None:
         """Report the failure of the latest run, which is not going to be retried."""

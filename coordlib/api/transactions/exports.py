@@ -140,12 +140,15 @@ class ExportedCall:
         if self._is_past_deadline:
             raise self._abort_for_timeout() from error
         if is_unanswered:
-            # The commit will fail for lack of a vote. Record the cause, so that it is reported even if the application
-            # catches `error`. The error's message is left out, because it may contain the URL's query string.
-            why = f"{self._description} has not answered: the request raised {type(error).__name__}"
-            self._callee.silence = why  # the message of the commit's error
-            work.note_veto(why)
-            work.note_fault(TransactionFault("vote-no", why))
+            self._note_cause_of_silence(error)
+
+    def _note_cause_of_silence(self, error: Exception) -> None:
+        """Record why the commit will lack a vote, so that it is reported even if the application catches `error`."""
+        # The error's message is left out, because it may contain the URL's query string.
+        why = f"{self._description} has not answered: the request raised {type(error).__name__}"
+        self._callee.silence = why  # the message of the commit's error
+        self._scope.work.note_veto(why)
+        self._scope.work.note_fault(TransactionFault("vote-no", why))
 
     @property
     def refusal(self) -> str:
@@ -191,14 +194,11 @@ class ExportedCall:
         work.calls.note_answered(callee, work.participants)
         result = callee.take(callee_vote)
 
-        # With NO, CONFLICT or LATE, the callee has rolled back. A timeout or a conflict is raised at once, whereas an
-        # ordinary "no" is left for the commit to raise.
-        if callee_vote.status == Status.LATE:
-            raise self._abort_for_timeout(callee_vote.payload)
-        if self._is_past_deadline:
-            if callee_vote.status in (Status.NO, Status.CONFLICT):
-                raise self._abort_for_timeout(callee_vote.payload)
-            raise self._abort_for_timeout()
+        # A timeout or a conflict is raised at once, whereas an ordinary "no" is left for the commit to raise.
+        if callee_vote.status == Status.LATE or self._is_past_deadline:
+            has_rolled_back = callee_vote.status in (Status.NO, Status.CONFLICT, Status.LATE)
+            callee_reason = callee_vote.payload if has_rolled_back else ""
+            raise self._abort_for_timeout(callee_reason)
         if isinstance(result.error, TransactionConflict):
             raise result.error
 

@@ -122,8 +122,9 @@ class TransactionInitiator:
         # This sends the transaction's requests. It takes a function, because the shard is only known after a first use.
         self._driver = sender(node, lambda: buffer.shard)
         self._ticket = ticket
-        # `@transactional` calls `report_failure` and `end_measurement` itself, once it knows whether it will retry.
-        self._is_decorated = history is not None
+        # Whether this object calls `report_failure` and `end_measurement`. Otherwise `@transactional`, which passes a
+        # `history`, does so once it knows whether it will retry.
+        self._reports_itself = history is None
         self._has_released_locks = False
         self._fault: TransactionFault | None = None  # the cause to report if the transaction fails (see `failures`)
         rank_initiator(self.record)  # set its precedence in the wait for database connections (see `admission`)
@@ -190,13 +191,10 @@ class TransactionInitiator:
             self._coordinator.gtids.invalidate_time()
             raise
         except TransactionAborted as error:
-            # The cluster gives these reasons if the deadline has passed, or if the gtid's timestamp is in the future.
-            may_be_about_time = error.reason in ("deadline", ConditionFailed.code)
-            if may_be_about_time and self._node.clock() < record.expires_ms:
-                # The local clock shows time left, so our estimate of the cluster's time may be wrong.
+            if self._suggests_wrong_time(error):
                 self._coordinator.gtids.invalidate_time()
-            if error.reason == "conflict" and record.failed_condition >= 0:
-                # A value has changed since the transaction read it. Raise an error that says which one.
+            has_outdated_read = error.reason == "conflict" and record.failed_condition >= 0
+            if has_outdated_read:  # raise an error that says which value has changed
                 outdated_read = buffer.subject_of_condition(record.failed_condition)
                 raise buffer.conflict_over(outdated_read) from error.__cause__
             if isinstance(error.__cause__, BranchFailed):
@@ -211,6 +209,12 @@ class TransactionInitiator:
             _warn_of_unfinished(record)
         if record.change.writes:
             yield from self._wait_for_own_writes_gen()
+
+    def _suggests_wrong_time(self, error: TransactionAborted) -> bool:
+        """Return True if the abort may be about time although the local clock shows time left."""
+        # The cluster gives these reasons if the deadline has passed, or if the gtid's timestamp is in the future.
+        may_be_about_time = error.reason in ("deadline", ConditionFailed.code)
+        return may_be_about_time and self._node.clock() < self.record.expires_ms
 
     def _wait_for_own_writes_gen(self) -> OpGen[None]:
         """Wait until the maps that this process reads locally have the commit, so that it sees its own writes."""
@@ -237,10 +241,10 @@ class TransactionInitiator:
         is_veto_reported = self._fault is not None and self.record.veto in self._fault.summary
         if self.record.veto and not is_veto_reported:
             _add_veto_note(error, self.record)
-        if not self._is_decorated:
+        if self._reports_itself:
             self.report_failure(error)
         yield from self._release_and_announce_gen()
-        if not self._is_decorated:
+        if self._reports_itself:
             self.end_measurement()
 
     def _roll_back_gen(self) -> OpGen[None]:
@@ -292,7 +296,7 @@ class TransactionInitiator:
             self.record.reservations.release()
             self.record.conclude(has_committed=False)
             self.locks.abandon()
-        if not self._is_decorated:
+        if self._reports_itself:
             self.end_measurement()
 
     # -- logging and metrics

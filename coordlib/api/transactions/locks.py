@@ -49,6 +49,8 @@ This matches PostgreSQL's `deadlock_timeout`.
 
 POLL_SECONDS: Final = 0.002  # how often a task checks whether another task of its transaction has finished with a lock
 
+_Keys = tuple[bytes, ...]  # a lock's encoded names, in sorted order; only a multilock has more than one
+
 
 class LockHistory:
     """
@@ -116,17 +118,15 @@ class TransactionLocks:
         self._work = work  # has the transaction's deadline, and its participants: the databases and services it uses
         self._history = history or LockHistory()
         self._retained: dict[Acquisition, None] = {}  # an ordered set
-        # Only one task at a time may request a given lock, so a request reserves the lock's *keys*. These are its
-        # encoded names, in sorted order. Only a multilock has more than one.
+        # Only one task at a time may request a given lock, so a request reserves each of the lock's keys.
         self._reserved_keys: dict[bytes, Acquisition] = {}
         # The locks that were taken in advance, and that the function has not asked for yet.
         self._taken_in_advance: set[Acquisition] = set()
-        # The keys and the timeout of each request that timed out in advance. When the function itself makes the same
-        # request, the entry is removed, and that request does not wait, because its timeout is already used up.
-        self._timed_out_requests: set[tuple[tuple[bytes, ...], float | None]] = set()
-        # The keys of every lock that timed out in advance. They are never removed. A later wait for such a lock is not
-        # cut short to force another run, because that run would probably time out in advance again.
-        self._unavailable_keys: set[tuple[bytes, ...]] = set()
+        # The locks that could not be taken in advance. Another run would probably fail to take them too.
+        self._timed_out_in_advance: set[_Keys] = set()
+        # The timeouts that those attempts have used up. The function's next request with the same keys and the same
+        # timeout does not wait again.
+        self._spent_timeouts: set[tuple[_Keys, float | None]] = set()
 
     @property
     def is_empty(self) -> bool:
@@ -169,11 +169,11 @@ class TransactionLocks:
         self._forget_lost_advance_locks()
         if self._retained or self._reserved_keys:
             yield from _wait_for_cluster_id_gen(acquisition.spec.node)  # `_share_a_name` compares the ids of clusters
-        self._check_shared_names(acquisition.spec)
+        self._resolve_name_clashes(acquisition.spec)
         template = acquisition.repeat()  # copied now, because `limit_wait` changes the timeout
-        request = (acquisition.spec.keys, acquisition.timeout)
-        if request in self._timed_out_requests:
-            self._timed_out_requests.remove(request)
+        keys_and_timeout = (acquisition.spec.keys, acquisition.timeout)
+        if keys_and_timeout in self._spent_timeouts:
+            self._spent_timeouts.remove(keys_and_timeout)
             acquisition.limit_wait(0)  # its timeout was used up at the start of this run
         try:
             reusable = yield from self._wait_for_other_tasks_gen(acquisition)
@@ -202,8 +202,8 @@ class TransactionLocks:
         except LockTimeout:
             # The function may handle `LockTimeout` around its own request, so the error is not raised here. That
             # request fails without waiting if the lock is still busy.
-            self._timed_out_requests.add((acquisition.spec.keys, acquisition.timeout))
-            self._unavailable_keys.add(acquisition.spec.keys)
+            self._spent_timeouts.add((acquisition.spec.keys, acquisition.timeout))
+            self._timed_out_in_advance.add(acquisition.spec.keys)
         else:
             self._taken_in_advance.add(acquisition)
             scope.buffer.note_lock_acquired()
@@ -217,7 +217,7 @@ class TransactionLocks:
                 self._taken_in_advance.discard(acquisition)
                 self._stop_retaining(acquisition)
 
-    def _check_shared_names(self, spec: LockSpec) -> None:
+    def _resolve_name_clashes(self, spec: LockSpec) -> None:
         """
         Refuse a lock that shares a name with a different lock of this transaction.
 
@@ -247,7 +247,7 @@ class TransactionLocks:
             # Reserve each key for this request, unless another task has reserved it.
             is_our_turn = all(self._reserved_keys.setdefault(key, acquisition) is acquisition for key in spec.keys)
             if is_our_turn:
-                self._check_shared_names(spec)  # again, because another task may have added a lock during the wait
+                self._resolve_name_clashes(spec)  # again, because another task may have added a lock during the wait
                 # The transaction's grants of this very lock. Only a semaphore can have several.
                 grants = [
                     other
@@ -260,16 +260,21 @@ class TransactionLocks:
                 if len(grants) < spec.permits:  # 1 for an exclusive lock, or the size of a semaphore
                     return None  # the transaction does not use up all permits itself
             self._unreserve_keys(acquisition)
-            acquisition.check_cancelled()
-            if not acquisition.has_timeout and (why := explain_endless_wait(acquisition, context_holds())):
-                raise UsageError(why)
-            now = self._node.clock()
-            if now >= acquisition.deadline_ms:
-                raise LockTimeout(f"lock {spec.name!r} is in use in this transaction", lock=spec.name)
-            if now >= self._work.expires_ms and self.is_open:
-                why = f"another task of this transaction was using lock {spec.name!r}"
-                raise self._work.abort_later("deadline", why, now)
+            self._check_may_keep_waiting(acquisition)
             yield Pause(POLL_SECONDS)
+
+    def _check_may_keep_waiting(self, acquisition: Acquisition) -> None:
+        """Raise an error if the wait for another task has been cancelled, could never end, or has timed out."""
+        name = acquisition.spec.name
+        acquisition.check_cancelled()
+        if not acquisition.has_timeout and (why := explain_endless_wait(acquisition, context_holds())):
+            raise UsageError(why)
+        now = self._node.clock()
+        if now >= acquisition.deadline_ms:
+            raise LockTimeout(f"lock {name!r} is in use in this transaction", lock=name)
+        if now >= self._work.expires_ms and self.is_open:
+            why = f"another task of this transaction was using lock {name!r}"
+            raise self._work.abort_later("deadline", why, now)
 
     def _unreserve_keys(self, acquisition: Acquisition) -> None:
         for key in acquisition.spec.keys:
@@ -312,7 +317,8 @@ class TransactionLocks:
         """
         left_ms = self._work.expires_ms - self._node.clock()
         is_out_of_order = any(other.spec.keys[-1] >= spec.keys[0] for other in self._retained.copy())
-        if spec.keys in self._unavailable_keys or not self._history.may_run_again(self._work):
+        is_last_chance = spec.keys in self._timed_out_in_advance or not self._history.may_run_again(self._work)
+        if is_last_chance:
             # A retry is either pointless or not allowed, so wait for as long as possible. If the request is out of
             # order, give up halfway, so that the other transaction in a deadlock still has time to commit.
             limit_ms = left_ms // 2 if is_out_of_order else left_ms
@@ -340,7 +346,7 @@ class TransactionLocks:
                     "snapshot, so reads under the lock could be stale. Take the lock first"
                 )
                 self._work.doom(why)  # it cannot commit, even if the application catches the error
-                raise self._note_conflict(why)
+                raise self._conflict_error(why)
 
     def _error_at_wait_limit(self, timeout: LockTimeout) -> TransactionAborted:
         """
@@ -350,7 +356,8 @@ class TransactionLocks:
         error is a `TransactionConflict`. If the transaction has timed out, this also prevents it from committing.
         """
         now_ms = self._node.clock()
-        if not (self._retained or self._work.participants):
+        holds_nothing = not self._retained and not self._work.participants
+        if holds_nothing:
             return self._work.abort_later("deadline", timeout.message, now_ms)
         used = [f"lock {acquisition.name!r}" for acquisition in self._retained.copy()]
         used += [participant.label for participant in self._work.participants]
@@ -358,9 +365,10 @@ class TransactionLocks:
         why = f"{timeout.message}. The transaction was already using {used[0]}{others}"
         if now_ms >= self._work.expires_ms:
             return self._work.abort_later("deadline", why, now_ms, TransactionConflict)
-        return self._note_conflict(why)
+        return self._conflict_error(why)
 
-    def _note_conflict(self, why: str) -> TransactionAborted:
+    def _conflict_error(self, why: str) -> TransactionAborted:
+        """Record that this run has had a conflict over a lock, and return the error to raise."""
         self._history.caused_conflict = True
         return self._work.error_for(TransactionFault("conflict", why), self._node.clock())
 

@@ -233,25 +233,22 @@ class ServiceCaller:
             except ServiceUnreachable as error:
                 if not may_have_arrived:
                     raise
-                if self._is_out_of_time(work):
-                    raise self._abort_for_timeout(work, operation, began_ms) from error
-                why = f"the host of {self._name}.{operation} became unreachable before it had answered"
-                raise work.abort_later("doomed", why, self._node.clock()) from error
+                raise self._abort_for_lost_host(work, operation, began_ms) from error
             except (CallLost, CallTimeout, Overloaded) as error:
-                # Send it again. The host recognizes the sequence number, so the operation does not run twice.
                 if not isinstance(error, Overloaded):  # `Overloaded` means that this attempt was not accepted
                     may_have_arrived = True
                 if self._is_out_of_time(work):
                     problem = "did not answer in time" if may_have_arrived else "was overloaded until the timeout"
                     raise self._abort_for_timeout(work, operation, began_ms, problem) from error
             except BaseException:
-                # The caller was cancelled and may continue, but we do not know whether the operation ran.
-                work.doom(f"the call of {self._name}.{operation} was given up")
+                self._doom_for_interruption(work, operation)
                 raise
+
+            # Send it again. The host recognizes the sequence number, so the operation does not run twice.
             try:
                 yield Pause(RETRY_SECONDS)
             except BaseException:
-                work.doom(f"the call of {self._name}.{operation} was given up")
+                self._doom_for_interruption(work, operation)
                 raise
             request = participant.call_again(operation, payload, work.expires_ms)
         work.calls.note_answered(participant, work.participants)
@@ -292,6 +289,17 @@ class ServiceCaller:
         if self._is_out_of_time(work):
             raise work.abort_later("deadline", why, self._node.clock())
         work.note_fault(TransactionFault("vote-no", why))
+
+    def _doom_for_interruption(self, work: Work, operation: str) -> None:
+        """Prevent the commit, because a cancelled caller may continue without knowing whether the operation ran."""
+        work.doom(f"the call of {self._name}.{operation} was given up")
+
+    def _abort_for_lost_host(self, work: Work, operation: str, began_ms: int) -> TransactionAborted:
+        """Prevent the commit, and return the error for an unreachable host that may have received the call."""
+        if self._is_out_of_time(work):
+            return self._abort_for_timeout(work, operation, began_ms)
+        why = f"the host of {self._name}.{operation} became unreachable before it had answered"
+        return work.abort_later("doomed", why, self._node.clock())
 
     def _is_out_of_time(self, work: Work) -> bool:
         """Return True if there is no time left for another attempt."""
