@@ -6,7 +6,6 @@ import argparse
 import os
 import stat
 import sys
-from contextlib import ExitStack
 from typing import BinaryIO
 
 from coordlib.api.admin.admin import stream_gen
@@ -30,25 +29,25 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 @reporting_file_errors()
 def run(arguments: argparse.Namespace) -> int:
     """Write the backup, to a stream if the argument names standard output or a pipe, and otherwise to a file."""
-    name = arguments.file
-    with ExitStack() as stack:
-        file = _open_stream(name)
-        if file is not None:
-            stack.enter_context(file)
-        client = stack.enter_context(Client(arguments))
-        if file is None:
-            revision = client.cluster.admin.backup(name)
-            size_bytes = os.path.getsize(name)
-        else:
+    file = _open_stream(arguments.file)
+    if file is None:
+        with Client(arguments) as client:
+            revision = client.cluster.admin.backup(arguments.file)
+            summary = _summarize(client, revision, os.path.getsize(arguments.file))
+        show(f"{arguments.file} has {summary}")
+    else:
+        with file, Client(arguments) as client:
             stream = BackupStream(file)
             node = client.cluster._node
-            name = "the backup"
             revision = node.run(stream_gen(node, stream))
-            size_bytes = stream.size_bytes
-        content = f"{len(client.shards)} shards" if len(client.shards) > 1 else f"revision {revision}"
-    report = show if file is None else show_error  # standard output may carry the backup
-    report(f"{name} has {content}: {size_bytes:,} bytes")
+            summary = _summarize(client, revision, stream.size_bytes)
+        show_error(f"the backup has {summary}")  # standard output may carry the backup
     return 0
+
+
+def _summarize(client: Client, revision: int, size_bytes: int) -> str:
+    content = f"{len(client.shards)} shards" if len(client.shards) > 1 else f"revision {revision}"
+    return f"{content}: {size_bytes:,} bytes"
 
 
 def _open_stream(path: str) -> BinaryIO | None:

@@ -81,12 +81,12 @@ def run(arguments: argparse.Namespace) -> int:
         signals = system.stop_and_user_signals()
         kill_after_seconds = milliseconds(arguments.kill_after, "--kill-after", low=0) / 1000
         command = _Command(arguments.argv, kill_after_seconds)
-        command.forward(signals)
+        command.handle_signals(signals)
         with closing(StandbyMember(arguments)) as member:
             with member.connect() as cluster:
                 status = _run_and_report(cluster, command, arguments)
             command.stop_forwarding()
-            if not command.was_stopped:
+            if not command.has_received_stop_signal:
                 member.wait_for_others(arguments.lock)
         return status
     except CoordError as error:
@@ -115,7 +115,7 @@ def _run_locked(cluster: Cluster, command: _Command, arguments: argparse.Namespa
             advice = ". A script must begin with a #! line" if error.errno == errno.ENOEXEC else ""
             return _fail(f"cannot run {arguments.argv[0]!r}: {error.strerror}{advice}", status)
         status = command.wait(grant)
-        if command.was_stopped:
+        if command.has_received_stop_signal:
             # The members may be stopping too, so do not wait for a confirmation that may never come. Closing the
             # cluster object still waits briefly for the release.
             lock.release(wait=False)
@@ -135,7 +135,7 @@ class _Command:
     them in the same way as this process.
 
     Attributes:
-        was_stopped: True if this process received SIGINT, SIGQUIT or SIGTERM after the command had started.
+        has_received_stop_signal: True if this process got SIGINT, SIGQUIT or SIGTERM after the command had started.
     """
 
     _process: subprocess.Popen[bytes]
@@ -143,15 +143,15 @@ class _Command:
     def __init__(self, argv: list[str], kill_after_seconds: float) -> None:
         self._argv = argv
         self._kill_after_seconds = kill_after_seconds
-        self.was_stopped = False
+        self.has_received_stop_signal = False
         self._is_forwarding = False
         self._pending_signals: list[int] = []  # signals that have not been forwarded yet
-        # Whether any signal has arrived for the command or been sent to it. If so, we wait for the child's descendants
-        # too, because they may still be cleaning up when the child itself has exited.
-        self._was_signalled = False
+        # True once a signal has arrived for the command or been sent to it, because the child's descendants may then
+        # still be cleaning up when the child itself has exited.
+        self._waits_for_descendants = False
         self._pids: set[int] = set()  # the child and its descendants, including those whose parent has exited
 
-    def forward(self, signals: list[int]) -> None:
+    def handle_signals(self, signals: list[int]) -> None:
         """Handle `signals` from now on. They end this process until the command starts, and are then forwarded."""
         for number in signals:
             # An ignored signal, such as SIGHUP under nohup, stays ignored, so that the command inherits that setting.
@@ -165,9 +165,9 @@ class _Command:
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         if not self._is_forwarding:
             raise SystemExit(EXIT_SIGNAL_BASE + number)  # unwinding the stack withdraws any request for the lock
-        self._was_signalled = True
+        self._waits_for_descendants = True
         if _is_stop_signal(number):
-            self.was_stopped = True
+            self.has_received_stop_signal = True
         # The terminal sends Ctrl-C and Ctrl-\ to the whole group, and a second copy could abort the command's clean-up.
         is_from_terminal = number in (signal.SIGINT, signal.SIGQUIT) and _is_in_foreground()
         if not is_from_terminal:
@@ -212,17 +212,18 @@ class _Command:
 
     def _is_running(self) -> bool:
         self._update_pids()
-        return self._process.returncode is None or (self._was_signalled and bool(self._pids))
+        is_child_running = self._process.returncode is None
+        return is_child_running or (self._waits_for_descendants and bool(self._pids))
 
     def _update_pids(self) -> None:
         child = self._process.pid if self._process.poll() is None else None
         # A descendant that has outlived its parent and left our session is a daemon, and is normally left alone. After
         # a signal it still counts as part of the command, because the signal may be what has killed its parent.
-        self._pids = system.process_tree(child, self._pids, include_daemons=self._was_signalled)
+        self._pids = system.process_tree(child, self._pids, include_daemons=self._waits_for_descendants)
 
     def _signal_all(self, number: int) -> None:
         """Send a signal to the command and all its descendants, because shell scripts do not forward signals."""
-        self._was_signalled = True
+        self._waits_for_descendants = True
         self._update_pids()
         for pid in sorted(self._pids):  # usually parents first, so that a script does not run its next line
             with suppress(ProcessLookupError, PermissionError):

@@ -84,10 +84,10 @@ class StandbyMember:
         self._settings: dict[str, Any] = {}  # the member's settings, as keyword arguments for `Cluster`
         self._keeper: Cluster | None = None  # None if this command does not manage a member
         self._problem = ""  # why the member cannot be started, or "" if no reason is known
-        self._quorum_found_at: float | None = None  # when a cold start found its quorum; None for a spare
+        self._is_cold_start = False  # True once a cold start has found its quorum
+        self._boot_deadline = 0.0  # after a cold start, the time at which we stop waiting for absent members
         self._marks = ExitStack()  # removes the marks of `_mark_directory`
-        # True if another `locks run` was already keeping the member. That command then does the waiting for others.
-        self._is_shared = False
+        self._is_kept_by_another_command = False  # if so, that `locks run` does the waiting for others
         if arguments.endpoints or is_client_mode(arguments.config):
             return  # this host is only a client
         if local_member_arguments(arguments):
@@ -136,7 +136,7 @@ class StandbyMember:
         return MemberDirectory(self._keeper._member_settings.for_shard(0, shard_count))
 
     def _is_vacant(self) -> bool:
-        """Return True if this user may run the member, and no application keeps it running."""
+        """Return True if this user may run the member, and no application keeps it running. Record any `_problem`."""
         if self._keeper is None or self._keeper._member_settings.directory is None:
             return False
         try:
@@ -179,7 +179,7 @@ class StandbyMember:
         if not directory.has_identity():
             return  # an empty directory may belong to a one-off container, which must not join the cluster
         with suppress(StartError, OSError):  # the command does not depend on a spare
-            self._is_shared = bool(directory.attached())  # `_is_vacant` has ruled out applications
+            self._is_kept_by_another_command = bool(directory.attached())  # `_is_vacant` has ruled out applications
             self._mark_directory()
             self._keeper.start(wait=False)
 
@@ -208,7 +208,8 @@ class StandbyMember:
         with _repeating(report):
             cluster.start()
         self._keeper.start(wait=False)  # so that the member keeps running after `cluster` is closed
-        self._quorum_found_at = time.monotonic()
+        self._boot_deadline = time.monotonic() + BOOT_SECONDS
+        self._is_cold_start = True
         return cluster
 
     def _mark_directory(self) -> None:
@@ -238,10 +239,10 @@ class StandbyMember:
         The wait also ends if the cluster has not answered for `session_ttl`, because the holder has then lost the lock.
         """
         keeper = self._keeper
-        if keeper is None or not keeper._node.is_launched() or self._is_shared:
+        if keeper is None or not keeper._node.is_launched() or self._is_kept_by_another_command:
             return
         voters_up = _voters_up(keeper)
-        is_spare = self._quorum_found_at is None
+        is_spare = not self._is_cold_start
         if is_spare and not voters_up:
             return  # the spare does not answer, so there is no sign that another host relies on it
         # With the log in etcd, there is no fixed list of members, so more may still arrive.
@@ -264,30 +265,30 @@ class StandbyMember:
         ttl_seconds = max(keeper._member_settings.timing.session_ttl_ms / 1000, QUIET_SECONDS)
         progress = _Progress()
         first_tokens: dict[str, int] = {}  # see `_in_first_turn`
-        answer_due = time.monotonic() + ttl_seconds  # when to give up on a silent cluster
-        quiet_until: float | None = None  # set only while the lock is known to be free
-        boot_until: float | None = None  # set only while members are missing after a cold start
-        if self._quorum_found_at is not None:
-            boot_until = self._quorum_found_at + BOOT_SECONDS
+        # Every poll that finds the lock in use postpones this deadline, so it then passes only if the cluster goes
+        # silent. The first poll that finds the lock free sets it to the end of the quiet period.
+        deadline = time.monotonic() + ttl_seconds
+        was_free = False
+        expects_more_members = self._is_cold_start
         while True:
             now = time.monotonic()
-            waits_for_lock = now < (answer_due if quiet_until is None else quiet_until)
-            waits_for_members = boot_until is not None and now < boot_until
-            if not waits_for_lock and not waits_for_members:
+            is_waiting = now < deadline or (expects_more_members and now < self._boot_deadline)
+            if not is_waiting:
                 return
-            if boot_until is not None and all(_voters_up(keeper)):
-                boot_until = None
+            if expects_more_members and all(_voters_up(keeper)):
+                expects_more_members = False
             with suppress(CoordError):
                 others = _in_first_turn(keeper.lock(name).contenders(), first_tokens)
                 if others:
                     if time.monotonic() >= earliest_departure and self._claim_departure(keeper):
                         return
-                    answer_due = time.monotonic() + ttl_seconds
-                    quiet_until = None
+                    deadline = time.monotonic() + ttl_seconds
+                    was_free = False
                     owners = ", ".join(other.owner for other in others)
                     progress.report(f"keeping this host's member running for other users of lock {name!r}: {owners}")
-                elif quiet_until is None:
-                    quiet_until = time.monotonic() + quiet_seconds
+                elif not was_free:
+                    deadline = time.monotonic() + quiet_seconds
+                    was_free = True
             time.sleep(CHECK_SECONDS)
 
     def _claim_departure(self, keeper: Cluster) -> bool:

@@ -14,11 +14,11 @@ from coordlib.wire.keys import generate_secret
 FilePath = str | os.PathLike[str]
 
 # Syntax that a shell would have expanded or removed, by its description in the error message. Quotes and ~ are also
-# found in the middle of a path, as in /app/~/data, in case the application has put a directory in front.
+# found in the middle of a path, in case the application has put a directory in front.
 _SHELL_SYNTAX: Final = {
-    "literal quotes": re.compile(r"""^["']|"$|/(["']).*\1(/|$)"""),
-    "an unexpanded ~": re.compile(r"^~|/~(/|$)"),
-    "an unexpanded variable": re.compile(r"^\$"),
+    "literal quotes": re.compile(r"""^["']|"$|/(["']).*\1(/|$)"""),  # 'data' or /app/data" or /app/'data'/raft
+    "an unexpanded ~": re.compile(r"^~|/~(/|$)"),  # ~/data or /app/~/data
+    "an unexpanded variable": re.compile(r"^\$"),  # $HOME/data
 }
 
 # The .gitignore of a `local_dir`. It lists coordlib's own files instead of `*`, in case the directory also contains

@@ -19,7 +19,7 @@ import logging
 import time
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from celery import beat
 from celery.utils.time import maybe_make_aware
@@ -32,6 +32,11 @@ __all__ = ["Scheduler"]
 
 log = logging.getLogger("coordlib")
 BACKOFF_SECONDS_MAX: Final = 30.0  # the same as between Celery's connection attempts
+
+
+class _Backoff(NamedTuple):
+    seconds: float = 0.0
+    retry_at: float = 0.0  # on the monotonic clock
 
 
 class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
@@ -65,8 +70,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         # For each entry, the monotonic time from which its first run is calculated if it turns out to have no record.
         self._entry_starts: dict[str, float] = {}
         self._entries_in_use: set[str] = set()  # the entries whose record this beat has found or created
-        # For each entry that has failed, the monotonic time of the next attempt, and the current backoff in seconds.
-        self._backoffs: dict[str, tuple[float, float]] = {}
+        self._backoffs: dict[str, _Backoff] = {}  # for the entries whose last check has failed
 
     def tick(self) -> float:
         """Send the tasks that are due, and return the number of seconds until the next tick."""
@@ -133,35 +137,27 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             self._runs.replace(name, old=records[name], new=None)
 
     def _check_entry(self, entry: Any, record: RunRecord | None) -> float:
-        """
-        Send the task of `entry` if it is due, backing off after a failure.
-
-        Return the seconds until its next check.
-        """
-        retry_at, backoff = self._backoffs.get(entry.name, (0.0, 0.0))
-        backoff_left = retry_at - time.monotonic()
+        """Process `entry`, backing off after a failure, and return the number of seconds until its next check."""
+        backoff = self._backoffs.get(entry.name, _Backoff())
+        backoff_left = backoff.retry_at - time.monotonic()
         if backoff_left > 0:
             return backoff_left
         try:
-            seconds = self._send_if_due(entry, record)
+            seconds = self._process_entry(entry, record)
         except OUTAGES:
             raise  # the cluster is unavailable, which `tick` handles for all entries
         except Exception:  # as in Celery, one entry must not stop the others
-            backoff = 2 * backoff if backoff else RETRY_SECONDS
-            backoff = min(backoff, BACKOFF_SECONDS_MAX)
-            self._backoffs[entry.name] = time.monotonic() + backoff, backoff
+            delay = 2 * backoff.seconds if backoff.seconds else RETRY_SECONDS
+            delay = min(delay, BACKOFF_SECONDS_MAX)
+            self._backoffs[entry.name] = _Backoff(seconds=delay, retry_at=time.monotonic() + delay)
             message = "beat could not send %r, and tries again in %g seconds unless another beat sends it"
-            log.exception(message, entry.name, backoff, extra={"event": "schedule.failed"})
-            return backoff
+            log.exception(message, entry.name, delay, extra={"event": "schedule.failed"})
+            return delay
         self._backoffs.pop(entry.name, None)
         return seconds
 
-    def _send_if_due(self, entry: Any, record: RunRecord | None) -> float:
-        """
-        Claim and send the task of `entry` if it is due, and return the number of seconds until its next check.
-
-        If another beat is first to claim the run, this sends nothing, and still returns the normal pause.
-        """
+    def _process_entry(self, entry: Any, record: RunRecord | None) -> float:
+        """Make sure that `entry` has a record, send its task if due, and return the seconds until its next check."""
         start = self._entry_starts[entry.name]
         is_first_use = entry.name not in self._entries_in_use
         if is_first_use and record is not None and _zone_of(record) not in (self._zone, ""):
@@ -170,7 +166,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 return 0  # another beat has changed the record, so read it again at once
             record = None
 
-        is_new = record is None
+        is_new_record = record is None
         if record is None:
             # Create a record dated at the entry's start. If an earlier record has been deleted, start again from now.
             age_seconds = time.monotonic() - start if is_first_use else 0
@@ -180,25 +176,34 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             if not self._runs.replace(entry.name, old=None, new=record):
                 return 0  # another beat has created a record, so read it at once
         self._entries_in_use.add(entry.name)
+        return self._send_if_due(entry, record, is_new_record=is_new_record)
 
-        is_due, pause = self._is_due(entry, record.time)
+    def _send_if_due(self, entry: Any, record: RunRecord, *, is_new_record: bool) -> float:
+        """
+        Claim and send the task of `entry` if it is due, and return the number of seconds until its next check.
+
+        If another beat is first to claim the run, this sends nothing, and still returns the normal pause.
+        """
+        is_due, pause = self._ask_schedule(entry, record.time)
         pause_left = pause - (self._runs.now() - record.time).total_seconds()
         if not is_due:
             return pause
-        if not is_new and pause_left > 0:
-            # A custom schedule may ignore the last run and always answer "due, and ask again after `pause`". Celery
-            # would wait for that pause, so we wait too, counting from the recorded run. Otherwise every beat would send
-            # the task at every tick. A record that we have just created is not a run, so it needs no pause.
-            is_due_right_after_a_run, _ = self._is_due(entry, last_run=None)
-            if is_due_right_after_a_run:
-                return pause_left
+        # A custom schedule may ignore the last run and always answer "due, and ask again after `pause`". Celery would
+        # wait for that pause, so we wait too, counting from the recorded run. Otherwise every beat would send the task
+        # at every tick. A record that we have just created is not a run, so it needs no pause.
+        if not is_new_record and pause_left > 0 and self._is_due_right_after_a_run(entry):
+            return pause_left
 
         producer = self.producer  # connect before claiming, because this raises without a broker
         new = RunRecord.new(self._runs.now(), self._note)
         self._runs.claim(entry.name, record, new, lambda: self.apply_entry(entry, producer=producer))
         return pause
 
-    def _is_due(self, entry: Any, last_run: datetime | None) -> tuple[bool, float]:
+    def _is_due_right_after_a_run(self, entry: Any) -> bool:
+        is_due, _pause = self._ask_schedule(entry, last_run=None)
+        return is_due
+
+    def _ask_schedule(self, entry: Any, last_run: datetime | None) -> tuple[bool, float]:
         """
         Return whether `entry` is due according to the cluster's clock, and the number of seconds until the next check.
 

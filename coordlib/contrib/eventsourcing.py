@@ -133,18 +133,18 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
 
         def insert() -> dict[str, range]:
             # Check everything before the first write, because the caller's transaction may continue after an error.
-            stream_versions = {id: self._check(id, by_id[id]) for id in by_id}
+            expected_versions = {id: self._expected_stream_version(id, by_id[id]) for id in by_id}
             if tracking is not None and isinstance(self, TrackingRecorder):  # as a `ProcessRecorder` is
                 self.insert_tracking(tracking)
             appended = {}
-            for id, stream_version in stream_versions.items():
+            for id, stream_version in expected_versions.items():
                 if stream_version is not None:  # None stands for outdated snapshots, which are skipped
                     appended[id] = self._append(id, stream_version, by_id[id])
             return appended
 
         return self._atomically(insert)
 
-    def _check(self, id: str, events: list[StoredEvent]) -> int | None:
+    def _expected_stream_version(self, id: str, events: list[StoredEvent]) -> int | None:
         """
         Check that `events` can be appended to the aggregate's stream, and return the stream's current version.
 
@@ -152,12 +152,12 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
         conflict.
         """
         newest = _newest(self._stream(id))
-        versions = [event.originator_version for event in events]
+        originator_versions = [event.originator_version for event in events]
         if newest is not None:
-            if self._skips_older and max(versions) < _originator_version(newest):
+            if self._skips_older and max(originator_versions) < _originator_version(newest):
                 return None
-            versions.insert(0, _originator_version(newest))
-        for before, after in pairwise(versions):
+            originator_versions.insert(0, _originator_version(newest))
+        for before, after in pairwise(originator_versions):
             if after <= before:
                 raise IntegrityError(f"{id} has version {before}, so version {after} cannot follow. Nothing was stored")
         return 0 if newest is None else newest.version
@@ -182,14 +182,14 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
         stream = self._stream(originator_id)
         # `gt` and `lte` bound the originator version, but a stream is read by stream version. So work out a stream
         # version before which nothing can match, and filter the events after it.
-        after = 0
+        after_stream_version = 0
         if gt is not None:
             newest = _newest(stream)
             if newest is None or _originator_version(newest) <= gt:
                 return []
             # Each event raises the originator version by at least 1, so only this many can be above `gt`.
             candidate_count = _originator_version(newest) - gt
-            after = max(0, newest.version - candidate_count)
+            after_stream_version = max(0, newest.version - candidate_count)
 
         def is_above_gt(event: coordlib.Event) -> bool:
             return gt is None or _originator_version(event) > gt
@@ -199,7 +199,7 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
 
         # The stream can apply the limit only if we do not filter its events afterwards.
         read_limit = limit if gt is None and lte is None else None
-        events = stream.read(after=after, backward=desc, limit=read_limit)
+        events = stream.read(after=after_stream_version, backward=desc, limit=read_limit)
         if not desc:
             events = takewhile(is_within_lte, events)
         wanted = (event for event in events if is_above_gt(event) and is_within_lte(event))
@@ -218,16 +218,16 @@ class ApplicationRecorder(AggregateRecorder, persistence.ApplicationRecorder):
         appended = self._insert(stored_events, kwargs.get("tracking"))
         # The new events of one aggregate have consecutive positions, so it is enough to read the first of them.
         positions = {}
-        for id, versions in appended.items():
+        for id, stream_versions in appended.items():
             try:
-                first = next(self._stream(id).read(after=versions[0] - 1, limit=1), None)
+                first = next(self._stream(id).read(after=stream_versions[0] - 1, limit=1), None)
             except coordlib.TransactionAborted:
                 raise  # the caller's own transaction has failed, so nothing was stored
             except coordlib.CoordError:
                 return None  # the events were stored, so raising would mislead the caller
             if first is None or not first.position:
                 return None  # an event has no position until its transaction has committed
-            positions[id] = iter(range(first.position, first.position + len(versions)))
+            positions[id] = iter(range(first.position, first.position + len(stream_versions)))
         return [next(positions[str(event.originator_id)]) for event in stored_events]
 
     @_translated()

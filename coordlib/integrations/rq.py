@@ -138,7 +138,7 @@ def _hold(job: Job, status: JobStatus, send: Callable[[Job], object], *, is_uniq
     return job
 
 
-def _refuse_pipeline(pipeline: object) -> None:
+def _check_no_pipeline(pipeline: object) -> None:
     """Raise an error if a job that has to be held is being queued through a Redis pipeline."""
     if pipeline is None:
         return
@@ -167,7 +167,7 @@ def _wrap_enqueue(enqueue: Function) -> Function:
         # A queue with `is_async=False` runs the job at once in this process, so there is nothing to hold.
         if not should_defer(queue) or not queue.is_async:
             return enqueue(queue, job, pipeline, *arguments, **options)
-        _refuse_pipeline(pipeline)
+        _check_no_pipeline(pipeline)
         job.origin = queue.name
         if _has_unmet_dependencies(job):
             status = JobStatus.DEFERRED  # in RQ, this means waiting for other jobs, not for the commit
@@ -197,7 +197,7 @@ def _wrap_enqueue_many(enqueue: Function) -> Function:
             raise scope.refuse(
                 "needs-commit", "coordlib cannot defer this new option of RQ's enqueue_many(): upgrade coordlib"
             )
-        _refuse_pipeline(pipeline)
+        _check_no_pipeline(pipeline)
         # Serialise all jobs before queueing any, so that none is queued if one of them fails. As in RQ, the jobs
         # without dependencies come first.
         jobs = []
@@ -219,7 +219,7 @@ def _wrap_schedule(schedule: Function) -> Function:
     ) -> Any:
         if not should_defer(queue):
             return schedule(queue, job, datetime, pipeline, *arguments, **options)
-        _refuse_pipeline(pipeline)
+        _check_no_pipeline(pipeline)
 
         def send(saved: Job) -> None:
             schedule(queue, saved, datetime, None, *arguments, **options)
@@ -289,7 +289,7 @@ def _waits_for_atomic_block(queue: Queue) -> bool:
 # -- withdrawing jobs
 
 
-def _refuse_withdrawal(queue: object, job: Job | str, connection: Any, pipeline: object) -> None:
+def _check_withdrawal(queue: object, job: Job | str, connection: Any, pipeline: object) -> None:
     """Refuse to cancel or remove an existing job in a transaction. `queue` is its queue, or `Queue` if unknown."""
     # RQ also calls these methods for its own housekeeping, which we must not refuse. Those calls either use a pipeline,
     # or remove the ids of jobs that no longer exist.
@@ -307,22 +307,12 @@ def _refuse_withdrawal(queue: object, job: Job | str, connection: Any, pipeline:
         )
 
 
-def _wrap_withdrawal(replacement: Function, withdraw: Function) -> Function:
-    """Return a method that calls `replacement` for a held job, and `withdraw` for any other unless that is refused."""
-
-    def check_and_withdraw(job: Job, /, pipeline: object = None, *arguments: Any, **options: Any) -> Any:
-        _refuse_withdrawal(Queue, job, job.connection, pipeline)
-        return withdraw(job, pipeline, *arguments, **options)
-
-    return _wrap_job_method(replacement, check_and_withdraw)
-
-
 @DEFERRAL.wrapper("rq.queue", "Queue.remove", reason="Refuses the call, because an abort would lose the job.")
 def _wrap_remove(remove: Function) -> Function:
     def check_and_remove(
         queue: Queue, /, job_or_id: Job | str, pipeline: object = None, *arguments: Any, **options: Any
     ) -> Any:
-        _refuse_withdrawal(queue, job_or_id, queue.connection, pipeline)
+        _check_withdrawal(queue, job_or_id, queue.connection, pipeline)
         return remove(queue, job_or_id, pipeline, *arguments, **options)
 
     return check_and_remove
@@ -333,7 +323,7 @@ def _wrap_unregister(remove: Function) -> Function:
     def check_and_remove(
         registry: Any, /, job: Job | str, pipeline: object = None, *arguments: Any, **options: Any
     ) -> Any:
-        _refuse_withdrawal(Queue, job, registry.connection, pipeline)
+        _check_withdrawal(Queue, job, registry.connection, pipeline)
         return remove(registry, job, pipeline, *arguments, **options)
 
     return check_and_remove
@@ -342,39 +332,49 @@ def _wrap_unregister(remove: Function) -> Function:
 # -- the methods of a held job
 
 
-def _wrap_job_method(replacement: Function, method: Function) -> Function:
-    """Return a method that calls `replacement` for a job that is being held, and `method` for any other."""
+def _redirect_if_held(held_method: Function, rq_method: Function) -> Function:
+    """Return a method of `Job` that calls `held_method` for a held job, and `rq_method` for any other."""
 
     def call(job: Job, /, *arguments: Any, **options: Any) -> Any:
         if is_deferring():
             check_poll(job.id)  # raises after the transaction's timeout, to end a loop that waits for a held job
             held = _held_jobs().get(job.id)
             if held is not None:
-                return replacement(held, job, *arguments, **options)
-        return method(job, *arguments, **options)
+                return held_method(held, job, *arguments, **options)
+        return rq_method(job, *arguments, **options)
 
     return call
 
 
-def _declare_job_methods(wrap: Function, replacements: list[Function], *, reason: str) -> None:
-    """
-    For each method of `_HeldJob` in `replacements`, declare a patch of the method of `Job` that has the same name.
+def _redirect_if_held_else_check(held_method: Function, rq_method: Function) -> Function:
+    """Like `_redirect_if_held`, but check that a job which is not held may be withdrawn."""
 
-    For example, `Job.save` is replaced with the result of `wrap(_HeldJob.save, Job.save)`.
+    def check_and_withdraw(job: Job, /, pipeline: object = None, *arguments: Any, **options: Any) -> Any:
+        _check_withdrawal(Queue, job, job.connection, pipeline)
+        return rq_method(job, pipeline, *arguments, **options)
+
+    return _redirect_if_held(held_method, check_and_withdraw)
+
+
+def _declare_job_methods(redirect: Function, held_methods: list[Function], *, reason: str) -> None:
     """
-    for replacement in replacements:
-        declare = DEFERRAL.wrapper("rq.job", f"Job.{replacement.__name__}", reason=reason)
-        declare(partial(wrap, replacement))
+    For each of these methods of `_HeldJob`, declare a patch of the method of `Job` that has the same name.
+
+    For example, `Job.save` is replaced with the result of `redirect(_HeldJob.save, Job.save)`.
+    """
+    for held_method in held_methods:
+        declare = DEFERRAL.wrapper("rq.job", f"Job.{held_method.__name__}", reason=reason)
+        declare(partial(redirect, held_method))
 
 
 _declare_job_methods(
-    _wrap_job_method,
+    _redirect_if_held,
     [_HeldJob.get_status, _HeldJob.get_meta, _HeldJob.refresh, _HeldJob.save, _HeldJob.save_meta],
     reason="Uses the copy in memory while the job waits for the commit.",
 )
-_declare_job_methods(_wrap_job_method, [_HeldJob.latest_result], reason="Refuses to wait for a deferred job.")
+_declare_job_methods(_redirect_if_held, [_HeldJob.latest_result], reason="Refuses to wait for a deferred job.")
 _declare_job_methods(
-    _wrap_withdrawal,
+    _redirect_if_held_else_check,
     [_HeldJob.cancel, _HeldJob.delete],
     reason="Applies the change to a deferred job. Refuses it for a job that is already in Redis.",
 )

@@ -95,21 +95,27 @@ def _asks_about_cluster(arguments: argparse.Namespace) -> bool:
 
 
 def _looks_like_client(arguments: argparse.Namespace) -> bool:
-    """Return True if the environment specifies a cluster, but no setting configures a member on this host."""
+    """Return True if the settings are those of a client, although `mode` does not say so."""
+    if _is_client_of_log_in_etcd(arguments):
+        return True
+    has_addresses = "COORDLIB_ENDPOINTS" in os.environ or "COORDLIB_MEMBERS" in os.environ
+    return has_addresses and not _has_member_settings(arguments)
+
+
+def _is_client_of_log_in_etcd(arguments: argparse.Namespace) -> bool:
+    """Return True if the log is in etcd, `node` is not set, and the secret is only a client key."""
     with suppress(ConfigError):  # the check that `run` chooses reports invalid settings
         settings = member_arguments(arguments)
-        if "node" not in settings:
-            # Only a member whose log is in etcd needs no name. A client of such a cluster has the same settings, except
-            # that it may have a client key in place of the cluster's secret.
+        if "node" not in settings:  # `member_arguments` allows that only if the log is in etcd
             newest_secret = check_secrets(settings.get("secret"))[0]
-            if newest_secret.startswith(CLIENT_KEY_PREFIX):
-                return True
-    member_options = ("config", "cluster", "node", "members", "data_dir", "secret_file")
-    if any(getattr(arguments, name, None) for name in member_options):
-        return False
-    if any(name in os.environ for name in ("COORDLIB_NODE", "COORDLIB_DATA_DIR", "COORDLIB_LOG")):
-        return False
-    return "COORDLIB_ENDPOINTS" in os.environ or "COORDLIB_MEMBERS" in os.environ
+            return newest_secret.startswith(CLIENT_KEY_PREFIX)
+    return False
+
+
+def _has_member_settings(arguments: argparse.Namespace) -> bool:
+    options = ("config", "cluster", "node", "members", "data_dir", "secret_file")
+    variables = ("COORDLIB_NODE", "COORDLIB_DATA_DIR", "COORDLIB_LOG")
+    return any(getattr(arguments, name, None) for name in options) or any(name in os.environ for name in variables)
 
 
 # --- the three kinds of host --------------------------------------------------------------------------------

@@ -21,9 +21,11 @@ __all__ = ["JoinablePaths"]
 
 log = logging.getLogger("coordlib")
 
-_PATH_PREFIX: Final = re.compile(r"/|(/(\*|[^/*?{<%]+))+/?")  # such as "/shops/*"
-_LITERAL_SEGMENT: Final = r"[^/*?{<%\s]+"  # a segment of a route that is not a wildcard
-_ROUTE: Final = re.compile(rf"[A-Z][A-Z_-]* (/|(/(\*|{_LITERAL_SEGMENT}))+/?)")  # such as "POST /shops/*/orders"
+_PATH_TEMPLATE: Final = r"/|(/(\*|{literal}))+/?"  # "/" alone, or segments that are each "*" or a literal
+_PATH_PREFIX: Final = re.compile(_PATH_TEMPLATE.format(literal=r"[^/*?{<%]+"))  # such as "/shops/*"
+_LITERAL_SEGMENT: Final = r"[^/*?{<%\s]+"  # in a route, which unlike a prefix allows no whitespace
+_ROUTE_PATH: Final = _PATH_TEMPLATE.format(literal=_LITERAL_SEGMENT)
+_ROUTE: Final = re.compile(rf"[A-Z][A-Z_-]* ({_ROUTE_PATH})")  # such as "POST /shops/*/orders"
 _PARAMETER: Final = re.compile(r"(?<=/)\{\w+\}(?=/|$)")  # a whole segment such as "{id}", without a converter
 _ID: Final = re.compile(r"-?[0-9]+|[0-9a-fA-F-]{16,}|[0-7][0-9A-Z]{25}")  # a number, a UUID or hash, or a ULID
 
@@ -82,9 +84,13 @@ class JoinablePaths:
         has_dots = "." in segments or ".." in segments
         if not has_dots and self._is_listed(method, path):
             return ""
+        return self._describe_refusal(method, path, has_dots=has_dots)
+
+    def _describe_refusal(self, method: str, path: str, *, has_dots: bool) -> str:
+        """Return the message for a refused request, with the entry that would allow it if there can be one."""
         problem = f"{method} {path[:100]!r} may not join a transaction, so its handler was not run"
         route = "/".join(_generalize_segment(segment) for segment in path.split("/"))
-        entry = f"{method} {route}"  # the entry of `paths` that we suggest
+        entry = f"{method} {route}"
         if has_dots or not _ROUTE.fullmatch(entry):
             return f"{problem}. No route can match it: check its method, and remove any empty, '.' or '..' segment"
         reason = (
@@ -108,4 +114,4 @@ def _compile_wildcards(entry: str) -> re.Pattern[str]:
 def _generalize_segment(segment: str) -> str:
     """Return "*" if a segment of a path looks like an id or cannot be written in a route, or else the segment."""
     is_literal = segment.isprintable() and re.fullmatch(_LITERAL_SEGMENT, segment) and not _ID.fullmatch(segment)
-    return segment if is_literal or not segment else "*"
+    return segment if is_literal or segment == "" else "*"

@@ -29,7 +29,7 @@ __all__ = ["is_harmless", "mark_atomic_requests", "take_over", "try_to_commit_ea
 _HARMLESS: Final = Impact.READS | Impact.SAVEPOINT | Impact.UNDOES | Impact.SETS_SESSION | Impact.ADVISORY_LOCK
 """The kinds of work that do not depend on when the database transaction ends."""
 
-_SELECT_MUST_CONTINUE: Final = (
+_SELECT_MUST_STAY_OPEN: Final = (
     "SELECT pg_current_xact_id_if_assigned() IS NOT NULL OR current_setting('transaction_isolation') <> 'read "
     "committed' OR EXISTS (SELECT FROM pg_cursors WHERE name <> '' AND NOT is_holdable)"
 )
@@ -138,20 +138,27 @@ def try_to_commit_early(resource: AliasResource, connection: Connection) -> bool
         elif driver_connection.info.transaction_status == TransactionStatus.IDLE:
             return True  # no statement has run yet, so PostgreSQL has nothing to commit
         else:
-            with driver_connection.cursor() as cursor:
-                cursor.execute(_SELECT_MUST_CONTINUE)
-                (must_stay_open,) = cursor.fetchone()
+            must_stay_open = _must_stay_open_on_postgresql(driver_connection)
         if must_stay_open:
             return False
-        path_and_roles = _read_path_and_roles(resource, driver_connection)
+
+        before_commit = _read_path_and_roles(resource, driver_connection)
         driver_connection.commit()
-        if _read_path_and_roles(resource, driver_connection) == path_and_roles:
+        has_kept_tenant = _read_path_and_roles(resource, driver_connection) == before_commit
+        if has_kept_tenant:
             return True
         with driver_connection.cursor() as cursor:
             # The mark for rollback below does not stop `copy()` or the driver's own cursors from writing.
             cursor.execute("SET TRANSACTION READ ONLY")
     connection.mark_for_rollback(UsageError(_LOST_TENANT))
     return False
+
+
+def _must_stay_open_on_postgresql(driver_connection: Any) -> bool:
+    with driver_connection.cursor() as cursor:
+        cursor.execute(_SELECT_MUST_STAY_OPEN)
+        (must_stay_open,) = cursor.fetchone()
+    return bool(must_stay_open)
 
 
 def _read_path_and_roles(resource: AliasResource, driver_connection: Any) -> object:

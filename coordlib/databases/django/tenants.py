@@ -20,7 +20,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from coordlib.databases.django.internals import Connection
 from coordlib.databases.postgresql.connection import TransactionStatus
@@ -59,18 +59,18 @@ class SettingsRecorder:
         self._hooks_need_settings = is_callee
         # The settings to read. The server cannot list custom variables, so `before` adds them as they are set.
         self._names = {"search_path", "role", "timezone"}
-        self._empty_snapshot: Settings | None = None  # the result of `snapshot`, until it has been filled in
+        self._unfilled_snapshot: Settings | None = None  # the dictionary that `snapshot` last returned
 
     @property
     def is_pending(self) -> bool:
         """Whether a snapshot still has to be filled in."""
-        return self._empty_snapshot is not None and self._hooks_need_settings
+        return self._unfilled_snapshot is not None and self._hooks_need_settings
 
     def snapshot(self) -> Settings:
         """Return a dictionary that will contain the present settings, if they are needed, once `finish` has run."""
-        if self._empty_snapshot is None:
-            self._empty_snapshot = {}
-        return self._empty_snapshot
+        if self._unfilled_snapshot is None:
+            self._unfilled_snapshot = {}
+        return self._unfilled_snapshot
 
     def before(self, statement: Statement) -> None:
         """Fill in the snapshot if `statement` may change a setting, and note the custom variables that it sets."""
@@ -94,19 +94,19 @@ class SettingsRecorder:
     def finish(self) -> None:
         """Fill in the snapshot if the hooks need it, and stop sharing it with later hooks. This may run a query."""
         self._fill_snapshot()
-        self._empty_snapshot = None
+        self._unfilled_snapshot = None
 
     def _fill_snapshot(self) -> None:
         connection = self._connection
         driver = connection.driver_connection
-        snapshot = self._empty_snapshot
+        snapshot = self._unfilled_snapshot
         if snapshot is None or not self._hooks_need_settings:
             return
         if connection.wrapper.vendor != "postgresql" or driver is None:
             return
         if driver.info.transaction_status != TransactionStatus.INTRANS:
             return  # the query needs a transaction that is open and has not failed
-        self._empty_snapshot = None
+        self._unfilled_snapshot = None
         with connection.internal_use():
             for name, value in _read_settings(driver, self._names).items():
                 if value is not None:
@@ -122,43 +122,50 @@ def capture_tenant(connection: Connection, settings: Settings) -> HookContext:
     return partial(_selecting_tenant, connection.wrapper, _tenant_of(connection.wrapper), settings)
 
 
-def _tenant_of(wrapper: Any) -> tuple[object, bool] | None:
-    """Return the arguments for `set_tenant`, if the backend is that of django-tenants."""
-    return (wrapper.tenant, wrapper.include_public_schema) if hasattr(wrapper, "set_tenant") else None
+class _Tenant(NamedTuple):
+    """The arguments for `set_tenant` in django-tenants."""
+
+    tenant: object
+    include_public_schema: bool
+
+
+def _tenant_of(wrapper: Any) -> _Tenant | None:
+    return _Tenant(wrapper.tenant, wrapper.include_public_schema) if hasattr(wrapper, "set_tenant") else None
 
 
 @contextmanager
-def _selecting_tenant(original_wrapper: Any, tenant: tuple[object, bool] | None, settings: Settings) -> Iterator[None]:
+def _selecting_tenant(original_wrapper: Any, tenant: _Tenant | None, settings: Settings) -> Iterator[None]:
     """Select `tenant` and `settings` for a block, on this thread's connection to the database of `original_wrapper`."""
     if asyncio._get_running_loop() is not None:  # a coroutine has no connection of its own
         yield
         return
     wrapper = Connection.peek(original_wrapper.alias).wrapper
-    to_restore: Settings = {}  # `apply` adds the earlier value of each setting that it changes
+    with ExitStack() as undo:
+        if wrapper is not original_wrapper:  # this is another thread
+            _drop_inherited_caches()
+        if tenant is not None:
+            undo.callback(wrapper.set_tenant, wrapper.tenant, wrapper.include_public_schema)
+            wrapper.set_tenant(*tenant)
+        if settings:
+            _apply_when_connected(wrapper, settings, undo)
+        yield
+
+
+def _apply_when_connected(wrapper: Any, settings: Settings, undo: ExitStack) -> None:
+    """Apply `settings` as soon as `wrapper` is open. Most hooks never use the database, so this does not connect."""
+    to_restore: Settings = {}  # the earlier value of each setting that `apply` changes
 
     def apply(connection: Any, **_: object) -> None:
-        """Apply `settings` once `wrapper` is open. As a signal handler, this is also called for other connections."""
-        if connection is wrapper:
+        if connection is wrapper:  # the signal is also sent for other connections
             current = _read_settings(wrapper.connection, settings)
             to_restore.update({name: value for name, value in current.items() if value != settings[name]})
             _write_settings(wrapper, {name: settings[name] for name in to_restore})
 
-    with ExitStack() as stack:
-        if wrapper is not original_wrapper:  # this is another thread
-            _drop_inherited_caches()
-        if tenant is not None:
-            previous_tenant = _tenant_of(wrapper) or ()  # never None here, which the type checker cannot tell
-            stack.callback(wrapper.set_tenant, *previous_tenant)
-            wrapper.set_tenant(*tenant)
-        if settings:
-            # Restore the previous settings afterwards, because a request may get the connection next.
-            stack.callback(_write_settings, wrapper, to_restore)
-            stack.callback(connection_created.disconnect, apply)
-            # Most hooks never use the database, so do not connect just to apply the settings. Wait until the hook does.
-            connection_created.connect(apply)
-            if wrapper.connection is not None:
-                apply(wrapper)
-        yield
+    undo.callback(_write_settings, wrapper, to_restore)  # because a request may get the connection next
+    undo.callback(connection_created.disconnect, apply)
+    connection_created.connect(apply)
+    if wrapper.connection is not None:
+        apply(wrapper)
 
 
 def _drop_inherited_caches() -> None:

@@ -611,7 +611,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
     # -- the commit protocol
 
     def prepare(self) -> Vote:
-        must_prepare = self._check_and_run_xa_end(will_prepare=True)
+        must_prepare = self._check_and_run_xa_end(is_two_phase=True)
         if not must_prepare:
             self._commit_unprepared(may_have_written=False)
             return Vote.READ_ONLY
@@ -627,7 +627,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         return Vote.YES
 
     def commit_one_phase(self) -> None:
-        self._check_and_run_xa_end(will_prepare=False)
+        self._check_and_run_xa_end(is_two_phase=False)
         self._commit_unprepared(may_have_written=True)
 
     def commit(self) -> None:
@@ -648,14 +648,11 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
 
     # -- the vote
 
-    def _check_and_run_xa_end(self, *, will_prepare: bool) -> bool:
+    def _check_and_run_xa_end(self, *, is_two_phase: bool) -> bool:
         """
         Check that the branch can commit, insert its marker if it must be prepared, and run XA END.
 
-        Return True if it must be prepared.
-
-        Args:
-            will_prepare: False for a one-phase commit. Even if True, a branch that wrote nothing is not prepared.
+        Return True if it must be prepared, which is the case if the commit has two phases and the branch has written.
 
         Raises:
             BranchFailed: The branch cannot commit, for example after a failed statement, and has been rolled back.
@@ -668,7 +665,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         self._statements.stop()
         if problem is None:
             try:
-                must_prepare = will_prepare and self.has_written()
+                must_prepare = is_two_phase and self.has_written()
                 if must_prepare:
                     self.resource.insert_marker(session, self.gtid, self.bqual)
                 session.execute(f"XA END {self._xid}")

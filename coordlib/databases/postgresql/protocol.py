@@ -81,7 +81,11 @@ _LOST_CONNECTION: Final = re.compile(
     r"closed the connection|connection[a-z ]* (closed|lost)|no connection|due to .*timeout|SSL (SYSCALL )?error"
     r"|could not (send|receive) data|consuming input failed"
 )
-"""The drivers' messages for a lost connection. Such an error has no SQLSTATE and no exception class of its own."""
+"""
+The drivers' messages for a lost connection, such as "server closed the connection unexpectedly".
+
+Such an error has no SQLSTATE and no exception class of its own.
+"""
 
 _SELECT_SERVER_SETTINGS: Final = (
     "SELECT current_setting('server_version_num'), current_setting('fsync'), pg_is_in_recovery()::text, "
@@ -448,7 +452,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         self._deferred_sql = ""  # SQL that `PostgreSQLBranch.defer` has left for the next message, if any
 
         # The evidence
-        self._system = UNKNOWN  # a hash of the server's system identifier
+        self._system_hash = UNKNOWN  # a hash of the server's system identifier
         self._wal_columns = NO_WAL_COLUMNS  # `WAL_COLUMNS` if the server allows it
         self._written_lsn = UNKNOWN  # a position in the WAL after the branch's writes
         self._early_evidence: bytes | None = None  # read before the vote, by `PostgreSQLBranch.select_with_evidence`
@@ -456,7 +460,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
 
         # Advisory locks
         self._is_keeping_locks = False  # True from the first call of `keep_advisory_locks` onwards
-        self._has_lost_lock = False  # whether the application has released a lock that the branch does not keep
+        self._has_unlocked_early = False  # whether the application has released a lock that the branch does not keep
 
     @property
     def is_connected(self) -> bool:
@@ -498,7 +502,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         self._watch_socket(connection.fileno())  # in case the server stops answering
         try:
             server = yield from self.resource.server_settings_gen(connection)
-            self._system = server.system
+            self._system_hash = server.system
             if server.reveals_timeline:
                 self._wal_columns = WAL_COLUMNS
             if not server.allows_prepared_statements:
@@ -520,7 +524,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
     def _note_statement(self, sql: bytes) -> None:
         """Check whether one of the application's statements releases an advisory lock that the branch does not keep."""
         if not self._is_keeping_locks and releases_advisory_lock(sql, Dialect.POSTGRESQL):
-            self._has_lost_lock = True
+            self._has_unlocked_early = True
 
     def _set_local_sql(self, server: _ServerSettings) -> str:
         """
@@ -558,7 +562,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         """Pack the evidence from two columns of `_BRANCH_COLUMNS`. Return None if there is no transaction number."""
         if not xid:  # a transaction without a number has written nothing
             return None
-        return Evidence(int(xid), self._system, parse_timeline(timeline)).pack()
+        return Evidence(int(xid), self._system_hash, parse_timeline(timeline)).pack()
 
     def _check_and_read_evidence_gen(self) -> Flow[bytes | None]:
         """
@@ -593,7 +597,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         if setting != self._setting_value:  # the application has ended the transaction, and has begun a new one
             yield from self._rollback_unprepared_gen()
             raise self._rolled_back_error(_ENDED_IN_SQL)
-        if xid and self._has_lost_lock:  # the branch has written, and an advisory lock no longer protects its writes
+        if xid and self._has_unlocked_early:  # the branch has written, and an advisory lock no longer protects that
             yield from self._rollback_unprepared_gen()
             raise self._rolled_back_error(RELEASED_EARLY)
         return self._pack_evidence(xid, timeline)
@@ -631,7 +635,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
     def _can_use_early_evidence(self) -> bool:
         """Return True if `_check_and_read_evidence_gen` can be skipped: the evidence is known, and all seems well."""
         connection = self._connection
-        if self._early_evidence is None or self._has_lost_lock or connection.status != TransactionStatus.INTRANS:
+        if self._early_evidence is None or self._has_unlocked_early or connection.status != TransactionStatus.INTRANS:
             return False
         # A readable socket may mean that the server has hung up. It is better to find that out with the check, after
         # which the branch is certainly rolled back. After an unanswered PREPARE, it might be prepared or not.
@@ -649,7 +653,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         else:
             evidence = yield from self._check_and_read_evidence_gen()
             preamble = "SELECT"  # PostgreSQL accepts a SELECT without columns
-        if evidence is None:
+        if evidence is None:  # the branch has neither written nor locked a row
             # Only a commit validates the reads of a serializable transaction, so a rollback would not do. Any NOTIFY
             # goes out now. (After a write, the server would refuse to prepare a transaction with a NOTIFY.)
             yield from self._commit_unprepared_gen(has_written=False)
@@ -802,7 +806,7 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
         is_same_transaction = setting == self._setting_value
         # With early evidence, the vote skips its check, and may send PREPARE on a connection that is already lost.
         # Without the system identifier, `classify_vanished_gen` could not prove that the branch was then rolled back.
-        can_prove_rollback = self._system != UNKNOWN
+        can_prove_rollback = self._system_hash != UNKNOWN
         if is_same_transaction and can_prove_rollback:
             self._early_evidence = self._pack_evidence(xid, timeline)
             self._evidence_savepoint = savepoint

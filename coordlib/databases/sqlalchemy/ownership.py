@@ -10,6 +10,8 @@ next user or refuses. Each transaction has a `UsedSessions`, which cleans up its
 * A *callee* is a service that has joined the transaction of another process. It *votes* on the commit when its work is
   done, and learns the outcome later.
 * A *registered* engine is one whose resource has been passed to `Cluster.resource`.
+* A transaction's `has_committed` is None while this process still works on it, and True only if it is known to have
+  committed. So `not has_committed` means that it has aborted or still may.
 
 Invariant: a session changes hands only while it has no uncommitted work, so one user never commits or discards the work
 of another. Whenever a transaction's writes may differ from what the session has cached, its objects are *expired*,
@@ -150,12 +152,8 @@ class SessionOwnership:
         if self.owner is not None:
             self._take_from(self.owner, session)
         self._contenders.clear()
-        for earlier in self._recent_owners:
-            # If it has aborted, or still may, the session must not keep the values that it wrote.
-            if not earlier.has_committed and self.may_see_writes_of(session, earlier):
-                self._is_stale = True
-                break
-        # Keep only those that have no outcome yet, for which `has_committed` is None.
+        if any(self._may_see_uncommitted_writes_of(session, earlier) for earlier in self._recent_owners):
+            self._is_stale = True
         self._recent_owners = {earlier for earlier in self._recent_owners if earlier.has_committed is None}
         if caller is not None and caller.is_open:
             self._state = _State.OWNED
@@ -168,7 +166,7 @@ class SessionOwnership:
         if owner.is_callee:
             with self.resetting(owner):
                 _roll_back_lost_work(session)
-        if not owner.has_committed and self.may_see_writes_of(session, owner):
+        if self._may_see_uncommitted_writes_of(session, owner):
             states = session.identity_map.all_states()
             self._uncertain_objects.update({state: owner for state in states if not state.expired})
         self.release()
@@ -183,6 +181,10 @@ class SessionOwnership:
         """Return True if `user` has written to a database that the session has used."""
         engines = self.engines | connected_engines(session)
         return any(registered.engine.dialect in user.written_databases for registered in engines)
+
+    def _may_see_uncommitted_writes_of(self, session: Session, user: CurrentTransaction) -> bool:
+        """Return True if the session may have loaded values that `user` has rolled back, or may yet roll back."""
+        return not user.has_committed and self.may_see_writes_of(session, user)
 
     def _expire(self, session: Session) -> None:
         """Expire the session's objects. If some cannot be expired yet, as with unflushed changes, it stays stale."""
@@ -201,9 +203,7 @@ class SessionOwnership:
         if state.expired or self._state is _State.RESETTING:
             return
         writer = self._uncertain_objects.get(state)
-        if writer is None or writer == self.owner:
-            return
-        if not writer.has_committed:
+        if writer is not None and writer != self.owner and not writer.has_committed:
             # For example, `account.balance += 1` would build on a balance that `writer` may yet roll back.
             raise refusal(caller, IN_USE)
 
@@ -225,8 +225,7 @@ class SessionOwnership:
     def before_close(self, session: Session, caller: CurrentTransaction | None) -> None:
         """Forget the session's users. Closing also rolls back, so it is refused whenever a rollback would be."""
         with self._lock:
-            if self._is_in_use_by_another(caller):
-                self.before_rollback(session, caller)
+            self.before_rollback(session, caller)
             self._state = _State.CLOSED
             self.owner = None
             vars(session).pop("_coordlib", None)

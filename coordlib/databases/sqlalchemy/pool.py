@@ -331,30 +331,30 @@ class Checkout:
             return pooled.dbapi_connection.cursor(*arguments, **options)
         return self._guarded_cursor(methodcaller("cursor", *arguments, **options), bool(is_server_side))
 
-    def _guarded_cursor(self, cursor_of: Callable[[object], Any], is_server_side: bool) -> GuardedCursor:
+    def _guarded_cursor(self, open_driver_cursor: Callable[[object], Any], is_server_side: bool) -> GuardedCursor:
         """Return a cursor that follows the caller, and that stops working if the checkout leaves its transaction."""
-        opened_by: Borrower | None = None
+        borrower_at_opening: Borrower | None = None
 
         def open_cursor() -> Any:
-            nonlocal opened_by
+            nonlocal borrower_at_opening
             if (membership := self._follow_caller()) is not None:
                 membership.shared.check_usable()
-            opened_by = self._borrower
-            return cursor_of(self._pooled_or_check_out().dbapi_connection)
+            borrower_at_opening = self._borrower
+            return open_driver_cursor(self._pooled_or_check_out().dbapi_connection)
 
-        def check_not_stale() -> None:
+        def check_same_borrower() -> None:
             self._refresh_state()  # this replaces the borrower if the transaction has ended
-            if opened_by is not self._borrower:
+            if borrower_at_opening is not self._borrower:
                 raise UsageError("this cursor or result belongs to a transaction that has ended: run the query again")
 
         def guard(statement: Statement) -> AbstractContextManager[None]:
             self._follow_caller()
-            check_not_stale()
+            check_same_borrower()
             if is_server_side:
                 statement = statement._replace(impact=statement.impact | Impact.STREAMS)
             return self._running_statement(statement)
 
-        check_fetch = check_not_stale if is_server_side else None  # any other cursor already has its rows
+        check_fetch = check_same_borrower if is_server_side else None  # any other cursor already has its rows
         return GuardedCursor(self, self._registered.sql_dialect, open_cursor, guard, check_fetch)
 
     def _can_pass_through(self) -> bool:
@@ -456,8 +456,14 @@ class Checkout:
             self._follow_caller()
             with self._running_statement(DRIVER_ACCESS):
                 return self._pooled_or_check_out()
-        # Beginning a turn may take SQL, which an asynchronous engine cannot run outside `greenlet_spawn`. So allow the
-        # access only if an earlier statement has begun the borrower's turn.
+        return self._expose_in_current_turn()
+
+    def _expose_in_current_turn(self) -> Any:
+        """
+        Return the pooled connection if an earlier statement has begun the borrower's turn, and refuse otherwise.
+
+        Beginning a turn may take SQL, which an asynchronous engine cannot run outside `greenlet_spawn`.
+        """
         caller = self._registered.find_transaction()
         if self._belongs_to_another(caller):
             raise refusal(caller, IN_USE)
@@ -537,7 +543,7 @@ class Checkout:
     def rollback(self) -> None:
         """Roll back provisionally inside a transaction, and for real outside one."""
         membership = self._membership
-        if membership and self._belongs_to_another(self._registered.find_transaction()):
+        if membership is not None and self._belongs_to_another(self._registered.find_transaction()):
             if self._borrower.is_busy:
                 # The other transaction is losing work, so it must not commit. `refuse` sees to that, and returns an
                 # error. We do not raise it, so that the rollback succeeds.
@@ -551,19 +557,19 @@ class Checkout:
         """End the session's database transaction: for real on its own connection, or provisionally on a shared one."""
         membership = self._refresh_membership()
         borrower = self._borrower
-        if membership is None:
-            self._state = _State.PLAIN
-            borrower.impact = Impact.NONE
-            borrower.locked_table = ""
-            borrower.streams.clear()
-            if borrower.connection is not None:
-                driver: Any = borrower.connection.dbapi_connection
-                if is_commit:
-                    driver.commit()
-                else:
-                    driver.rollback()
-        else:
+        if membership is not None:
             self._end_turn(membership, borrower, is_commit=is_commit)
+            return
+        self._state = _State.PLAIN  # this ends LOST_WRITES and LOST_CONTEXT
+        borrower.impact = Impact.NONE
+        borrower.locked_table = ""
+        borrower.streams.clear()
+        if borrower.connection is not None:
+            driver: Any = borrower.connection.dbapi_connection
+            if is_commit:
+                driver.commit()
+            else:
+                driver.rollback()
 
     @staticmethod
     def _end_turn(membership: _Membership, borrower: Borrower, *, is_commit: bool) -> None:

@@ -63,6 +63,10 @@ _HAS_DEFERRED_TRIGGERS: Final = "(EXISTS (SELECT FROM pg_trigger WHERE tginitdef
 _NEEDS_PLAIN_BEGIN: Final = Impact.UNDOES | Impact.SETS_TRANSACTION | Impact.LOCKS_TABLE
 """The kinds of first statement for which BEGIN is sent without a query. See `PostgreSQLSavepoint.before`."""
 
+# The whole impact of each of these statements when it is sent on its own. Every statement has the flag READS.
+_BARE_SET_TRANSACTION: Final = Impact.READS | Impact.SETS_TRANSACTION
+_BARE_LOCK_TABLE: Final = Impact.READS | Impact.LOCKS_TABLE
+
 _UNKNOWN_SETTINGS: Final = (
     "coordlib cannot tell which search path, role or other settings should apply after this session's commit(), "
     "because they were changed by a stored function, under a computed name, or before the transaction began. Change "
@@ -108,7 +112,7 @@ class PostgreSQLSavepoint:
         self._has_adopted_settings = False  # see `adopt`; these cannot be restored by a rollback either
 
         # Deferred triggers.
-        self._has_switched_tenant = False  # whether committed changes may have been made under another tenant
+        self._may_have_switched_tenant = False  # whether committed changes may have been made under another tenant
         self._has_unsafe_triggers = False  # whether that is so, and the database has deferred triggers
 
     @property
@@ -174,11 +178,10 @@ class PostgreSQLSavepoint:
                 self._changed_settings.note_partial_rollback()
             return
         # The second is SET TRANSACTION on its own, because the isolation level cannot be changed inside a savepoint.
-        # (Every statement has the flag READS.)
-        if not self._has_savepoint and statement.impact == Impact.READS | Impact.SETS_TRANSACTION:
+        if not self._has_savepoint and statement.impact == _BARE_SET_TRANSACTION:
             return
         # The third is LOCK TABLE on its own, because a query would take the snapshot before the lock is granted.
-        if not self._has_savepoint and statement.impact == Impact.READS | Impact.LOCKS_TABLE:
+        if not self._has_savepoint and statement.impact == _BARE_LOCK_TABLE:
             self._run(SET_SAVEPOINT)
             self._has_savepoint = True
             return
@@ -222,37 +225,42 @@ class PostgreSQLSavepoint:
             impact: The combined impact of those statements.
             keeps_settings: If true, local settings stay in effect until the next commit.
         """
-        self._has_unknown_settings |= self._has_adopted_settings
+        if self._has_adopted_settings:
+            self._has_unknown_settings = True
         if not self._has_savepoint:
             return
         changes = self._changed_settings
         committed_impact = self._committed_impact | impact
-        has_switched_tenant = self._has_switched_tenant
+        may_have_switched_tenant = self._may_have_switched_tenant
         restorations = ""
         if changes:
             # Deferred triggers for the rows changed so far may run under other settings at the real commit.
             if committed_impact & Impact.CHANGES and changes.may_select_tenant:
-                has_switched_tenant = True
+                may_have_switched_tenant = True
             if not keeps_settings:
                 restorations = ", ".join(changes.restorations())
 
-        sql = _commit_sql(impact, restorations, asks_for_triggers=has_switched_tenant)
+        sql = _commit_sql(impact, restorations, asks_for_triggers=may_have_switched_tenant)
         # Run `sql`. To save a round trip at the vote, the branch adds columns of its own, and removes them again.
         identity, has_triggers = self._branch.select_with_evidence(sql, savepoint="coordlib")
 
+        # Record the commit only now, because `sql` fails if a deferred constraint is violated.
         if self._was_changed_by_function(identity) or (changes and changes.is_uncertain):
             self._has_unknown_settings = True
         self._committed_impact = committed_impact
-        self._has_switched_tenant = has_switched_tenant
+        self._may_have_switched_tenant = may_have_switched_tenant
         self._has_unsafe_triggers = has_triggers == "true"
         if changes and not keeps_settings:
             self._forget_changes()
 
     def rollback(self, *, is_urgent: bool) -> None:
         """Return to the savepoint. Unless `is_urgent`, this is put off until the next statement or the vote."""
-        self._has_unknown_settings |= self._has_adopted_settings
-        self._owes_rollback = self._has_savepoint and not is_urgent
-        if self._has_savepoint and is_urgent:
+        if self._has_adopted_settings:
+            self._has_unknown_settings = True
+        if not self._has_savepoint:
+            return
+        self._owes_rollback = not is_urgent
+        if is_urgent:
             self._run(ROLL_BACK_TO_SAVEPOINT)
             self._forget_changes()
 

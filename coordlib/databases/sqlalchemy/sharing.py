@@ -55,7 +55,7 @@ from coordlib.txn.refusals import as_refusal
 
 # isort: split
 from sqlalchemy.engine import Engine
-from sqlalchemy.pool import NullPool, PoolProxiedConnection
+from sqlalchemy.pool import NullPool, Pool, PoolProxiedConnection
 
 __all__ = ["DISCARDED", "SharedConnection"]
 
@@ -275,23 +275,25 @@ class SharedConnection:
                 # The listeners have run on the borrower's own connection, which only the first borrower keeps using.
                 needs_listeners = not is_first
             elif is_first:
-                self.pooled = check_out()
-                self._state = _State.IDLE
-                self._savepoint = self._savepoint_on(self.pooled.dbapi_connection)
-                needs_listeners = False  # the pool has just called them
-                if self._savepoint.is_in_transaction:
-                    # A listener has run SQL. Undo it and have it repeated, so that it comes after the savepoint like
-                    # any other work of this borrower.
-                    self.pooled.rollback()
-                    needs_listeners = True
-                if isinstance(pool, NullPool) and pool.dispatch.checkout:
-                    # `_check_null_pool` has to know which settings the listeners change, and only sees their statements
-                    # if they run again on the shared connection.
-                    needs_listeners = True
+                needs_listeners = self._check_out_first(pool, check_out)
             else:
                 needs_listeners = True
         self._borrowers = [*self._others(borrower), borrower]
         return needs_listeners
+
+    def _check_out_first(self, pool: Pool, check_out: Callable[[], PoolProxiedConnection]) -> bool:
+        """Take the shared connection from the pool, and return True if the pool's listeners must run on it again."""
+        self.pooled = check_out()  # this calls the listeners
+        self._state = _State.IDLE
+        self._savepoint = self._savepoint_on(self.pooled.dbapi_connection)
+        has_listener_run_sql = self._savepoint.is_in_transaction
+        if has_listener_run_sql:
+            # Undo that SQL and have it repeated, so that it comes after the savepoint like any other work.
+            self.pooled.rollback()
+        # `_check_null_pool` has to know which settings the listeners change, and only sees their statements if they
+        # run again on the shared connection.
+        must_observe_listeners = isinstance(pool, NullPool) and bool(pool.dispatch.checkout)
+        return has_listener_run_sql or must_observe_listeners
 
     def _check_null_pool(self, borrower: Borrower, check_out: Callable[[], PoolProxiedConnection]) -> None:
         """
@@ -354,7 +356,7 @@ class SharedConnection:
         borrower.connection = None
         borrower.impact = impact
 
-    def _others(self, borrower: Borrower | None) -> list[Borrower]:
+    def _others(self, borrower: Borrower) -> list[Borrower]:
         """Return the borrowers that still use the connection, except for `borrower`."""
         return [other for other in self._borrowers if other is not borrower and not other.has_left]
 
@@ -384,7 +386,7 @@ class SharedConnection:
             if not self.is_held_by(borrower):
                 self._begin_turn(borrower, statement)
             self._check_not_overtaken(borrower, statement)
-            self._track_transaction(borrower, statement)
+            self._track_apparent_transaction(borrower, statement)
             is_bare_lock_table = statement.impact == Impact.READS | Impact.LOCKS_TABLE
             if is_bare_lock_table:
                 # Check before the savepoint is set, because PostgreSQL always reports a snapshot inside a savepoint.
@@ -439,7 +441,7 @@ class SharedConnection:
                 reason="isolation-level",
             )
 
-    def _track_transaction(self, holder: Borrower, statement: Statement) -> None:
+    def _track_apparent_transaction(self, holder: Borrower, statement: Statement) -> None:
         """
         Begin the holder's apparent transaction, and track whether it may believe that the driver has committed for it.
 
@@ -520,7 +522,7 @@ class SharedConnection:
             if borrower.impact & Impact.CHANGES:
                 self._overtake_others(borrower)
         except Exception as error:
-            cause = self._statement_error
+            earlier_error = self._statement_error
             self.note_error(error)
             self.rollback(borrower)
             if sqlstate_of(error) != _IN_FAILED_TRANSACTION:
@@ -533,7 +535,7 @@ class SharedConnection:
                     "a statement failed, and the session was committed anyway. To ignore an error, call rollback() or "
                     "run the statement in begin_nested()",
                 )
-                raise refusal from cause
+                raise refusal from earlier_error
 
     def _overtake_others(self, writer: Borrower) -> None:
         """Record that `writer` has committed changes in the middle of the other borrowers' database transactions."""
@@ -577,24 +579,7 @@ class SharedConnection:
         if self._holder is not borrower or self.failure is not None:
             return
         try:
-            if borrower.is_enlisted:
-                # The application never commits this session, so it would not notice that the work is lost.
-                refusal = self.refuse("discarded-work", DISCARDED)
-                refusal.__cause__ = self._statement_error
-            elif self._may_lose_commit(borrower):
-                # Roll back before refusing. If the driver has sent a real COMMIT, the savepoint is gone and the
-                # rollback raises, so the branch fails with that error and not with the false claim of discarded work.
-                self._savepoint.rollback(is_urgent=True)
-                self.refuse("discarded-work", _LOST_BLOCK)
-            elif self._committed is _Committed.NO_CHANGES:
-                self._savepoint.rollback(is_urgent=True)  # an urgent rollback is sent at once
-            elif self._committed is _Committed.CHANGES:
-                # A read after a commit, such as `refresh()`, is usually the last statement and leaves nothing to undo.
-                # Sending its rollback together with the vote saves a round trip.
-                can_wait = borrower.impact == Impact.READS and not self._statement_error
-                self._savepoint.rollback(is_urgent=not can_wait)
-            else:
-                self._roll_back_under_kept_lock(borrower)
+            self._undo_work_of(borrower)
         except Exception as error:
             # Prefer the statement's error, which may be the cause: on MariaDB, a deadlock also removes the savepoint.
             self.fail(self._statement_error or error)
@@ -603,6 +588,27 @@ class SharedConnection:
         if self._committed is _Committed.CHANGES_UNDER_LOCK:
             self._committed = _Committed.CHANGES
 
+    def _undo_work_of(self, holder: Borrower) -> None:
+        """Undo the holder's work, or fail the branch if the application counts on that work or on a kept lock."""
+        if holder.is_enlisted:
+            # The application never commits this session, so it would not notice that the work is lost.
+            refusal = self.refuse("discarded-work", DISCARDED)
+            refusal.__cause__ = self._statement_error
+        elif self._may_lose_commit(holder):
+            # Roll back before refusing. If the driver has sent a real COMMIT, the savepoint is gone and the rollback
+            # raises, so the branch fails with that error and not with the false claim of discarded work.
+            self._savepoint.rollback(is_urgent=True)
+            self.refuse("discarded-work", _LOST_BLOCK)
+        elif self._committed is _Committed.NO_CHANGES:
+            self._savepoint.rollback(is_urgent=True)  # an urgent rollback is sent at once
+        elif self._committed is _Committed.CHANGES:
+            # A read after a commit, such as `refresh()`, is usually the last statement and leaves nothing to undo.
+            # Sending its rollback together with the vote saves a round trip.
+            can_wait = holder.impact == Impact.READS and not self._statement_error
+            self._savepoint.rollback(is_urgent=not can_wait)
+        else:
+            self._roll_back_under_kept_lock(holder)
+
     def _roll_back_under_kept_lock(self, holder: Borrower) -> None:
         """
         Stand in for a rollback in the state CHANGES_UNDER_LOCK.
@@ -610,25 +616,22 @@ class SharedConnection:
         Returning to the savepoint would free the advisory lock, which must last until the real commit. So the savepoint
         moves forward instead if there is nothing to undo, and otherwise the branch fails.
         """
-        needs_undoing = self._statement_error or holder.impact & Impact.SETS_SESSION or self._has_written(holder)
+        needs_undoing = self._statement_error or holder.impact & Impact.SETS_SESSION or self._may_have_written(holder)
         if needs_undoing:
             self.refuse("unsupported", RELEASED_EARLY)
         else:
+            holder.impact &= ~Impact.CHANGES  # it has turned out to have written nothing
             self._end_turn_keeping_work(holder)
 
-    def _has_written(self, holder: Borrower) -> bool:
-        """
-        Return True if the holder may have uncommitted writes. If it has none, also clear `CHANGES` from its `impact`.
-
-        If the text of its statements leaves that open, ask the server. After a failed statement, assume that it has
-        written.
-        """
+    def _may_have_written(self, holder: Borrower) -> bool:
+        """Return True if the holder may have uncommitted writes. Ask the server if its statements leave that open."""
         if holder.impact & Impact.WRITES:
             return True
-        if holder.impact & Impact.CHANGES and (self._statement_error or self._savepoint.has_new_writes()):
-            return True
-        holder.impact &= ~Impact.CHANGES
-        return False
+        if not holder.impact & Impact.CHANGES:
+            return False
+        if self._statement_error:
+            return True  # assume the worst, because the server may not answer after a failed statement
+        return self._savepoint.has_new_writes()
 
     def _may_lose_commit(self, holder: Borrower) -> bool:
         """Return True if a rollback could undo writes that the driver would have committed outside a transaction."""
@@ -651,8 +654,9 @@ class SharedConnection:
 
     def _end_abandoned_turn(self, holder: Borrower) -> None:
         """End the turn of a holder that has neither committed nor rolled back. Refuse if that would lose writes."""
-        if self._has_written(holder):
+        if self._may_have_written(holder):
             raise TransactionRefused(UNCOMMITTED, reason="discarded-work") from self._statement_error
+        holder.impact &= ~Impact.CHANGES  # it has turned out to have written nothing
         self.rollback(holder)
 
     # -- the end of the branch
@@ -679,8 +683,8 @@ class SharedConnection:
         # The first dependant keeps the connection, provided that it is configured with that borrower's options.
         dependants = [
             borrower
-            for borrower in self._others(None)
-            if borrower is self._lender or borrower.history & TIED_TO_CONNECTION
+            for borrower in self._borrowers
+            if not borrower.has_left and (borrower is self._lender or borrower.history & TIED_TO_CONNECTION)
         ]
         # After a failure, statements that should have reset a setting or released a lock may have been refused.
         if not is_usable or self.failure or not self._savepoint.is_reusable(is_rolled_back=is_rolled_back):

@@ -77,6 +77,10 @@ class _Outcome(NamedTuple):
     scope: Scope
     is_committed: Future[bool]
 
+    @property
+    def is_known(self) -> bool:
+        return self.is_committed.done()
+
 
 _request: Final[ContextVar[_JoinedRequest | None]] = ContextVar("coordlib_background_request", default=None)
 """The joined request that the current context is serving, if any."""
@@ -107,7 +111,6 @@ def joined_request(asgi_scope: Mapping[str, Any], is_answered: Callable[[], bool
 )
 def _wrap_init(init: Function) -> Function:
     def init_and_register(task: Any, /, *arguments: Any, **options: Any) -> None:
-        """Store the outcome that the task depends on in `_coordlib_outcome`, or leave that for `_take_outcome`."""
         init(task, *arguments, **options)
         outcome = _subscribe_to_outcome(task)
         if outcome is not None:
@@ -166,9 +169,13 @@ def _subscribe_to_outcome(task: Any) -> _Outcome | None:
 
 
 def _take_outcome(task: Any) -> _Outcome | None:
-    """Return the outcome that this call of `task` depends on, if any, and make the task forget it for later calls."""
+    """
+    Return the outcome that this call of `task` depends on, if any, and make the task forget it for later calls.
+
+    The task's `_coordlib_outcome` is the outcome of the transaction that created it, or None if it is an independent
+    task of a joined request. Any other task lacks the attribute, and depends on the transaction that calls it.
+    """
     if "_coordlib_outcome" not in vars(task):
-        # The task was created outside any transaction, or is being reused, so it belongs to the current transaction.
         return _subscribe_to_outcome(task)
     outcome: _Outcome | None = vars(task).pop("_coordlib_outcome")
     return outcome
@@ -191,7 +198,8 @@ async def _run_or_detach(start: _TaskCall, outcome: _Outcome | None) -> None:
             await run()
         else:
             sessions = await _watch_sessions(outcome.scope)
-            detached = _DetachedTasks(outcome.scope, sessions)  # adds itself to `_detached`, and starts its runner
+            detached = _DetachedTasks(outcome.scope, sessions)
+            detached.start()
             detached.add(run)
 
 
@@ -200,15 +208,15 @@ async def _wait_in_request(outcome: _Outcome) -> bool:
     request = _request.get()
     if request is None:
         # The application has begun the transaction itself, and may end it only after this call has returned.
-        return outcome.is_committed.done()
+        return outcome.is_known
     if not request.is_answered():
         return False  # the caller cannot commit before it has the response
     if context_holds():
         return False  # the request would keep its locks while it waits, and the caller may need them to finish
     with _logging_cancellation():
-        is_committed = asyncio.wrap_future(outcome.is_committed)
-        await asyncio.wait([is_committed], timeout=outcome.scope.outcome_timeout_seconds)
-    return outcome.is_committed.done()
+        decision = asyncio.wrap_future(outcome.is_committed)
+        await asyncio.wait([decision], timeout=outcome.scope.outcome_timeout_seconds)
+    return outcome.is_known
 
 
 async def _run_if_committed(start: _TaskCall, outcome: _Outcome | None) -> None:
@@ -243,11 +251,7 @@ def _logging_cancellation() -> Iterator[None]:
 
 
 class _DetachedTasks:
-    """
-    The tasks of one transaction that run after their request. As in Starlette, a failure skips the remaining tasks.
-
-    Creating this object starts the asyncio task that will run them. The object is in `_detached` until that finishes.
-    """
+    """The tasks of one transaction that run after their request. As in Starlette, a failure skips the rest."""
 
     def __init__(self, scope: Scope, sessions: list[RequestSession]) -> None:
         self._queue: list[_TaskCall] = []
@@ -256,8 +260,11 @@ class _DetachedTasks:
         self._sessions = sessions
         self._uploads = _take_uploads()
         self._is_committed = scope.hooks.add_waiter()
+
+    def start(self) -> None:
+        """Start the asyncio task that will run the tasks. This object stays in `_detached` until that has finished."""
         self._runner = asyncio.create_task(self._run_and_log())
-        _detached[scope] = self
+        _detached[self._scope] = self
 
     def add(self, run: _TaskCall) -> None:
         self._queue.append(run)

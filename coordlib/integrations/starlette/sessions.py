@@ -50,7 +50,8 @@ class _Tenant(NamedTuple):
     """The state that a session loses with its connection."""
 
     schemas: Any  # the execution option `schema_translate_map`
-    settings: dict[str, str] | None  # such as "search_path", or None if they could not be read
+    settings: dict[str, str]  # such as "search_path"
+    has_unknown_settings: bool = False  # whether the request has changed settings that could not be read
 
 
 class RequestSession:
@@ -120,7 +121,7 @@ class RequestSession:
         tenant = self._tenants.get(connection.engine)
         if tenant is None:
             return
-        if tenant.settings is None:
+        if tenant.has_unknown_settings:
             connection.invalidate()  # so that a task that catches the error cannot continue without its tenant
             raise UsageError(
                 "this background task runs after its request has closed the session, whose connection may have had "
@@ -149,21 +150,23 @@ def _tenant_of(connection: Connection) -> _Tenant:
     schemas = connection.get_execution_options().get("schema_translate_map")
     checkout = checkout_of(connection)  # coordlib's wrapper of a pooled connection, which notes changes to settings
     if checkout is None:
-        return _Tenant(schemas, {})
+        return _Tenant(schemas, settings={})
     is_postgresql = connection.dialect.name == "postgresql"
     # A statement such as `SELECT f()` may change a setting without naming it.
     knows_all_names = UNKNOWN_SETTING not in checkout.setting_names
     if is_postgresql and checkout.has_unfinished_work and knows_all_names:
         names = sorted({"search_path", "role", *checkout.setting_names})
         with suppress(SQLAlchemyError, UsageError):
-            missing_ok = True
-            query = select(*(func.current_setting(name, missing_ok) for name in names))
-            values = connection.execute(query).one()
-            return _Tenant(schemas, dict(zip(names, values, strict=True)))
-    # The settings were not read, or the query failed. That only matters if the request has changed any.
-    if checkout.setting_names:
-        return _Tenant(schemas, settings=None)
-    return _Tenant(schemas, settings={})
+            return _Tenant(schemas, _read_settings(connection, names))
+    # The settings were not read, or the query failed.
+    return _Tenant(schemas, settings={}, has_unknown_settings=bool(checkout.setting_names))
+
+
+def _read_settings(connection: Connection, names: list[str]) -> dict[str, str]:
+    missing_ok = True
+    query = select(*(func.current_setting(name, missing_ok) for name in names))
+    values = connection.execute(query).one()
+    return dict(zip(names, values, strict=True))
 
 
 def _wrap_clear(clear: Function) -> Function:
