@@ -40,10 +40,10 @@ Rows = frozenset[tuple[str, str]]
 """Rows of one table, identified by the (column, value) pairs of their keys, such as {("id", "7"), ("id", "8")}."""
 
 # These patterns match tokens that are separated by single spaces.
-_ASSIGNMENT: Final = re.compile(r"(?:^| , )(\S+) = ")  # a column in a SET clause
-_VALUE: Final = re.compile(r"(?:^| )(?:[$%'?\d]|(?:null|true|false)\b)")  # a parameter or a constant
+_ASSIGNMENT: Final = re.compile(r"(?:^| , )(\S+) = ")  # "a = " and " , b = " in the SET clause "a = 1 , b = 2"
+_PARAMETER_OR_CONSTANT: Final = re.compile(r"(?:^| )(?:[$%'?\d]|(?:null|true|false)\b)")  # such as $1, 'a' or null
 _LOCKING_CLAUSE: Final = re.compile(" (for update|for no key update|for share|lock in share mode)")
-_TIMESTAMP: Final = re.compile("updated|modified")  # a column such as updated_at is harmless to overwrite
+_TIMESTAMP_COLUMN: Final = re.compile("updated|modified")  # as in updated_at, which is harmless to overwrite
 
 
 class Access(Enum):
@@ -71,7 +71,7 @@ def find_reads(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[TableRea
     first_tokens = selects[0][:3] if selects else []
     if first_tokens == ["select", "exists", "("]:
         return
-    is_count = first_tokens == ["select", "count", "("]
+    is_count = first_tokens == ["select", "count", "("]  # then even the reads of its subqueries are summaries
     for tokens in selects:
         sources = list(find_sources(tokens))
         for source in sources:
@@ -98,7 +98,7 @@ def _locks_table(tokens: list[str], alias: str) -> bool:
     if "of" not in tokens:
         return True
     named_tables = tokens[tokens.index("of") :]  # as in FOR UPDATE OF item
-    return alias in map(_name, named_tables)
+    return alias in map(_bare_name, named_tables)
 
 
 def _access_of_select(
@@ -107,7 +107,8 @@ def _access_of_select(
     """
     Return how a SELECT reads the table `alias`, or None if it selects nothing from it but its primary key.
 
-    The primary key alone is harmless, because it is not a value that the application would change and write back.
+    For the table `item`, `SELECT price` is a LOAD, and `SELECT sum(price)` is a SUMMARY. `SELECT id` gives None,
+    because the primary key is not a value that the application would change and write back.
     """
     select_list = takewhile(lambda token: token != "from", tokens)
     # Visit each word after SELECT together with its two neighbours. The last word's right neighbour is "".
@@ -116,7 +117,7 @@ def _access_of_select(
     for before, word, after in zip(words, words[1:], words[2:], strict=False):
         if not _is_column(before, word, after):
             continue
-        qualifier = _name(word.rpartition(".")[0])  # "item" in item.price
+        qualifier = _bare_name(word.rpartition(".")[0])  # "item" in item.price
         if qualifier:
             is_from_table = qualifier == alias
         else:
@@ -125,7 +126,7 @@ def _access_of_select(
             continue
         if before == "(":  # the argument of a function, as in sum(price)
             access = Access.SUMMARY
-        elif _name(word) not in map(str.lower, primary_key):
+        elif _bare_name(word) not in map(str.lower, primary_key):
             return Access.LOAD
     return access
 
@@ -158,17 +159,18 @@ def _can_lose_a_change(tokens: list[str]) -> bool:
     """Return True if an UPDATE sets a column to a value from the application, whatever the column held before."""
     after_set = " ".join(tokens[tokens.index("set") + 1 :])
     set_clause, _, condition = after_set.partition(" where ")
-    # Splitting at a pattern with a group gives the text before the first column, and then columns and values in turn.
+    # For example, "a = $1 , b = b + 1" is split into ["", "a", "$1", "b", "b + 1"].
     _, *parts = _ASSIGNMENT.split(_without_returning(set_clause))
-    columns = [_name(part) for part in parts[::2]]
+    columns = [_bare_name(part) for part in parts[::2]]
     new_values = dict(zip(columns, parts[1::2], strict=True))
 
-    names_in_condition = {_name(token) for token in _without_returning(condition).split()}
-    if not names_in_condition.isdisjoint(columns):
-        return False  # a compare-and-set, such as SET version = 2 WHERE version = 1
+    names_in_condition = {_bare_name(token) for token in _without_returning(condition).split()}
+    is_compare_and_set = not names_in_condition.isdisjoint(columns)  # as in SET version = 2 WHERE version = 1
+    if is_compare_and_set:
+        return False
     for column, value in new_values.items():
-        uses_old_value = column in map(_name, value.split())  # as in SET stock = stock - 1
-        if _VALUE.search(value) and not uses_old_value and not _TIMESTAMP.search(column):
+        uses_old_value = column in map(_bare_name, value.split())  # as in SET stock = stock - 1
+        if _PARAMETER_OR_CONSTANT.search(value) and not uses_old_value and not _TIMESTAMP_COLUMN.search(column):
             return True
     return False
 
@@ -236,6 +238,6 @@ def _locked_table(source: Source, keys: TableKeys) -> str:
     return next((table for table in keys if table.lower() == source.table.lower()), "")
 
 
-def _name(token: str) -> str:
+def _bare_name(token: str) -> str:
     """Return the last part of a qualified name, in lower case and without quotes."""
     return token.rpartition(".")[2].strip('"').lower()

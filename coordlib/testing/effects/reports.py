@@ -81,7 +81,7 @@ class CheckedRequest:
     path: str
     find_handlers: Callable[[], Iterable[object]]
     scratch_paths: set[str] = field(default_factory=set)
-    reported_files: dict[object, set[tuple[str, ...]]] = field(default_factory=dict)
+    reported_files: dict[tuple[StackFrame, str], set[tuple[str, ...]]] = field(default_factory=dict)
 
     def is_scratch(self, file: str) -> bool:
         """Return True if `file` is one of the `scratch_paths`, or is inside one."""
@@ -129,29 +129,15 @@ class Reporter:
         if passes_through(libraries, *effect.unless_by) or self._is_accepted((*libraries, place)):
             return
 
-        # The effect may be a task queue or a mail backend sending a message, which coordlib can hold back until the
-        # commit. For each such library, the application chooses to defer its messages or to send them independently.
-        for name, module in _DEFERRABLE.items():
-            if not passes_through(libraries, module):
-                continue
-            if not has_choice(name) or not is_deferring():
-                # The application has not chosen, or this thread is outside the transaction. Report the message itself
-                # instead of the write or connection that carries it.
-                effect = _undeferred_message(name)
-                continue
-            if not is_deferred(name):
-                return  # the application has chosen to send independently
-            if passes_through(libraries, "coordlib.integrations"):
-                return  # coordlib's adapter for the library has dealt with the message
-
-        if self._is_new(request, own_frames, effect):
+        reportable = _allow_for_deferral(effect, libraries)
+        if reportable is not None and self._is_new(request, own_frames, reportable):
             log.warning(
                 '%s %s at %s:%s, which an abort cannot undo. %s. If it is harmless, add "%s" to the accepted effects',
                 _printable(f"{request.method} {request.path}"),
-                _printable(effect.action),
+                _printable(reportable.action),
                 place.file,
                 place.line,
-                effect.remedy,
+                reportable.remedy,
                 _accepted_entry(place),
                 extra={"event": "transaction.side-effect"},
             )
@@ -166,14 +152,14 @@ class Reporter:
 
         The route includes the read's frames, because the writes of many handlers may come from one shared commit.
         """
-        readers, read_libraries = _split_query(read)
-        writers, write_libraries = _split_query(write)
-        reader = readers[0]
-        writer = writers[0]
+        read_route, read_libraries = _split_query(read)
+        write_route, write_libraries = _split_query(write)
+        reader = read_route[0]
+        writer = write_route[0]
         if self._is_accepted((*read_libraries, reader, *write_libraries, writer)):
             return
         # Each call is a new claimant, so a route is reported only once, even within one request.
-        if self._claim_route((table, readers, writers), claimant=object()):
+        if self._claim_route((table, read_route, write_route), claimant=object()):
             log.warning(
                 "%s wrote to %s at %s:%s after reading it without a lock at %s:%s. %s. "
                 'If it is harmless, add "%s" to the accepted effects',
@@ -237,6 +223,27 @@ def _accepted_entry(place: StackFrame) -> str:
     """Return the entry of `accepted` that would silence `place`, such as "shop/views.py:upload"."""
     folder_and_file = "/".join(place.file.split("/")[-2:])
     return f"{folder_and_file}:{place.function}"
+
+
+def _allow_for_deferral(effect: SideEffect, libraries: Stack) -> SideEffect | None:
+    """
+    Return the effect to report, which is normally `effect`, or None if it is a message that needs no report.
+
+    For each task queue or mail backend, the application chooses to defer its messages or to send them independently.
+    """
+    for name, module in _DEFERRABLE.items():
+        if not passes_through(libraries, module):
+            continue
+        if has_choice(name) and is_deferring():
+            if not is_deferred(name):
+                return None  # the application has chosen to send independently
+            if passes_through(libraries, "coordlib.integrations"):
+                return None  # coordlib's adapter for the library has dealt with the message
+        else:
+            # The application has not chosen, or this thread is outside the transaction. Report the message itself
+            # instead of the write or connection that carries it.
+            effect = _undeferred_message(name)
+    return effect
 
 
 def _undeferred_message(library: str) -> SideEffect:

@@ -43,11 +43,15 @@ _REDIS_REMEDY: Final = (
     "is held until the outcome"
 )
 
-# The Redis commands that change no data.
+# The Redis commands that change no data. The pattern must match the whole name of a command.
 _REDIS_READS: Final = re.compile(
     r"AUTH|CLIENT|CLUSTER|COMMAND|HELLO|INFO|PING|READONLY|SELECT|SENTINEL|SCRIPT|TIME|MULTI|EXEC|DISCARD|(UN)?WATCH"
-    r"|[PS]?(UN)?SUBSCRIBE|(H|JSON\.)?M?GET(ALL|BIT)?|H?(EXISTS|KEYS|VALS|P?TTL)|[HSZ]?SCAN|TYPE|DBSIZE|LINDEX|LPOS"
-    r"|(GET|[LXZ])(REV)?RANGE(BY\w+)?|\w+(LEN|CARD|COUNT|MEMBERS?|_RO)|Z(M?SCORE|(REV)?RANK)|[SZ](DIFF|INTER|UNION)"
+    r"|[PS]?(UN)?SUBSCRIBE"
+    r"|(H|JSON\.)?M?GET(ALL|BIT)?"  # GET, MGET, HGETALL, JSON.GET
+    r"|H?(EXISTS|KEYS|VALS|P?TTL)|[HSZ]?SCAN|TYPE|DBSIZE|LINDEX|LPOS"
+    r"|(GET|[LXZ])(REV)?RANGE(BY\w+)?"  # LRANGE, ZREVRANGEBYSCORE
+    r"|\w+(LEN|CARD|COUNT|MEMBERS?|_RO)"  # STRLEN, SCARD, SISMEMBER, EVAL_RO
+    r"|Z(M?SCORE|(REV)?RANK)|[SZ](DIFF|INTER|UNION)"  # ZSCORE, ZREVRANK, SUNION, but not SUNIONSTORE
     r"|XINFO|XREAD|FT\.SEARCH"
 )
 

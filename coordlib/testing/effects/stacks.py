@@ -182,20 +182,22 @@ def application_frames(stack: Stack, handlers: Iterable[object]) -> Stack:
     """
     handler_packages = _packages_of(handlers)
     candidates = [frame for frame in stack if not frame.is_infrastructure]
-    if handler_packages.isdisjoint(frame.package for frame in candidates):
-        # No handler's package is on the stack, so we have to guess. If all the code is in site-packages, one of
-        # Django's own apps, such as the admin, may be serving the request.
-        django_apps = tuple(frame for frame in stack if frame.module.startswith(_DJANGO_APPS))
-        if django_apps and all(frame.is_installed for frame in candidates):
-            return django_apps
-        if not candidates:
-            return ()
-        # Otherwise, assume that the application is the first package that the framework has called.
-        outermost = candidates[-1]
-        own_packages = {outermost.package}
-    else:
-        own_packages = handler_packages
-    return tuple(frame for frame in candidates if frame.package in own_packages or not frame.is_installed)
+    if any(frame.package in handler_packages for frame in candidates):
+        return _without_libraries(candidates, handler_packages)
+    # No handler's package is on the stack, so we have to guess. If all the code is in site-packages, one of Django's
+    # own apps, such as the admin, may be serving the request.
+    django_apps = tuple(frame for frame in stack if frame.module.startswith(_DJANGO_APPS))
+    if django_apps and all(frame.is_installed for frame in candidates):
+        return django_apps
+    if not candidates:
+        return ()
+    # Otherwise, assume that the application is the first package that the framework has called.
+    outermost = candidates[-1]
+    return _without_libraries(candidates, {outermost.package})
+
+
+def _without_libraries(frames: list[StackFrame], own_packages: set[str]) -> Stack:
+    return tuple(frame for frame in frames if frame.package in own_packages or not frame.is_installed)
 
 
 def _packages_of(handlers: Iterable[object]) -> set[str]:

@@ -70,7 +70,7 @@ class _Statement(NamedTuple):
     parameters: Any
     keys: TableKeys  # the unique keys of each locked table
     transaction: _TransactionRef | None  # None outside a database transaction
-    locks: frozenset[_LockRef]  # all that are held during the statement, including any that it takes itself
+    held_locks: frozenset[_LockRef]  # all that are held during the statement, including any that it takes itself
 
     def rows_in(self, table: str) -> Rows | None:
         """Return the rows of `table` that the statement selects by key, or None if they are not known."""
@@ -82,9 +82,9 @@ class _Read(NamedTuple):
 
     access: Access
     locked_rows: Rows  # the rows that the query is known to have locked
-    is_locked: bool  # True if the query has locked every row that it has read, even if we do not know which
+    is_fully_locked: bool  # True if the query has locked every row that it has read, even if we do not know which
     transaction: _TransactionRef | None
-    locks: frozenset[_LockRef]
+    held_locks: frozenset[_LockRef]  # of any kind, and not only those on this table
     session: _SessionId | None  # None if the transaction has no session, as with Django
     stack: Stack
 
@@ -140,34 +140,34 @@ class UnlockedWriteCheck:
         dialect = connection.dialect
         impact = describe(sql, dialect).impact
 
-        # Collect the locks that are held during the statement, including any that it takes itself.
+        # Collect the cluster's locks, and add the transaction if this or an earlier statement in it has taken a lock.
         transaction = _transaction_of(connection)
-        locks: set[_LockRef] = {ref(hold) for hold in context_holds()}
+        held_locks: set[_LockRef] = {ref(hold) for hold in context_holds()}
         transaction_ref: _TransactionRef | None = None
         if transaction is not None:
             transaction_ref = ref(transaction)
             if tables_just_locked or impact & Impact.LOCKS:
                 history.locking_transactions.add(transaction)
             if transaction in history.locking_transactions:
-                locks.add(transaction_ref)
+                held_locks.add(transaction_ref)
 
-        statement = _Statement(sql, dialect, parameters, tables.keys, transaction_ref, frozenset(locks))
+        statement = _Statement(sql, dialect, parameters, tables.keys, transaction_ref, frozenset(held_locks))
         if Impact.WRITES in impact:
             self._check_write(block.name, history, statement)
         else:
             _record_reads(history, statement, tables_just_locked, _session_of(connection))
 
-    def _check_write(self, request: str, history: _History, statement: _Statement) -> None:
-        """Report each unprotected read that a write may depend on. `request` is the block's name, for the report."""
+    def _check_write(self, block_name: str, history: _History, statement: _Statement) -> None:
+        """Report each unprotected read that a write may depend on."""
         for table, access in find_writes(statement.sql, statement.dialect, statement.keys):
             written_rows = statement.rows_in(table)
             unprotected = _find_unprotected(history.reads[table], statement, access, written_rows)
-            for stack in dict.fromkeys(read.stack for read in unprotected):  # each place only once, in order
-                self._reporter.report_write(request, table, stack, current_stack(with_views=True))
+            for read_stack in dict.fromkeys(read.stack for read in unprotected):  # each place only once, in order
+                self._reporter.report_write(block_name, table, read_stack, current_stack(with_views=True))
         # The write may also depend on rows that it reads itself, in a subquery or a join. Any lock will do for those.
         written_table = find_reading_write(statement.sql, statement.dialect, statement.keys)
-        if written_table and not statement.locks:
-            self._reporter.report_reading_write(request, written_table, current_stack(with_views=True))
+        if written_table and not statement.held_locks:
+            self._reporter.report_reading_write(block_name, written_table, current_stack(with_views=True))
 
 
 # -- recording reads and their transactions --------------------------------------------------------
@@ -187,9 +187,9 @@ def _record_reads(
             access=table_read.access,
             locked_rows=locked_rows or frozenset(),
             # coordlib only locks the rows that a query selects by key, so any other use of the table is unlocked.
-            is_locked=is_locked_by_query or (is_locked_by_coordlib and table_read.is_by_key),
+            is_fully_locked=is_locked_by_query or (is_locked_by_coordlib and table_read.is_by_key),
             transaction=query.transaction,
-            locks=query.locks,
+            held_locks=query.held_locks,
             session=session,
             stack=current_stack(with_views=True),
         )
@@ -238,16 +238,16 @@ def _find_unprotected(
     `written_rows` is None if we do not know which rows the write changes.
     """
     reads = list(reads)
-    reads_still_locked = [read for read in reads if read.is_locked and read.transaction is write.transaction]
+    reads_still_locked = [read for read in reads if read.is_fully_locked and read.transaction is write.transaction]
     rows_locked_so_far: set[tuple[str, str]] = set()  # by the writing transaction, up to and including `read`
     for read in reads:
         is_same_transaction = read.transaction is write.transaction
         if is_same_transaction:
             rows_locked_so_far |= read.locked_rows
 
-        if read.is_locked and is_same_transaction:
+        if read.is_fully_locked and is_same_transaction:
             is_protected = True  # the read's locks are still held
-        elif read.is_locked and reads_still_locked:
+        elif read.is_fully_locked and reads_still_locked:
             # The request has locked and read rows, committed, and then locked and read again before writing. The old
             # read is harmless if the written rows were reloaded. If we do not know those rows, we assume so.
             is_protected = written_rows is None or _is_refreshed(read, written_rows, reads_still_locked)
@@ -257,7 +257,7 @@ def _find_unprotected(
             is_protected = written_rows is not None and written_rows.issubset(rows_locked_so_far)
         else:
             # For a count, an insert or a deletion, any lock that was held at both the read and the write will do.
-            is_protected = not read.locks.isdisjoint(write.locks)
+            is_protected = not read.held_locks.isdisjoint(write.held_locks)
         if not is_protected:
             yield read
 

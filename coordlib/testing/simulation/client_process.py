@@ -197,8 +197,8 @@ class RunningOperation:
         self.error: CoordError | CancelledError | None = None
         self.is_done = False
         self.request: Request | None = None  # the request that it waits for, unless it waits for a `Together`
-        self._unanswered: dict[Request, int] = {}  # the requests of a `Together`, with their positions in it
-        self._outcomes: list[StepResult] = []  # the results of that `Together`, by position
+        self._together_unanswered: dict[Request, int] = {}  # each request with its position in the `Together`
+        self._together_results: list[StepResult] = []  # by position
         self._generator = generator
         self._on_done = done
         process.operations[self] = None  # add it to the running operations
@@ -227,18 +227,18 @@ class RunningOperation:
         """
         if not self.is_done:
             self.request = None
-            self._unanswered = {}
+            self._together_unanswered = {}
             self._advance(lambda: self._generator.throw(CancelledError()))
 
     def _on_request_done(self, request: Request) -> None:
         """Pass a request's reply or error to the generator. A `Together` continues only after its last request."""
         error = request.error
         reply = request.reply or b""
-        if request in self._unanswered:
-            index = self._unanswered.pop(request)
-            self._outcomes[index] = Success(reply) if error is None else Failure(error)
-            if not self._unanswered:
-                outcomes = self._outcomes
+        if request in self._together_unanswered:
+            index = self._together_unanswered.pop(request)
+            self._together_results[index] = Success(reply) if error is None else Failure(error)
+            if not self._together_unanswered:
+                outcomes = self._together_results
                 self._advance(lambda: self._generator.send(outcomes))
         elif request is self.request:  # otherwise it was cancelled
             if error is None:
@@ -254,9 +254,9 @@ class RunningOperation:
             while True:
                 if isinstance(step, Together):
                     self._start_together(step)
-                    if self._unanswered:
+                    if self._together_unanswered:
                         return
-                    step = self._generator.send(self._outcomes)
+                    step = self._generator.send(self._together_results)
                 elif isinstance(step, Do):
                     step = self._do(step)
                 elif isinstance(step, Request) and step.is_detached:  # the operation does not wait for its reply
@@ -273,10 +273,10 @@ class RunningOperation:
     def _start_waiting(self, step: Request | Pause) -> None:
         """Start a step, and arrange for `_on_request_done` to be called when it completes."""
         if isinstance(step, Pause):
-            pause = Request(RequestKind.QUERY, b"")  # represents the pause, and is not sent
-            self.request = pause
+            stand_in = Request(RequestKind.QUERY, b"")  # never sent; it lets a pause be awaited like a request
+            self.request = stand_in
             pause_ms = math.ceil(round(step.seconds * 1000, 6))  # `round` removes floating-point error
-            self._resume_at(pause, self.process.clock() + max(1, pause_ms))
+            self._complete_at(stand_in, self.process.clock() + max(1, pause_ms))
             return
         self.request = step
         step.wake = partial(self._on_request_done, step)
@@ -284,7 +284,7 @@ class RunningOperation:
             # `add` is a callback that registers its argument as a waiter for the other operation's request.
             step.add(step)
             # The kernel only times out the requests that are submitted to it, so a `Join` needs its own timer.
-            self._resume_at(step, step.deadline_ms)
+            self._complete_at(step, step.deadline_ms)
         else:
             self.process.submit(step)
 
@@ -298,32 +298,32 @@ class RunningOperation:
 
     def _start_together(self, together: Together) -> None:
         """Run the `Do` steps of `together`, and submit its requests."""
-        self._unanswered = {}
+        self._together_unanswered = {}
         self.request = None
         # These placeholders are all replaced before the generator sees them.
-        self._outcomes = [Failure(CoordError("not yet"))] * len(together.steps)
+        self._together_results = [Failure(CoordError("not yet"))] * len(together.steps)
         for index, step in enumerate(together.steps):
             if isinstance(step, Do):
                 try:
-                    self._outcomes[index] = Success(step.run())
+                    self._together_results[index] = Success(step.run())
                 except Exception as error:
-                    self._outcomes[index] = Failure(error)
+                    self._together_results[index] = Failure(error)
             else:
                 step.wake = partial(self._on_request_done, step)
-                self._unanswered[step] = index
-        for request in list(self._unanswered):
+                self._together_unanswered[step] = index
+        for request in list(self._together_unanswered):
             self.process.submit(request)
 
-    def _resume_at(self, request: Request, at_ms: int) -> None:
+    def _complete_at(self, request: Request, at_ms: int) -> None:
         """End a pause, or time out a `Join`, when the process's clock reaches `at_ms`, unless it has ended by then."""
         process = self.process
         world = process.world
 
         def on_timer() -> None:
-            if request is not self.request or not process.is_up:
+            if request is not self.request or not process.is_up:  # it was answered, cancelled or abandoned
                 return
-            if process.is_paused or process.clock() < at_ms:
-                self._resume_at(request, at_ms)
+            if process.is_paused or process.clock() < at_ms:  # too early, so set the timer again
+                self._complete_at(request, at_ms)
                 return
             has_timed_out = request.deadline_ms <= at_ms  # never true of a pause, which has no deadline
             if has_timed_out:

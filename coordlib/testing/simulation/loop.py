@@ -92,19 +92,21 @@ class _Selector:
     def select(self, timeout: float | None) -> tuple[()]:
         """Wait for `timeout` seconds, unless the loop has work to do now. The result, the I/O events, is empty."""
         self._turns += 1
-        skips_wait = self._is_woken or (timeout is not None and timeout <= 0)
-        if self._turns >= TURNS_MAX and skips_wait:
-            skips_wait = False
-            timeout = 0.001
-        if not skips_wait:
-            self._turns = 0
-            self._waiter = self._scheduler.calling_thread()
-            try:
-                self._scheduler.wait(timeout)
-            finally:
-                self._waiter = None
+        has_work = self._is_woken or (timeout is not None and timeout <= 0)
+        if not has_work:
+            self._wait(timeout)
+        elif self._turns >= TURNS_MAX:
+            self._wait(timeout_seconds=0.001)  # let virtual time pass, although the loop is busy
         self._is_woken = False
         return ()
+
+    def _wait(self, timeout_seconds: float | None) -> None:
+        self._turns = 0
+        self._waiter = self._scheduler.calling_thread()
+        try:
+            self._scheduler.wait(timeout_seconds)
+        finally:
+            self._waiter = None
 
     def wake(self) -> None:
         self._is_woken = True

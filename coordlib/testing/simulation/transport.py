@@ -35,10 +35,10 @@ _REDIAL_AFTER_FAILURE_MS: Final = (30, 150)
 _REDIAL_AFTER_RESET_MS: Final = (20, 120)
 """The shortest and longest delays before a transport dials again, after a failed attempt or a broken connection."""
 
-# `_frame_received(FrameReceived, (connection, route, frame))` creates the same object as calling the class with those
+# `_new_tuple(FrameReceived, (connection, route, frame))` creates the same object as calling the class with those
 # fields. It is faster, which matters because it runs for every frame. A frame for the listener has the connection 0,
 # and a frame for the dialer has an empty route.
-_frame_received = tuple.__new__
+_new_tuple = tuple.__new__
 
 
 class SimulatedTransport:
@@ -149,7 +149,7 @@ class SimulatedTransport:
         wire = link.wire
         if wire is None:
             return False
-        return self._transmit(wire, TO_LISTENER, wire.listener, _frame_received(FrameReceived, (0, wire.route, frame)))
+        return self._transmit(wire, TO_LISTENER, wire.listener, _new_tuple(FrameReceived, (0, wire.route, frame)))
 
     def reply(self, route: bytes, frame: bytes) -> bool:
         """Send a frame like `send`, but on a wire that this process has accepted."""
@@ -159,7 +159,7 @@ class SimulatedTransport:
         if wire is None:
             return False
         link = wire.link
-        return self._transmit(wire, TO_DIALER, link.dialer, _frame_received(FrameReceived, (link.id, b"", frame)))
+        return self._transmit(wire, TO_DIALER, link.dialer, _new_tuple(FrameReceived, (link.id, b"", frame)))
 
     def _transmit(self, wire: Wire, direction: int, receiver: WireEnd, event: FrameReceived) -> bool:
         """Schedule the arrival of a frame after a random delay. Return False if the wire's queue is full."""
@@ -244,29 +244,36 @@ class SimulatedTransport:
         random = world.network_random
         profile = world.network
         counts = world.counts
+        frame = event.frame
+
+        def send_extra(extra: bytes) -> None:
+            wire.in_transit[direction] += 1
+            world.at(arrival_ms + random.randint(0, 50), receiver.arrive, wire, direction, event._replace(frame=extra))
+
         # `interference_chance` is the sum of the three chances, so this chooses among them in proportion.
         draw = random.random() * world.interference_chance
-        extra: bytes | None = None  # a frame that arrives in addition to `event`
         if draw < profile.duplicate_chance:
             counts["frames_duplicated"] += 1
-            extra = event.frame
-        elif draw < profile.duplicate_chance + profile.replay_chance:
+            send_extra(frame)
+            return event
+        if draw < profile.duplicate_chance + profile.replay_chance:
             assert world.replayable_frames is not None
             counts["frames_replayed"] += 1
-            extra = random.choice(world.replayable_frames[wire.pairs[direction]])
+            send_extra(random.choice(world.replayable_frames[wire.pairs[direction]]))
+            return event
+
+        counts["frames_corrupted"] += 1
+        damage = random.choice(("changed byte", "truncation", "noise", "foreign frame"))
+        if damage == "changed byte":
+            damaged = bytearray(frame)
+            damaged[random.randrange(len(frame))] ^= random.randint(1, 255)
+            return event._replace(frame=bytes(damaged))
+        if damage == "truncation":
+            return event._replace(frame=frame[: random.randrange(len(frame))])
+        if damage == "noise":
+            send_extra(random.randbytes(random.randint(1, 200)))
         else:
-            counts["frames_corrupted"] += 1
-            damage = random.choice(("changed byte", "truncation", "noise", "foreign frame"))
-            frame = event.frame
-            if damage == "changed byte":
-                damaged = bytearray(frame)
-                damaged[random.randrange(len(frame))] ^= random.randint(1, 255)
-                return event._replace(frame=bytes(damaged))
-            if damage == "truncation":
-                return event._replace(frame=frame[: random.randrange(len(frame))])
-            extra = random.randbytes(random.randint(1, 200)) if damage == "noise" else _foreign_frame()
-        wire.in_transit[direction] += 1
-        world.at(arrival_ms + random.randint(0, 50), receiver.arrive, wire, direction, event._replace(frame=extra))
+            send_extra(_foreign_frame())
         return event
 
     # -- the rest of `FrameTransport`

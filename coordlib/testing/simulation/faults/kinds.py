@@ -79,7 +79,7 @@ FaultKind = Literal[
     "crash_client", "kill_client", "pause_client", "etcd_down", "etcd_full", "etcd_lossy", "etcd_cut", "etcd_compacts",
     "etcd_ends_lease",
 ]  # fmt: skip
-"""The keys of `FAULT_KINDS`."""
+"""The keys of `FAULT_KINDS` and `ETCD_KINDS`."""
 
 FAULT_KINDS: Final[dict[FaultKind, _Kind]] = {
     # the network

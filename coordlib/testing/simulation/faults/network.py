@@ -15,6 +15,7 @@ their coverage. `kinds.FAULT_KINDS` describes each kind of fault.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from enum import Enum, auto
 from itertools import permutations, product
 from typing import Final, NamedTuple
 
@@ -46,6 +47,15 @@ class _MutedLeader(NamedTuple):
     since_ms: int
     term: int
     pairs: list[Pair]
+    is_first: bool  # True for the first leader that the fault has muted
+
+
+class _Plan(Enum):
+    """What a `return_leader` fault is waiting for, and what it will do then."""
+
+    RELEASE_ON_RETURN = auto()  # once the original leader is re-elected, deliver the late replies
+    CUT_ON_RETURN = auto()  # once it is re-elected, cut it off again, and change to the next plan
+    RELEASE_AFTER_TAKEOVER = auto()  # once there has been another election, wait for `delay_ms` and deliver them
 
 
 class _ReturningLeader:
@@ -58,8 +68,7 @@ class _ReturningLeader:
         self.until_ms = until_ms  # when the fault gives up
         self.held = [(member, name) for member in late]  # the pairs whose messages are delayed
         self.cut: list[Pair] = []  # the pairs that are blocked until another member leads
-        self.should_cut_again = False  # whether to cut it off again once it is re-elected
-        self.is_cut_again = False  # whether that has happened
+        self.plan = _Plan.RELEASE_ON_RETURN
         self.delay_ms = 0  # after a second cut, how long its successor leads before the late replies arrive
 
 
@@ -105,13 +114,12 @@ class NetworkFaults:
 
     def mute_leaders(self, fault: Fault, chance: RandomStream) -> bool:
         """Block the outgoing messages of each new leader in turn, so that the members' logs diverge (Raft figure 7)."""
-        self._mute_next_leader(fault, self._world.now + fault.duration_ms, [])
+        self._mute_next_leader(fault, self._world.now + fault.duration_ms, previous=None)
         return False  # it takes effect only when `_mute_next_leader` mutes a second leader, and is counted there
 
-    def _mute_next_leader(self, fault: Fault, until_ms: int, muted: list[_MutedLeader]) -> None:
-        """If there is a new leader, mute it and unmute its predecessor. Repeat this until `until_ms`."""
+    def _mute_next_leader(self, fault: Fault, until_ms: int, previous: _MutedLeader | None) -> None:
+        """If there is a new leader, mute it and unmute the `previous` one. Repeat this until `until_ms`."""
         world = self._world
-        previous = muted[-1] if muted else None
         if world.now >= until_ms:
             if previous is not None:
                 world.uncut_all(previous.pairs)
@@ -126,11 +134,11 @@ class NetworkFaults:
                 # Unmute the previous leader only after its connections have timed out. Otherwise the messages that it
                 # sent while it was muted would be delivered instead of lost.
                 self._timeline.at(previous.since_ms + KEEPALIVE_MS + 1, world.uncut_all, previous.pairs)
-            if len(muted) == 1:  # this is the second leader, so the fault has now taken effect
-                self._timeline.applied[fault.kind] += 1
-            muted.append(_MutedLeader(world.now, leader.raft.term, pairs))
+                if previous.is_first:  # this is the second leader, so the fault has now taken effect
+                    self._timeline.applied[fault.kind] += 1
+            previous = _MutedLeader(world.now, leader.raft.term, pairs, is_first=previous is None)
         # Check every millisecond, because a new leader starts to send its entries to the other members immediately.
-        self._timeline.later(1, self._mute_next_leader, fault, until_ms, muted)
+        self._timeline.later(1, self._mute_next_leader, fault, until_ms, previous)
 
     def deafen(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
         return self._cut(fault, [(name, target.name) for name in self._world.members if name != target.name])
@@ -230,14 +238,10 @@ class NetworkFaults:
     def _end_block(
         self, unblock: Callable[[Sequence[Pair]], None], pairs: Sequence[Pair], mark: str, frames_min: int
     ) -> None:
-        """
-        End a cut or a hold by calling `unblock(pairs)`.
-
-        If that delivers at least `frames_min` delayed frames, count the situation `mark`, unless `mark` is empty.
-        """
+        """End a cut or a hold by calling `unblock(pairs)`. Count `mark` if at least `frames_min` frames arrive."""
         before = self._frames_held(pairs)
         unblock(pairs)
-        if mark and before - self._frames_held(pairs) >= frames_min:
+        if before - self._frames_held(pairs) >= frames_min:
             self._timeline.hit(mark)
 
     def _frames_held(self, pairs: Sequence[Pair]) -> int:
@@ -289,7 +293,8 @@ class NetworkFaults:
         late_count = 1 if overwrites_entries else len(others) // 2
         late = chance.sample(others, late_count)
         state = _ReturningLeader(target.name, raft.term, late, until_ms=self._world.now + fault.duration_ms)
-        state.should_cut_again = fault.strength >= 0.6
+        if fault.strength >= 0.6:
+            state.plan = _Plan.CUT_ON_RETURN
         state.delay_ms = chance.randint(0, 300)
         if overwrites_entries:
             majority = [name for name in others if name not in late]
@@ -306,20 +311,20 @@ class NetworkFaults:
         raft = leader.raft if leader is not None else None
 
         if leader is not None and raft is not None and raft.term > state.term:  # there has been an election
-            if state.is_cut_again:  # another member has taken over for the second time, which is the last step
-                self._timeline.later(state.delay_ms, self._release_late, state, "return_leader_burst")
+            if state.plan is _Plan.RELEASE_AFTER_TAKEOVER:
+                self._timeline.later(state.delay_ms, self._release_late, state)
                 return
             world.uncut_all(state.cut)
             state.cut = []
-            is_re_elected = leader.name == state.name
-            if is_re_elected and state.should_cut_again:
+            if leader.name == state.name:  # the original leader has returned
+                if state.plan is _Plan.RELEASE_ON_RETURN:
+                    self._release_late(state)
+                    return
                 self._cut_again(state, raft.term)
-            elif is_re_elected:
-                self._release_late(state, "return_leader_burst")
-                return
 
-        if world.now >= state.until_ms:
-            self._release_late(state)
+        if world.now >= state.until_ms:  # give up
+            world.release_all(state.held)
+            world.uncut_all(state.cut)
             return
 
         # Move the leadership away from the original leader, or back to it. During a cut, an election does that instead.
@@ -330,14 +335,14 @@ class NetworkFaults:
             leader.wake()
         self._timeline.later(RETURN_STEP_MS, self._step_returning_leader, state)
 
-    def _release_late(self, state: _ReturningLeader, mark: str = "") -> None:
+    def _release_late(self, state: _ReturningLeader) -> None:
         """Finish a `return_leader` fault by delivering the delayed replies and ending any cut."""
-        self._end_block(self._world.release_all, state.held, mark, frames_min=1)
+        self._end_block(self._world.release_all, state.held, "return_leader_burst", frames_min=1)
         self._world.uncut_all(state.cut)
 
     def _cut_again(self, state: _ReturningLeader, term: int) -> None:
         """Isolate the re-elected leader, so that another member takes over before the delayed replies are delivered."""
-        state.is_cut_again = True
+        state.plan = _Plan.RELEASE_AFTER_TAKEOVER
         state.term = term
         others = [name for name in self._world.members if name != state.name and name not in state.late]
         state.cut = _both_ways([state.name], others)

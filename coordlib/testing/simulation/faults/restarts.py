@@ -81,7 +81,7 @@ class Restarter:
         self._on_end(process)
         downtime_ms = self.downtime_ms.pop(name, None)
         if downtime_ms is None:
-            downtime_ms = self._chance.randint(50, RESTART_MS_MAX)
+            downtime_ms = self._draw_downtime_ms()
         if isinstance(process, MemberProcess):
             self._member_ended(process, downtime_ms)
         elif process.host == name:  # a client with a host of its own
@@ -115,11 +115,14 @@ class Restarter:
         """Start a new client with a new name."""
         world = self._world
         self._clients_to_replace -= 1
-        name = ""
-        while not name or name in world.processes:
+        self.on_restart(world.start_client(self._new_client_name(), list(world.members.values())))
+
+    def _new_client_name(self) -> str:
+        while True:
             self._client_serial += 1
             name = f"c{self._client_serial}"
-        self.on_restart(world.start_client(name, list(world.members.values())))
+            if name not in self._world.processes:
+                return name
 
     def _restart_application(self, host: str) -> None:
         """Start the application on a member's host again, if there was one and it has stopped."""
@@ -162,16 +165,23 @@ class Restarter:
 
     def _retry_start(self, name: str) -> None:
         """Count the fault that has made a member's start fail, repair the disk, and schedule another start."""
-        world = self._world
         kind = self.pending_faults.pop(name, "")
         if kind:
             self._timeline.applied[kind] += 1
-        if world.stopped:
-            last_stop = world.stopped[-1]
-            if last_stop.at_ms == world.now and last_stop.name == name:  # it is the error of this start
-                self._count_found_damage(name, last_stop.error)
+        self._count_found_damage(name, self._error_of_failed_start(name))
         self._repair_damage(name)
-        self._timeline.later(self._chance.randint(50, RESTART_MS_MAX), self.restart, name)
+        self._timeline.later(self._draw_downtime_ms(), self.restart, name)
+
+    def _error_of_failed_start(self, name: str) -> CoordError | None:
+        """Return the expected error with which a member has just stopped, or None if it has only crashed."""
+        world = self._world
+        if not world.stopped:
+            return None
+        last_stop = world.stopped[-1]
+        return last_stop.error if last_stop.at_ms == world.now and last_stop.name == name else None
+
+    def _draw_downtime_ms(self) -> int:
+        return self._chance.randint(50, RESTART_MS_MAX)
 
     def expect_failure_if_disk_full(self, name: str) -> None:
         """Expect a member to fail again if its disk is still full. Otherwise, clear its expected errors."""
