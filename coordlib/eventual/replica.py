@@ -9,7 +9,7 @@ the `ChangeLog`, so a replica that was offline receives each key once.
 A map's *strategy* decides how concurrent writes are merged (see `strategies`). A *map id* is one byte for the strategy,
 followed by the map's name. The *state* of a key is a byte string that holds its value, together with what the strategy
 needs, such as the *stamp* of the write: its time and its writer. A key is *live* if its state holds a value. The state
-of a deleted or expired key is a *tombstone*.
+of a deleted or expired key is a *tombstone*. A map's `entries` hold each key's state and the number of its last change.
 """
 
 from __future__ import annotations
@@ -171,15 +171,15 @@ class Replica:
                 return old
             if contents.strategy.is_live(new):
                 self._check_room(contents, key, old, new)
-            write_number = self._started_writes + 1
-            self._started_writes = write_number
+            started_writes = self._started_writes + 1
+            self._started_writes = started_writes
             self._unfinished_writes += 1
             try:
                 self.written = self._log_and_store(contents, key, new, source=None)
             except BaseException:  # a signal handler can raise at any point, as with Ctrl-C
                 self._rebuild_despite_signals()
                 raise
-            if self._started_writes != write_number:  # a signal handler wrote in the meantime
+            if self._started_writes != started_writes:  # a signal handler wrote in the meantime
                 self._rebuild_despite_signals()
             self._unfinished_writes -= 1
         self._announce_news()
@@ -258,7 +258,7 @@ class Replica:
                 if not requester_has_it:
                     state, _ = self.maps[row.map].entries[row.key]
                     room_bytes -= len(row.key) + len(state)
-                    is_full = room_bytes < 0 and rows
+                    is_full = room_bytes < 0 and rows  # the first row is included whatever its size
                     is_coming = source is not None and source.run in coming and row.number > coming[source.run]
                     if is_full or is_coming:
                         return Changes(rows, up_to, is_complete=False)
@@ -393,14 +393,14 @@ class Replica:
 
         Every replica does this independently, so the removals are not sent to other replicas.
         """
-        now_ms = self.clock.monotonic(self.clock.now_ms())
+        monotonic_now_ms = self.clock.monotonic(self.clock.now_ms())
         with self.lock:
             for _ in range(ROWS_MAX):
-                if not self._timers or self._timers[0][0] > now_ms:
+                if not self._timers or self._timers[0][0] > monotonic_now_ms:
                     return
-                at_ms, id, key, number_when_set = heapq.heappop(self._timers)
+                due_ms, id, key, number_when_set = heapq.heappop(self._timers)
                 contents = self.maps[id]
-                if contents.timer_times_ms.get(key) != at_ms:
+                if contents.timer_times_ms.get(key) != due_ms:
                     continue  # this timer was superseded by an earlier one
                 del contents.timer_times_ms[key]
                 state, number = contents.entries.get(key, _ABSENT)
@@ -423,11 +423,11 @@ class Replica:
             return False
         if end_ms <= now_ms:
             return True
-        at_ms = self.clock.monotonic(end_ms)  # monotonic, so that it survives a correction of the clock
-        timer_ms = contents.timer_times_ms.get(key)
-        if timer_ms is None or at_ms < timer_ms:
-            contents.timer_times_ms[key] = at_ms
-            heapq.heappush(self._timers, (at_ms, contents.id, key, number))
+        due_ms = self.clock.monotonic(end_ms)  # monotonic, so that it survives a correction of the clock
+        existing_due_ms = contents.timer_times_ms.get(key)
+        if existing_due_ms is None or due_ms < existing_due_ms:
+            contents.timer_times_ms[key] = due_ms
+            heapq.heappush(self._timers, (due_ms, contents.id, key, number))
         return False
 
     # -- forgetting tombstones -------------------------------------------------------------------------------

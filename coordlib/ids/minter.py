@@ -219,7 +219,7 @@ class Minter:
         self._base_ns = 0
         # The latest readings of clock_ns and fast_clock_ns.
         self._latest_clock_ns = _LONG_AGO
-        self._latest_fast_ns = _LONG_AGO
+        self._latest_fast_clock_ns = _LONG_AGO
         self._renew_at_unit: int | None = None  # None if no renewal is scheduled, as after one has been requested
         # Invariant: no tick at or above _next_tick was ever reserved. The rest of _chunk ends at _next_tick and belongs
         # to _chunk_unit. All other ticks below _next_tick have either been used or never will be.
@@ -307,11 +307,11 @@ class Minter:
         self._until_unit = max(self._until_unit, min(until_unit, self.layout.units_max))
         clock_ns = self._clock_ns()
         own_unit = self._unit_at(clock_ns)
-        tolerance_units = self._ahead_units_max // _TOLERANCE_DIVISOR
-        is_close_enough = own_unit - tolerance_units <= now_unit <= own_unit
+        lowest_unit = own_unit - self._ahead_units_max // _TOLERANCE_DIVISOR
+        is_close_enough = lowest_unit <= now_unit <= own_unit
         if not is_close_enough:
-            # Jump forward to the cluster's time, or move back towards it by no more than the tolerance.
-            self._set_id_time(max(now_unit, own_unit - tolerance_units, self._from_unit), clock_ns)
+            # Jump forward to the cluster's time, or move back towards it as far as `lowest_unit`.
+            self._set_id_time(max(now_unit, lowest_unit, self._from_unit), clock_ns)
         self._note_window_change(self._unit_at(clock_ns))
 
     def _note_window_change(self, now_unit: int) -> None:
@@ -319,6 +319,10 @@ class Minter:
         self._latest_clock_ns = _LONG_AGO  # the next reading of the clock does not count as a step back
         remaining_units = max(0, self._until_unit - now_unit)
         self._renew_at_unit = now_unit + remaining_units // _RENEWAL_DIVISOR
+        self._expire_chunk()
+
+    def _expire_chunk(self) -> None:
+        """Make the next mint call `_next_chunk`, which checks the chunk against the time and may keep it."""
         self._publish(self._chunk, _LONG_AGO)
 
     def retry_renewal(self, after_ms: int = 0) -> None:
@@ -332,7 +336,7 @@ class Minter:
     def _retry_renewal(self, after_units: int) -> None:
         if self._stop_reason is None and self._worker is not None:
             self._renew_at_unit = self._unit_at(self._clock_ns()) + after_units
-            self._publish(self._chunk, _LONG_AGO)  # makes the next mint check whether the renewal is due
+            self._expire_chunk()  # makes the next mint check whether the renewal is due
 
     # -- stopping and restarting ---------------------------------------------------------------------------
 
@@ -459,7 +463,7 @@ class Minter:
     def _next_chunk(self) -> Exception | None:
         """Give `mint` a chunk that it may use now, or return an exception that explains why there is none."""
         # Read the fast clock first, so that a pause between the two readings expires the chunk early rather than late.
-        self._latest_fast_ns = self._fast_clock_ns()
+        self._latest_fast_clock_ns = self._fast_clock_ns()
         stop_reason = self._stop_reason
         if stop_reason is not None:
             return stop_reason.error()
@@ -622,7 +626,7 @@ class Minter:
         """Return the reading of `fast_clock_ns` at which the chunk expires, because its unit ends."""
         # The two clocks have different origins, so measure the remaining time on one and add it to the other.
         remaining_ns = self._start_ns(self._chunk_unit + 1) - self._latest_clock_ns
-        return self._latest_fast_ns + remaining_ns
+        return self._latest_fast_clock_ns + remaining_ns
 
     def _set_id_time(self, base_unit: int, base_ns: int) -> None:
         """Set id time, such that `base_unit` begins when `clock_ns` reads `base_ns`."""

@@ -304,20 +304,20 @@ class Streams(Kind):
         """Append the events in `changes` to their streams, and then apply the retention limits."""
         date_ms = self.context.date_ms
         self._sample_time()
-        gaps_size = with_gaps(self.gaps, self.next) - self.next
+        skipped_count = with_gaps(self.gaps, self.next) - self.next  # the positions in all gaps together
         for name, (events, appends) in changes.items():
             version, trail = self._last_place(name)
             position = self.next
             if appends:
                 self._store_receipts(
-                    name, events, appends, first_version=version + 1, first_position=position + gaps_size
+                    name, events, appends, first_version=version + 1, first_position=position + skipped_count
                 )
             stored = []
             for id, type, data, metadata in events:
                 version += 1
                 type_name = type.encode()
                 head = EVENT_HEADER.pack(
-                    position + gaps_size,
+                    position + skipped_count,
                     version,
                     date_ms,
                     id,
@@ -369,26 +369,26 @@ class Streams(Kind):
         limit_events = max(1, min(limit_events, PAGE_EVENTS_MAX))
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
         after = max(after, deleted)
-        range_last = min(last_place.version, before - 1)
-        page_last = range_last if is_backward else min(range_last, after + limit_events)
-        # Trails only point backwards, so even a forward page is read from its last version down. The loop repeats only
-        # if `limit_bytes` stops such a read before it reaches the page's first version, `after + 1`.
-        while after < page_last:
-            page_end = self._seek(last_place, page_last)
-            # `rest` is the place of the newest event that was not read.
-            events, rest = self._read_backwards(page_end, after, limit_events, limit_bytes)
+        newest_in_range = min(last_place.version, before - 1)
+        newest_in_page = newest_in_range if is_backward else min(newest_in_range, after + limit_events)
+        # Trails only point backwards, so even a forward page is read from its newest version down. The loop repeats
+        # only if `limit_bytes` stops such a read before it reaches the page's oldest version, `after + 1`.
+        while after < newest_in_page:
+            start_place = self._seek(last_place, newest_in_page)
+            events, newest_unread = self._read_backwards(start_place, after, limit_events, limit_bytes)
             if is_backward and events:
-                return StreamPage(version, deleted, revision, is_more=rest.version > after, events=events)
-            if rest.version == after:  # the forward page is complete
-                return StreamPage(version, deleted, revision, is_more=page_last < range_last, events=events[::-1])
-            if not self._is_readable(rest):
+                return StreamPage(version, deleted, revision, is_more=newest_unread.version > after, events=events)
+            if newest_unread.version == after:  # the forward page is complete
+                is_more = newest_in_page < newest_in_range
+                return StreamPage(version, deleted, revision, is_more=is_more, events=events[::-1])
+            if not self._is_readable(newest_unread):
                 raise RevisionCompacted(
                     f"the events of {stream.decode(errors='replace')!r} before version "
-                    f"{rest.version + 1} are no longer kept",
+                    f"{newest_unread.version + 1} are no longer kept",
                     revision=after,
-                    oldest=rest.version + 1,
+                    oldest=newest_unread.version + 1,
                 )
-            page_last = after + len(events)  # try a shorter page, with as many events as the last read returned
+            newest_in_page = after + len(events)  # try a shorter page, with as many events as the last read returned
         return StreamPage(version, deleted, revision, is_more=False, events=[])
 
     @read.waits_for

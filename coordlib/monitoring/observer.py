@@ -20,7 +20,7 @@ from typing import Any, Final, Self, TypeVar
 from coordlib.config.model import ClientSettings
 from coordlib.machine import commands
 from coordlib.monitoring.comparison import StateComparison
-from coordlib.monitoring.health import Survey
+from coordlib.monitoring.health import Status, Survey
 from coordlib.monitoring.hosts import ListedHost, foreign_endpoints
 from coordlib.node.client.driver import ClientDriver
 from coordlib.operations.parallel import do_all
@@ -124,26 +124,34 @@ class MonitoringClient:
         driver = ClientDriver(settings, wants_session=False, discovers_members=False)
         driver.begin()
         try:
-            while True:
-                # Give a slow host more time than an address at which nothing listens. `self.driver.names` has the
-                # endpoints at which this client's main driver has reached a member.
-                is_reachable = endpoint in self.driver.names or driver.has_connection(self._timeout_ms / 1000)
-                extra_ms = self._timeout_ms if is_reachable else 0
-                is_last_attempt = driver.clock() >= self._settling_end_ms + extra_ms
-                if statuses := driver.ask_status(self._timeout_ms / 1000):
-                    (status,) = statuses.values()
-                    return ListedHost(endpoint, status)
-                if is_last_attempt:
-                    break
-                time.sleep(0.01)
+            status = self._wait_for_status(driver, endpoint)
+            if status is not None:
+                return ListedHost(endpoint, status)
             client_stats = driver.stats()
         finally:
             driver.stop(0)
-        # A connection problem counts as a rejection, except in two cases in which the host is merely silent: it has
-        # accepted the main driver's connection, or its name could not be resolved.
-        if endpoint in self.driver.names or client_stats["wire"].get("handshake-no-address"):
+        # The host counts as merely silent if the main driver has reached it, or if its name could not be resolved.
+        if self._has_reached(endpoint) or client_stats["wire"].get("handshake-no-address"):
             return ListedHost(endpoint, status={})
         return ListedHost(endpoint, status={}, rejection=client_stats["wire_problems"].get(endpoint, ""))
+
+    def _wait_for_status(self, host_driver: ClientDriver, endpoint: str) -> Status | None:
+        """Keep asking the host at `endpoint` for its status. Return None if it does not answer in time."""
+        while True:
+            # Give a slow host more time than an address at which nothing listens.
+            is_listening = self._has_reached(endpoint) or host_driver.has_connection(self._timeout_ms / 1000)
+            extra_ms = self._timeout_ms if is_listening else 0
+            is_last_attempt = host_driver.clock() >= self._settling_end_ms + extra_ms
+            if statuses := host_driver.ask_status(self._timeout_ms / 1000):
+                (status,) = statuses.values()
+                return status
+            if is_last_attempt:
+                return None
+            time.sleep(0.01)
+
+    def _has_reached(self, endpoint: str) -> bool:
+        """Return True if this client's main driver has reached a member at `endpoint`."""
+        return endpoint in self.driver.names
 
     def _reconnect_without(self, unwanted: Sequence[str]) -> None:
         self.driver.stop(0)
@@ -205,23 +213,24 @@ class MonitoringClient:
         # This query starts the check. The later ones only poll its progress, in the "events" section of each status.
         statuses = self.driver.ask_status(self._timeout_ms / 1000, checks_events=True)
         finished = {}
-        silences = dict.fromkeys(statuses, 0)  # for each awaited member, its unanswered queries in a row
+        awaited = list(statuses)
+        silences = dict.fromkeys(awaited, 0)  # for each member, its unanswered queries in a row
         while True:
-            for name in list(silences):
+            for name in awaited.copy():
                 events = statuses.get(name, {}).get("events")
                 if not events:
                     silences[name] += 1
                     if silences[name] > SILENCES_MAX:
-                        del silences[name]
+                        awaited.remove(name)
                 elif not events["checks"]:
                     # The member says that no check was ever requested, so it has restarted and forgotten ours.
-                    del silences[name]
+                    awaited.remove(name)
                 elif events["is_checking"]:
                     silences[name] = 0
                 else:
                     finished[name] = statuses[name]
-                    del silences[name]
-            if not silences:
+                    awaited.remove(name)
+            if not awaited:
                 return Survey(self._settings.cluster, finished)
             time.sleep(0.1)
             statuses = self.driver.ask_status(self._timeout_ms / 1000)

@@ -384,13 +384,10 @@ class EventFiles:
             if first_needed >= end:  # none of the file's events is needed any more
                 self.drop(first_needed)
                 return _NOTHING_TO_FETCH
-            copy = self._repair_copy
-            if copy is None or not copy._can_continue_copying(file, first_needed, end):
-                self.cancel_repair()
-                copy = self._begin_copy(first_needed)
-                self._repair_copy = copy
-            if position != copy.next or not events:
-                # The caller has not supplied the next events, so read them from the damaged file, if they are intact.
+            copy = self._continue_or_begin_copy(file, first_needed, end)
+            are_next_events_given = position == copy.next and bool(events)
+            if not are_next_events_given:
+                # Read them from the damaged file instead, in which they may be intact.
                 try:
                     events = self.read(copy.next, READ_EVENTS_MAX, COPY_SIZE)
                 except StorageCorrupt:
@@ -402,15 +399,15 @@ class EventFiles:
             self._on_error(exc)
         return _NOTHING_TO_FETCH
 
-    def _can_continue_copying(self, file: int, first_needed: int, end: int) -> bool:
-        """Return True if this copy, which an earlier step has begun, is of use for the repair of `file`."""
-        is_of_this_file = file <= self.first <= first_needed
-        is_obsolete = self.next < first_needed  # the events that it would copy next have since been dropped
-        is_finished = self.next >= end
-        return is_of_this_file and not is_obsolete and not is_finished
-
-    def _begin_copy(self, first: int) -> EventFiles:
-        """Return an empty copy for a repair, whose first event will have the position `first`."""
+    def _continue_or_begin_copy(self, file_start: int, first_needed: int, end: int) -> EventFiles:
+        """Return the copy that an earlier step has begun if it is still of use, or else replace it by an empty one."""
+        copy = self._repair_copy
+        if copy is not None:
+            is_of_this_file = file_start <= copy.first <= first_needed
+            is_next_event_needed = first_needed <= copy.next < end  # neither dropped since, nor beyond the file
+            if is_of_this_file and is_next_event_needed:
+                return copy
+        self.cancel_repair()
         copy = EventFiles(
             self._fs,
             self._directory,
@@ -422,7 +419,8 @@ class EventFiles:
             on_error=self._on_error,
             is_copy=True,
         )
-        copy.next = first
+        copy.next = first_needed
+        self._repair_copy = copy
         return copy
 
     def _replace_with_copy(self, file: int, copy: EventFiles) -> None:
@@ -459,7 +457,7 @@ class EventFiles:
         self._check()
         file_starts = self._file_starts
         following = bisect_right(file_starts, position)  # the index of the file after the one that has `position`
-        if not following or position >= self.next:
+        if not following or position >= self.next:  # before the oldest file, or after the newest event
             raise StorageCorrupt(f"{self._directory}: no file has the event at position {position}")
         end_position = file_starts[following] if following < len(file_starts) else self.next
         count = min(count_max, end_position - position, READ_EVENTS_MAX)
@@ -483,7 +481,7 @@ class EventFiles:
                 self._on_error(exc)
             raise self._record_damage(position, f"it cannot be read ({exc.strerror})") from exc
 
-        # Split `data` into events, each of which follows its checksum of 4 bytes.
+        # Split `data` into events, each of which follows its checksum of 4 bytes. `begin` and `end` are within `data`.
         events: list[bytes] = []
         begin = 0
         for seed, end_in_file in enumerate(offsets[1 : count + 1], start=opened.seed + position):

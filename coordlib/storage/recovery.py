@@ -45,6 +45,7 @@ from coordlib.storage.records import (
     RESTORED,
     SEGMENT_HEADER_SIZE,
     RecordBatch,
+    SegmentScan,
     check_segment_header,
     iterate_records,
     scan_segment,
@@ -230,24 +231,14 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
         _check_segment_order(directory, numbers, number, has_batches=bool(scan.batches))
 
         previous = segments[-1] if segments else None
-        highest: dict[int, int] = {}
+        highest = _apply_segment(path, data, scan, groups, previous)
         checksum = seed
-        for batch in scan.batches:
-            try:
-                _apply(data, batch, groups, highest, previous)
-            except (StorageCorrupt, UnicodeDecodeError, struct.error) as exc:
-                message = f"{path}: batch {batch.sequence} at byte {batch.offset}: {exc}"
-                raise StorageCorrupt(message, path=path) from exc
-            checksum = batch.checksum
-            sequence = batch.sequence + 1
+        if scan.batches:
+            checksum = scan.batches[-1].checksum
+            sequence = scan.batches[-1].sequence + 1
         segments.append(RecoveredSegment(number, scan.end, checksum, highest))
         if is_active:
-            if scan.batches:
-                tail_offset = scan.batches[-1].offset
-            # Pad with zeros even if no torn batch was found. An earlier start may have zeroed one without an fsync, and
-            # a power cut would then bring it back.
-            last_batch = data[tail_offset : scan.end]
-            tail = last_batch.ljust(len(data) - tail_offset, b"\0")
+            tail, tail_offset = _tail_of(data, scan)
     # If the log has no batch yet, the first one gets the sequence number 1.
     return Replay(groups, segments, sequence or 1, tail, tail_offset, obsolete, notes)
 
@@ -299,6 +290,29 @@ def _read_segment(fs: FileSystem, path: str, disk_id: bytes, number: int) -> tup
     finally:
         file.close()
     return data, crc32(header)
+
+
+def _tail_of(data: bytes, scan: SegmentScan) -> tuple[bytes, int]:
+    """Return `Replay.tail` and `Replay.tail_offset` for the active segment."""
+    offset = scan.batches[-1].offset if scan.batches else SEGMENT_HEADER_SIZE
+    # Pad with zeros even if no torn batch was found. An earlier start may have zeroed one without an fsync, and a power
+    # cut would then bring it back.
+    last_batch = data[offset : scan.end]
+    return last_batch.ljust(len(data) - offset, b"\0"), offset
+
+
+def _apply_segment(
+    path: str, data: bytes, scan: SegmentScan, groups: dict[int, GroupLog], previous: RecoveredSegment | None
+) -> dict[int, int]:
+    """Apply the valid batches of a segment to the groups' logs, and return `RecoveredSegment.highest` for it."""
+    highest: dict[int, int] = {}
+    for batch in scan.batches:
+        try:
+            _apply(data, batch, groups, highest, previous)
+        except (StorageCorrupt, UnicodeDecodeError, struct.error) as exc:
+            message = f"{path}: batch {batch.sequence} at byte {batch.offset}: {exc}"
+            raise StorageCorrupt(message, path=path) from exc
+    return highest
 
 
 def _apply(

@@ -31,7 +31,6 @@ Source: Gray and Lamport, "Consensus on Transaction Commit".
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Final, cast
 
 from coordlib.errors import (
@@ -207,28 +206,32 @@ def _end_after_view_error_gen(tx: TransactionRecord, context: CommitContext) -> 
         f"a view raised {type(tx.request_error).__name__}, which the web framework turned into a response. To send "
         "that response, catch this error in your middleware, or begin the transaction in the view"
     )
-    if not tx.change.writes:
-        with suppress(ResourceNotTwoPhase):
-            # This raises for a database that cannot vote. It may have written, so continue with the abort below.
-            check_all_can_prepare(tx.participants)
-            note_failed_request(tx.participants)  # so that an ORM does not prepare merely to keep its row locks
-            try:
-                yield from _prepare_gen(tx, context)
-            except TransactionAborted as error:
-                if _is_preparing_disabled(error.__cause__):
-                    # A branch only tries to prepare if it has written, so the transaction had to abort in any case.
-                    # Report the view's error, because changing the database's configuration would not help.
-                    raise aborted_error(tx, context, "doomed", why) from tx.request_error
-                raise
-            if not _prepared_branches(tx):
-                return (yield from _commit_state_only_gen(tx, context))
+    if tx.change.writes or _has_database_that_cannot_vote(tx):
+        yield from abort_gen(tx, context)
+        raise aborted_error(tx, context, "doomed", why, tx.request_error)
 
-    # The transaction has written, or may have.
-    ended = []
-    if tx.state is State.PREPARING:  # the participants have voted, and those that were read-only have ended
-        ended = [participant for participant in tx.participants if not participant.prepared]
-    yield from abort_gen(tx, context, ended)
-    raise aborted_error(tx, context, "doomed", why, tx.request_error)
+    note_failed_request(tx.participants)  # so that an ORM does not prepare merely to keep its row locks
+    try:
+        yield from _prepare_gen(tx, context)
+    except TransactionAborted as error:
+        if _is_preparing_disabled(error.__cause__):
+            # A branch only tries to prepare if it has written, so the transaction had to abort in any case. Report the
+            # view's error, because changing the database's configuration would not help.
+            raise aborted_error(tx, context, "doomed", why) from tx.request_error
+        raise
+    if _prepared_branches(tx):
+        read_only = [participant for participant in tx.participants if not participant.prepared]
+        yield from abort_gen(tx, context, ended=read_only)
+        raise aborted_error(tx, context, "doomed", why, tx.request_error)
+    return (yield from _commit_state_only_gen(tx, context))
+
+
+def _has_database_that_cannot_vote(tx: TransactionRecord) -> bool:
+    try:
+        check_all_can_prepare(tx.participants)
+    except ResourceNotTwoPhase:
+        return True
+    return False
 
 
 # -- the three ways to commit --------------------------------------------------------------------------------

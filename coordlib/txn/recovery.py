@@ -197,37 +197,47 @@ def _recover_branch_gen(
     operator.
 
     Args:
-        deadline_ms: The transaction's deadline, if it is known.
+        deadline_ms: The transaction's deadline, if it is known. A journal and a callee's branch supply their own.
     """
-    name = BranchName.unpack(branch.bqual)
-    is_callee = name is not None and name.execution != 0  # only a callee numbers its executions
-    # A service's journal stores the transaction's deadline, and a callee's branch has it in its name.
+    callee_name = _name_if_callee(branch)
     if isinstance(resource, JournalResource):
         deadline_ms = yield Do(partial(resource.deadline_ms, branch.gtid, branch.bqual))
-    elif name is not None and is_callee:
-        deadline_ms = name.deadline_ms
+    elif callee_name is not None:
+        deadline_ms = callee_name.deadline_ms
     outcome = yield from outcome_gen(branch.gtid, branch.bqual, recovery, deadline_ms=deadline_ms)
     if outcome.status is TxStatus.NONE:  # the transaction may still commit or abort
         return UNDECIDED
 
+    is_callee = callee_name is not None
     is_unlisted = is_callee and outcome.status is TxStatus.COMMITTED and branch.bqual not in outcome.pending
-    # True to commit the branch, False to roll it back, and None if neither the log nor an operator says which.
-    decision = outcome.decision_by_hand if is_unlisted else outcome.is_committed
-    commit = decision is True
-    if not commit:
-        # Before rolling back or raising an alarm, make sure that the branch is still prepared.
-        still_prepared: list[PreparedBranch] = yield Do(resource.prepared)
-        if branch not in still_prepared:
-            # Another process has finished the branch in the meantime, which may be why the log no longer lists it.
-            return None
-    if decision is None:
+    should_commit = outcome.decision_by_hand if is_unlisted else outcome.is_committed
+    if should_commit:
+        return (yield from _finish_branch_gen(resource, branch, recovery, commit=True, is_unlisted=is_unlisted))
+
+    # Before rolling back or raising an alarm, make sure that the branch is still prepared.
+    still_prepared: list[PreparedBranch] = yield Do(resource.prepared)
+    if branch not in still_prepared:
+        # Another process has finished the branch in the meantime, which may be why the log no longer lists it.
+        return None
+    if should_commit is None:  # neither the log nor an operator says how the branch must end
         has_failed_over = yield from _check_for_failover_gen(resource, branch, outcome, recovery)
         if outcome.status is TxStatus.UNKNOWN:  # the log has dropped the record
             return _TOO_OLD
         if has_failed_over:
             return _AFTER_FAILOVER
         # Without a failover, the branch is unlisted because the initiator never received its vote, so roll it back.
+    return (yield from _finish_branch_gen(resource, branch, recovery, commit=False, is_unlisted=is_unlisted))
 
+
+def _name_if_callee(branch: PreparedBranch) -> BranchName | None:
+    name = BranchName.unpack(branch.bqual)
+    return name if name is not None and name.execution else None  # only a callee numbers its executions
+
+
+def _finish_branch_gen(
+    resource: Recoverable, branch: PreparedBranch, recovery: Recovery, *, commit: bool, is_unlisted: bool
+) -> OpGen[str | None]:
+    """Commit or roll back a branch, and report that to the log. If the resource fails, return the reason."""
     try:
         finish: Finish = yield Do(partial(resource.finish, branch, commit))
     except Exception as error:
@@ -237,7 +247,8 @@ def _recover_branch_gen(
         # The branch has just vanished, so another process has finished it. This process has no proof of how it ended,
         # so it reports nothing. A sweep follows up if the branch stays pending.
         return None
-    if finish is Finish.DONE and is_callee and not commit:
+    was_rolled_back = finish is Finish.DONE and not commit
+    if was_rolled_back and _name_if_callee(branch) is not None:
         warn_of_unclaimed_work(branch.gtid, has_committed=is_unlisted)
     yield from report_finish_gen(branch, finish, recovery, counter="recovered")
     return None

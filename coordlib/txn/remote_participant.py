@@ -61,7 +61,7 @@ class RemoteParticipant:
         self._seq = 0  # of the last CALL, PREPARE or COMMIT_1P
         self._early_commit: EarlyCall | None = None
         self._was_asked_to_prepare = False  # by PREPARE or COMMIT_1P
-        self._is_uncertain = False  # a reply was lost, or did not say whether the branch has ended
+        self._may_have_committed = False  # an earlier request for a vote has had no conclusive reply
 
     def __repr__(self) -> str:
         return f"<{self.label} at session {self.target}>"
@@ -137,9 +137,9 @@ class RemoteParticipant:
                 # The service still has the work of its calls, so it must be sent ABORT.
                 return PrepareResult(error=error, is_uncertain=True)
             # The service can only have committed if an earlier COMMIT_1P reached it.
-            return PrepareResult(error=error, is_uncertain=self._is_uncertain)
+            return PrepareResult(error=error, is_uncertain=self._may_have_committed)
         except CoordError as error:
-            self._is_uncertain = True
+            self._may_have_committed = True
             return PrepareResult(error=error, is_uncertain=True, should_resend=isinstance(error, CallLost))
         if reply.status == Status.READ_ONLY or (reply.status == Status.ENDED and verb is Verb.COMMIT_1P):
             return PrepareResult()  # a success that leaves no branches to finish
@@ -148,7 +148,7 @@ class RemoteParticipant:
         if reply.status == Status.NO:
             return PrepareResult(error=BranchFailed(f"{self.label} refused: {reply.payload}"))
         # After any other reply the service may have committed, and a later delivery failure does not rule that out.
-        self._is_uncertain = True
+        self._may_have_committed = True
         if reply.status == Status.BUSY:
             late = BranchFailed(f"{self.label} did not vote in time")
             return PrepareResult(error=late, is_uncertain=True, should_resend=True)

@@ -425,8 +425,8 @@ class ServiceBranches:
                 branch.doom(str(loss))
         # Callees and services that this branch has called, and its own hooks, all wait for an outcome from the log.
         has_dependants = branch.is_exported or branch.services or branch.on_outcome
-        is_alone = len(branch.participants) == 1 and not has_dependants
-        if not is_alone or branch.doomed or branch.is_abort_requested:
+        needs_two_phases = len(branch.participants) != 1 or has_dependants
+        if needs_two_phases or branch.doomed or branch.is_abort_requested:
             return (yield from self._prepare_gen(branch))
         (participant,) = branch.participants
         (outcome,) = yield Together([participant.commit_one_phase(branch.expires_ms)])
@@ -580,20 +580,25 @@ class ServiceBranches:
                 yield from self._apply_decision_gen(branch, commit=False)
                 return
             branch.schedule_next_question(self._recovery.clock())
-            if not branch.is_decided and branch.is_left_to_recovery:
+            if branch.decision is not None:
+                yield from self._repeat_decision_gen(branch, commit=branch.decision)
+            elif branch.is_left_to_recovery:
                 # An earlier call of `_end_unlisted_gen` could not end the branch. Recovery may have finished it since.
                 yield from self._end_unlisted_gen(branch)
-                return
-            # `decision` is None until the outcome is known, and then True for a commit. After a commit, keep asking the
-            # log, because it shows whether remote participants that do not answer have finished.
-            awaits_remote_commit = branch.decision and any(participant.is_remote for participant in branch.participants)
-            if branch.decision is None or awaits_remote_commit:
+            else:
                 outcome = yield from self._ask_log_gen(branch)
                 yield from self._follow_log_gen(branch, outcome)
-            else:
-                yield from self._apply_decision_and_report_gen(branch, commit=branch.decision)
         finally:
             branch.is_busy = False
+
+    def _repeat_decision_gen(self, branch: ServiceBranch, *, commit: bool) -> OpGen[None]:
+        """Try again to finish the participants that an earlier commit or rollback has left unfinished."""
+        if commit and any(participant.is_remote for participant in branch.participants):
+            # The log shows whether remote participants that do not answer have finished.
+            outcome = yield from self._ask_log_gen(branch)
+            yield from self._follow_log_gen(branch, outcome)
+        else:
+            yield from self._apply_decision_and_report_gen(branch, commit)
 
     def _ask_log_gen(self, branch: ServiceBranch) -> OpGen[LoggedOutcome]:
         """Ask the log about the branch's transaction, which counts as undecided while the cluster is unreachable."""
@@ -668,14 +673,8 @@ class ServiceBranches:
                 branch.is_left_to_recovery = True
                 return
 
-        # A *listener* is an empty database branch that votes YES, so that even a branch that wrote nothing receives the
-        # outcome. Rolling it back reveals nothing, but its session does: no other process removes a listener from the
-        # log while its owner's session is open. So if that session is still open, reason 1 applies.
         listener_bquals = {each.bqual for each in database_branches if each.resource is LISTENERS}
-        was_never_listed = False
-        if listener_bquals:
-            one_listener = min(listener_bquals)  # one is enough, because a vote is listed as a whole
-            was_never_listed = yield from is_listening_gen(one_listener, self._recovery)
+        was_never_listed = yield from self._was_never_listed_gen(listener_bquals)
 
         branch.participants = list(local)
         waiting, finished, heuristics = yield from self._finish_participants_gen(branch, commit=False)
@@ -694,6 +693,19 @@ class ServiceBranches:
         else:  # nothing shows which reason applies, so the hooks are told that the outcome is unknown
             is_committed = None
         yield from self._end_with_hooks_gen(branch, is_committed, ENDED_REPLY)
+
+    def _was_never_listed_gen(self, listener_bquals: set[bytes]) -> OpGen[bool]:
+        """
+        Return True if the listeners of an unlisted branch prove that the log has never listed it.
+
+        A *listener* is an empty database branch that votes YES, so that even a branch that wrote nothing receives the
+        outcome. Rolling it back reveals nothing, but its session does: no other process removes a listener from the log
+        while its owner's session is open.
+        """
+        if not listener_bquals:
+            return False
+        one_listener = min(listener_bquals)  # one is enough, because a vote is listed as a whole
+        return (yield from is_listening_gen(one_listener, self._recovery))
 
 
 def _log_and_explain_no(branch: ServiceBranch, why: str) -> str:

@@ -85,8 +85,16 @@ def _length_slot(head: int) -> _Slot:
     return _Slot("xI", bytes([head]) + bytes(4), b"\xff" + bytes(4))
 
 
+# The kinds of content other than `bytes` and `str`. These types serve only as labels.
+_ARRAY: Final[type] = list
+_RECORD: Final[type] = tuple
+
 _BOOL_SLOT: Final = _Slot("?", b"\xf4", b"\xfe")  # false is f4 and true is f5, so only the last bit varies
-_LENGTH_SLOTS: Final[dict[type, _Slot]] = {bytes: _length_slot(0x5A), str: _length_slot(0x7A), list: _length_slot(0x9A)}
+_LENGTH_SLOTS: Final[dict[type, _Slot]] = {
+    bytes: _length_slot(0x5A),
+    str: _length_slot(0x7A),
+    _ARRAY: _length_slot(0x9A),
+}
 
 
 class _Content:
@@ -94,7 +102,7 @@ class _Content:
     The description of a record field whose encoded size varies.
 
     Attributes:
-        kind: `bytes`, `str`, `list` for an array, or `tuple` for a nested record.
+        kind: `bytes`, `str`, `_ARRAY`, or `_RECORD` for a nested record.
         limit: The maximum length. It is not used for a nested record.
         layout: The layout of the array's elements, or of the nested record. It is not set for bytes or a string.
     """
@@ -154,7 +162,7 @@ class RecordLayout:
             if isinstance(field, _Slot):
                 slots.append(field)
                 continue
-            if field.kind is not tuple:  # a nested record has its head in its own first run
+            if field.kind is not _RECORD:  # a nested record has its head in its own first run
                 slots.append(_LENGTH_SLOTS[field.kind])
             self._runs.append(_Run(slots, start, index, field))
             slots = []
@@ -179,7 +187,7 @@ class RecordLayout:
                     value = record[run.stop]
                     if content.kind is str:
                         value = str.encode(value)
-                    if content.kind is not tuple:
+                    if content.kind is not _RECORD:
                         values += (len(value),)  # the run ends with the length of its content
                 bits = int.from_bytes(run.pack(*values)) | run.template
                 parts.append(bits.to_bytes(run.size))
@@ -187,7 +195,7 @@ class RecordLayout:
                     break  # only the last run can lack content
                 if content.kind is bytes or content.kind is str:
                     parts.append(value)
-                elif content.kind is list:
+                elif content.kind is _ARRAY:
                     content.layout.write(value, parts)
                 else:
                     content.layout.write((value,), parts)
@@ -216,10 +224,10 @@ class RecordLayout:
                 content = run.content
                 if content is None:
                     break  # only the last run can lack content
-                if content.kind is tuple:
+                if content.kind is _RECORD:
                     nested, offset = content.layout.read(data, offset, 1)
                     values += nested
-                elif content.kind is list:
+                elif content.kind is _ARRAY:
                     # The run's last value is the length of its content. Here and below, the content replaces it.
                     length = values[-1]
                     if length > content.limit:
@@ -264,15 +272,14 @@ def _field(owner: str, name: str, hint: Any, limits: FieldLimits) -> _Slot | _Co
             return _Content(where, hint, limits.get((owner, name), NAME_MAX))
         return _Content(where, hint, limits[owner, name])
     if get_origin(hint) is tuple and arguments[-1] is Ellipsis:  # tuple[X, ...] is an array
-        array = _Content(where, list, limits[owner, name])
+        array = _Content(where, _ARRAY, limits[owner, name])
         element = _field(owner, f"{name}[]", arguments[0], limits)
-        # If the elements are not records, each is treated as a record that has a single field and no head.
-        if isinstance(element, _Content) and element.kind is tuple:
+        if isinstance(element, _Content) and element.kind is _RECORD:
             array.layout = element.layout
-        else:
-            array.layout = RecordLayout(where, None, [element], has_head=False)
+        else:  # treat each element as a record that has a single field and no head
+            array.layout = RecordLayout(where, cls=None, fields=[element], has_head=False)
         return array
-    record = _Content(where, tuple, limit=0)
+    record = _Content(where, _RECORD, limit=0)
     if get_origin(hint) is tuple:  # tuple[X, Y] is a record without names
         fields = [_field(owner, name, argument, limits) for argument in arguments]
         record.layout = RecordLayout(where, tuple, fields, has_head=True)

@@ -207,11 +207,16 @@ class IncomingConnections:
                 reason = "protocol"
         if reason is None:
             self._counters["disconnected"] += 1
-        elif reason == "hung-up":  # nothing was refused: this was a TCP health check, or a process that has exited
+        else:
+            self._report_failed_handshake(address, reason, events)
+
+    def _report_failed_handshake(self, address: str, reason: str, events: list[TransportEvent]) -> None:
+        if reason == "hung-up":  # nothing was refused: this was a TCP health check, or a process that has exited
             self._counters["hung_up"] += 1
-        elif reason != "refused-key":  # the transport counted these when it refused the key
-            count_failed_handshake(self._counters, reason)
-            # With several keys, a correct peer may have reached the listener of another key. It will try again, so
-            # that failure is not worth an event.
-            if reason != "wrong-key" or not self._listeners.has_several_keys:
-                events.append(HandshakeFailed(INCOMING_ID, address, reason))
+            return
+        if reason == "refused-key":
+            return  # the transport counted and reported this when it refused the key
+        count_failed_handshake(self._counters, reason)
+        if reason == "wrong-key" and self._listeners.has_several_keys:
+            return  # a correct peer may have reached the listener of another key, and will try again
+        events.append(HandshakeFailed(INCOMING_ID, address, reason))

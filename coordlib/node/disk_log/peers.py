@@ -195,10 +195,10 @@ class Peers:
         Raises:
             MemberRemoved: This node has been removed from the cluster, or replaced by another disk.
         """
-        name = self.membership.node_id
-        record = self.membership.records.get(name)
         if not self.has_list_changed:
             return
+        name = self.membership.node_id
+        record = self.membership.records.get(name)
         if record is None:
             raise MemberRemoved(
                 f"member {name!r} was removed from the cluster. To use this machine again, empty its data_dir and run "
@@ -221,22 +221,27 @@ class Peers:
         Without this, a restart before the next snapshot would make this node forget the newer members, whose votes may
         be needed for a majority.
         """
-        identity = self.disk.identity
         membership = self.membership
         has_unconfigured_members = bool(membership.records.keys() - membership.configured.keys())
         if self.has_list_changed or has_unconfigured_members:
-            member_list = membership.member_list
-            # Save only the endpoints that the records do not contain already.
-            endpoints = [
-                (name, endpoint) for name, endpoint in member_list.endpoints if not membership.records[name].endpoint
-            ]
-            data = cbor.encode((member_list.version, member_list.records, endpoints))
-            if data != identity.member_list:
-                self.disk.change(member_list=data)
-            return
-        # The members are still the founders, so save only the disks that were unknown when the cluster formed.
+            self._save_member_list()
+        else:
+            self._save_late_founder_disks()
+
+    def _save_member_list(self) -> None:
+        member_list = self.membership.member_list
+        records = self.membership.records
+        # Save only the endpoints that the records do not contain already.
+        endpoints = [(name, endpoint) for name, endpoint in member_list.endpoints if not records[name].endpoint]
+        data = cbor.encode((member_list.version, member_list.records, endpoints))
+        if data != self.disk.identity.member_list:
+            self.disk.change(member_list=data)
+
+    def _save_late_founder_disks(self) -> None:
+        """Save the founders' disks that were unknown when the cluster formed. The identity file has the others."""
+        identity = self.disk.identity
         founding_disks = dict(identity.disks)
-        recorded = {name: disk for name, disk in membership.disks.items() if disk != founding_disks.get(name)}
+        recorded = {name: disk for name, disk in self.membership.disks.items() if disk != founding_disks.get(name)}
         if recorded != dict(identity.recorded):
             self.disk.change(recorded=tuple(sorted(recorded.items())))
 
@@ -293,21 +298,17 @@ class Peers:
         )
 
     def announce(self, name: str) -> None:
-        """
-        Send this node's cluster id, disk id and log position to the peer `name`.
-
-        While the cluster is forming, nothing is sent if a change to the identity file has yet to be written, because a
-        crash could otherwise make this node forget a decision that it has announced.
-        """
+        """Send this node's cluster id, disk id and log position to the peer `name`."""
+        has_unwritten_identity = self._out.identity is not None
+        if has_unwritten_identity and not self.is_formed:
+            return  # a crash could otherwise make this node forget a decision of `Formation` that it has announced
         # A peer that receives a member list with missing endpoints answers with its own list.
         lacks_endpoints = not all(self.membership.endpoints.values())
         if self.is_formed and (self.has_list_changed or lacks_endpoints):
             self._out.send(name, self.membership.member_list)
-        has_unwritten_identity = self._out.identity is not None
-        if self.is_formed or not has_unwritten_identity:
-            if self.profile is not None:
-                self._out.send(name, self.profile)
-            self._out.send(name, self.announcement(name))
+        if self.profile is not None:
+            self._out.send(name, self.profile)
+        self._out.send(name, self.announcement(name))
 
     def announce_to_all(self, *, only_unformed: bool = False) -> None:
         """Announce this node to all connected peers, or only to those that have not announced a cluster yet."""

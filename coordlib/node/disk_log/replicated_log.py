@@ -146,15 +146,7 @@ class ReplicatedLog:
         )
         self.raft = raft
         self._ready: Ready | None = None  # the core's latest batch of output, kept until `persisted`
-
-        # `log_found` sets `_disk.reached`, the highest position that the log has ever had, which this member announces.
-        # The log ends below it if a leader has truncated the log, or if recovery has discarded entries (up to
-        # `cut_from`) that conflict with the snapshot. Record such a truncation, or the peers would mistake it for lost
-        # data after the next restart.
-        end = (raft.log.last_term, raft.last_index)
-        self._disk.log_found(max(end, recovered.cut_from))
-        if end < self._disk.reached:
-            self._disk.log_truncated(end)
+        self._recover_highest_position(recovered)
 
         # The attributes that `OrderedLog` describes.
         self.committed: deque[Entry] = deque()
@@ -196,7 +188,7 @@ class ReplicatedLog:
         self._learn_members_from_log()
         for name, peer in peers.known.items():
             if peer.announce is not None:
-                self._handle_announcement(name, peer.announce, is_reevaluation=True)
+                self._handle_announcement(name, peer.announce, has_just_arrived=False)
 
     # -- for the group -----------------------------------------------------------------------------------
 
@@ -429,7 +421,7 @@ class ReplicatedLog:
         self._peers.announce(name)
         if is_same_run and peer.announce is not None:
             # The answers to its announcement could not be sent while there was no connection.
-            self._handle_announcement(name, peer.announce, is_reevaluation=True)
+            self._handle_announcement(name, peer.announce, has_just_arrived=False)
         self.raft.report_reachable(name)
 
     def peer_down(self, name: str) -> None:
@@ -456,7 +448,7 @@ class ReplicatedLog:
         kind = type(message)
         peer = self._peers.known[name]
         if kind is Announce:
-            self._handle_announcement(name, message)
+            self._handle_announcement(name, message, has_just_arrived=True)
         elif kind is Form:
             pass  # an invitation to join the cluster, which this member has already done
         elif not peer.is_trusted:
@@ -488,17 +480,25 @@ class ReplicatedLog:
 
     # -- announcements, and disks that have lost entries -------------------------------------------------
 
-    def _handle_announcement(self, name: str, announce: Announce, *, is_reevaluation: bool = False) -> None:
+    def _recover_highest_position(self, recovered: RecoveredGroup) -> None:
+        """Set `_disk.reached`, the highest position that the log has ever had, which this member announces."""
+        end = (self.raft.log.last_term, self.raft.last_index)
+        # If recovery has discarded entries that conflict with the snapshot, the log used to extend to `cut_from`.
+        self._disk.log_found(max(end, recovered.cut_from))
+        if end < self._disk.reached:
+            # Recovery or a leader has truncated the log, which must not look like lost data after the next restart.
+            self._disk.log_truncated(end)
+
+    def _handle_announcement(self, name: str, announce: Announce, *, has_just_arrived: bool) -> None:
         """
         Process and answer a peer's announcement of its cluster id, disk id and log position.
 
         This decides whether the peer is trusted, and notifies the Raft core if either node has lost log entries.
 
         Args:
-            is_reevaluation: True if the announcement was stored earlier. Its position may be outdated by now, so it is
-                not checked for entries that the peer has lost.
+            has_just_arrived: False if the announcement was stored earlier. Its position may be outdated by now, so it
+                is not checked for entries that the peer has lost.
         """
-        has_just_arrived = not is_reevaluation
         peers = self._peers
         raft = self.raft
         peer = peers.known[name]
@@ -518,10 +518,16 @@ class ReplicatedLog:
         raft.report_reachable(name)
         if has_just_arrived and peer.is_behind:
             raft.report_lost(name, announce.last_index)
-        # Learn the disks that the peer has on record. That is safe, because a trusted member announces only committed
-        # records. Waiting for them to arrive in the log could take for ever: if the leader's own disk was recorded
-        # while this node was down, this node does not trust the leader, and accepts no entries from it.
-        membership = peers.membership
+        self._learn_disks_from(announce)
+
+    def _learn_disks_from(self, announce: Announce) -> None:
+        """
+        Learn the disks that a trusted peer has on record, which is safe because it announces only committed records.
+
+        Waiting for them to arrive in the log could take for ever: if the leader's own disk was recorded while this node
+        was down, this node does not trust the leader, and accepts no entries from it.
+        """
+        membership = self._peers.membership
         unknown_disks = [(member, disk) for member, disk in announce.known_disks if member not in membership.disks]
         if membership.learn_disks(unknown_disks):
             self._save_members_and_update_trust()
@@ -529,9 +535,9 @@ class ReplicatedLog:
     def _check_own_position(self, name: str, announce: Announce) -> None:
         """Compare this disk's log with the position that the peer `name` remembers it acknowledging."""
         peers = self._peers
-        remembered = (announce.remembered_term, announce.remembered_index)
         if peers.has_list_changed and not peers.knows_this_disk(name):
-            remembered = (0, 0)  # an earlier disk with this name acknowledged it, so treat it as "nothing yet"
+            return  # the peer remembers the position of an earlier disk with this name
+        remembered = (announce.remembered_term, announce.remembered_index)
         if remembered > self._disk.reached:
             self._bar_until(remembered)
         elif peers.known[name].own_announced_position < remembered and not self.raft.is_barred:
@@ -595,7 +601,7 @@ class ReplicatedLog:
             disk_id = peers.membership.disks.get(name)
             is_awaiting_trust = peer.is_formed and not peer.is_trusted
             if is_awaiting_trust and announce is not None and announce.disk_id == disk_id:
-                self._handle_announcement(name, announce, is_reevaluation=True)
+                self._handle_announcement(name, announce, has_just_arrived=False)
 
     # -- status ------------------------------------------------------------------------------------------
 

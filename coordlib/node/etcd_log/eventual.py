@@ -21,6 +21,7 @@ because a replica accepts none from a peer with a lower horizon.
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
+from functools import partial
 from typing import Final, NamedTuple
 
 from coordlib import cbor
@@ -96,29 +97,19 @@ class StoredMaps:
         last_change_before_load = replica.log.last
         # `save_gen` stores the archive's horizon in the label's `notes`, which are empty if there is no archive yet.
         (horizon_ms,) = self.archive.notes or [0]
-        if not last_change_before_load:  # an empty replica has missed no deletions
+        if last_change_before_load == 0:  # an empty replica has missed no deletions
             replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
 
-        # A replica that is behind the archive's horizon may have keys whose deletion the archive has forgotten. A full
-        # reload gives every key in the archive a new change number, so the keys that keep an old number are not in it.
-        is_full_reload = horizon_ms > replica.horizon_ms
-        checkpoints: list[tuple[int, int]] = []
-
-        def merge_block(block: bytes) -> None:
-            content = cbor.decode(block)
-            if isinstance(content, int):  # the time of a checkpoint, which covers everything merged so far
-                checkpoints.append((content, replica.log.last))
-            else:
-                replica.merge(content, _ETCD, is_resync=is_full_reload)
-                # Make gossip pass the merged changes on to the peers.
-                replica.has_news = True
-                self._gossip.reschedule()
-
-        if label != self._merged_label or is_full_reload:
+        # A replica that is behind the archive's horizon may have keys whose deletion the archive has forgotten. It
+        # needs a *resync*, which gives every key in the archive a new change number, and so reveals the other keys.
+        is_resync = horizon_ms > replica.horizon_ms
+        if label != self._merged_label or is_resync:
+            checkpoints: list[tuple[int, int]] = []
+            merge_block = partial(self._merge_block, checkpoints=checkpoints, is_resync=is_resync)
             is_complete = yield from self.archive.read_gen(merge_block)
             if not is_complete:
                 return False
-            if is_full_reload:
+            if is_resync:
                 # Delete the keys that the archive did not contain and that were written before its horizon.
                 replica.sweep(last_change_before_load, horizon_ms)
                 replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
@@ -128,6 +119,17 @@ class StoredMaps:
         self._merged_label = label
         self.is_loaded = True
         return True
+
+    def _merge_block(self, block: bytes, *, checkpoints: list[tuple[int, int]], is_resync: bool) -> None:
+        """Merge a block of rows into the replica or, if the block is a checkpoint, append it to `checkpoints`."""
+        content = cbor.decode(block)
+        if isinstance(content, int):  # the time of a checkpoint, which covers everything merged so far
+            checkpoints.append((content, self.replica.log.last))
+        else:
+            self.replica.merge(content, _ETCD, is_resync=is_resync)
+            # Make gossip pass the merged changes on to the peers.
+            self.replica.has_news = True
+            self._gossip.reschedule()
 
     def save_gen(self, guard: Compare) -> EtcdGen[bool]:
         """
@@ -139,8 +141,8 @@ class StoredMaps:
         replica = self.replica
         gossip = self._gossip
         # Merge first what an earlier leader has saved, because this write may replace the whole archive.
-        is_loaded = yield from self.load_gen()
-        if not is_loaded or self._merged_label != archive.label:
+        is_merged = yield from self.load_gen()
+        if not is_merged or self._merged_label != archive.label:
             return False
 
         last_change = replica.log.last
@@ -148,8 +150,8 @@ class StoredMaps:
         horizon_ms = max(replica.horizon_ms, gossip.wanted_horizon_ms)
         # Append only if this leader made the last write, and the horizon and the checkpoints are still the same.
         # Otherwise, or if the archive has grown too long, rewrite it, which also drops the outdated states.
-        is_unchanged = self._last_write == _Write(guard, archive.label, horizon_ms, checkpoints)
-        is_append = is_unchanged and archive.count < self._pieces_max
+        continues_last_write = self._last_write == _Write(guard, archive.label, horizon_ms, checkpoints)
+        is_append = continues_last_write and archive.count < self._pieces_max
         if is_append:
             blocks = self._blocks(since=self.saved, checkpoints=())
         else:

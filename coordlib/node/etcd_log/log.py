@@ -206,6 +206,7 @@ class EtcdLog:
         self._watched_changes: list[Item] = []  # changes that the watch has delivered, and that are not processed yet
 
         # Membership. When the lease expires, etcd deletes this member's registration and its claim to `leader`.
+        self._registration_key = MEMBERS + self.node_id.encode()
         self._lease_id = _NO_LEASE
         self._next_renewal_ms = 0  # when the lease is next renewed
         # A failover takes as long as the leader's lease, so the lease plays the part of Raft's election timeout.
@@ -524,8 +525,8 @@ class EtcdLog:
         self._keep_watching(must_restart=self._watch_request_number == _NO_WATCH)
         if self._lease_id == _NO_LEASE or self._is_leaving:
             return  # registering and campaigning need a lease that is going to last
-        is_registered = yield from self._register_gen(polled)
-        if is_registered and self._should_campaign(leader_value, leader):
+        may_campaign = yield from self._join_gen(polled)
+        if may_campaign and self._should_campaign(leader_value, leader):
             yield from self._campaign_gen(leader_value)
 
     def _fetch_keys_gen(self) -> EtcdGen[dict[bytes, bytes]]:
@@ -535,7 +536,7 @@ class EtcdLog:
         self._next_poll_ms = NEVER
         next_records = GetOp(record_key(first), record_key(first + self._records_per_poll))
         # `HEAD` reads `closed`, `cluster`, `leader` and the registrations.
-        reply = yield Txn((), (*HEAD, next_records, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL)))
+        reply = yield Txn(conditions=(), operations=(*HEAD, next_records, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL)))
         self._last_poll_ms = self._now
         self._revision = reply.revision
         self._records_per_poll = min(2 * self._records_per_poll, RECORDS_READ_MAX)
@@ -560,7 +561,7 @@ class EtcdLog:
         if CLUSTER not in polled:
             # A cluster existed here if this member has seen it before, or if some of its other keys remain.
             if known_uuid or polled.keys() & {TAIL, STATE, REPLICA, record_key(1)}:
-                yield from self._close_cluster_gen("its keys were deleted", _ABSENT)  # raises
+                yield from self._close_cluster_gen("its keys were deleted", keyring_value=_ABSENT)  # raises
             yield from self._form_cluster_gen()
             return False
         keyring.read(polled[CLUSTER])
@@ -591,7 +592,7 @@ class EtcdLog:
 
         The effect is the same as if the key's lease had expired.
         """
-        for key in (LEADER, MEMBERS + self.node_id.encode()):
+        for key in (LEADER, self._registration_key):
             if key in polled and not self._keyring.is_authentic(key, polled[key]):
                 value = polled.pop(key)
                 text = f"the key {key.decode()!r} in etcd has a value that no member has written, so it is deleted"
@@ -627,7 +628,8 @@ class EtcdLog:
         has_unread_records = tail.number > records.position.number
         is_next_record_gone = has_unread_records and records.next_key not in polled
 
-        is_same_history = self._read_labels_and_records(polled, tail, snapshot_version, maps_version)
+        are_labels_intact = self._read_labels(polled, snapshot_version, maps_version)
+        is_same_history = are_labels_intact and self._read_polled_records(polled, tail)
         if not is_same_history:
             yield from self._close_cluster_gen("an older backup of etcd was restored", polled[CLUSTER])  # raises
 
@@ -642,38 +644,26 @@ class EtcdLog:
         self._must_load_archive = needs_snapshot or not self._maps.is_loaded
         return tail == records.position and not self._must_load_archive
 
-    def _read_labels_and_records(
-        self, polled: dict[bytes, bytes], tail: Position, snapshot_version: int, maps_version: int
-    ) -> bool:
-        """
-        Process the archives' labels and the new records. Return False if etcd lacks something that it had before.
-
-        Args:
-            snapshot_version, maps_version: The versions of the two archives that this member knew before the poll.
-        """
-        records = self._records
+    def _read_labels(self, polled: dict[bytes, bytes], snapshot_version: int, maps_version: int) -> bool:
+        """Load the archives' labels. Return False if either is older than the version known before the poll."""
         polled_snapshot_version = self._snapshot_archive.load_label(polled.get(STATE, _ABSENT))
         if polled_snapshot_version < snapshot_version:
             return False
         polled_maps_version = self._maps.archive.load_label(polled.get(REPLICA, _ABSENT))
-        if polled_maps_version < maps_version:
-            return False
-        needs_snapshot_first = records.index == 0 and STATE in polled  # a new member starts from the snapshot
-        if not needs_snapshot_first and not self._read_polled_records(polled, tail):
-            return False
-        # The log in etcd must either end exactly where this member has read up to, or be longer.
-        return tail == records.position or tail.number > records.position.number
+        return polled_maps_version >= maps_version
 
     def _read_polled_records(self, polled: dict[bytes, bytes], tail: Position) -> bool:
-        """Process the records in `polled` in order. Return False if one does not follow the previous one."""
+        """Process the new records in order. Return False if the log in etcd does not continue what was read before."""
         records = self._records
-        while records.next_key in polled:
+        can_read_records = records.index > 0 or STATE not in polled  # a new member starts from the snapshot, if any
+        while can_read_records and records.next_key in polled:
             key = records.next_key
             if records.position == tail and not self._keyring.is_authentic(key, polled[key]):
                 break  # another program wrote this key beyond the end of the log, and the next record will overwrite it
             if not self._read_record(polled[key]):
                 return False
-        return True
+        # The log in etcd must either end exactly where this member has read up to, or be longer.
+        return tail == records.position or tail.number > records.position.number
 
     def _read_record(self, value: bytes) -> bool:
         """Process the next record of the log. Return False if it does not follow the previous one."""
@@ -698,30 +688,38 @@ class EtcdLog:
         member = self._peers.members.get(self.node_id)
         return member is not None and (member.run_id, member.lease) == (self._peers.run_id, self._lease_id)
 
-    def _register_gen(self, polled: dict[bytes, bytes]) -> EtcdGen[bool]:
+    def _join_gen(self, polled: dict[bytes, bytes]) -> EtcdGen[bool]:
         """
-        Write this member's registration or, if it has one, bring the keyring up to date with the members' secrets.
+        Register this member, and then bring the keyring up to date with the members' secrets.
 
-        Return True if neither write was needed. Otherwise, the next poll reads the result and calls this again.
+        Return True if both are done. Each call makes at most one write, whose result the next poll reads.
         """
         keyring = self._keyring
         peers = self._peers
-        key = MEMBERS + self.node_id.encode()
         if peers.namesake is not None:
             return False  # another process has this member's name, so wait until its registration disappears
-        if self._is_registered:
-            # Update the keyring if this member brings a new secret, or if no member uses an old secret any more.
-            secrets_of_members = [member.secret_ids for member in peers.members.values()]
-            change = PutOp(CLUSTER, keyring.revised(secrets_of_members))
-            if change.value == keyring.value:
-                self._has_joined = True
-                return True
-        else:
-            member = MemberEntry(peers.run_id, self._settings.endpoint, self._lease_id, keyring.secret_ids)
-            change = PutOp(key, keyring.seal(key, cbor.encode(member)), self._lease_id)
+
+        if not self._is_registered:
+            entry = MemberEntry(peers.run_id, self._settings.endpoint, self._lease_id, keyring.secret_ids)
+            value = keyring.seal(self._registration_key, cbor.encode(entry))
+            yield from self._put_and_poll_gen(PutOp(self._registration_key, value, self._lease_id), polled)
+            return False
+
+        # The keyring changes if this member brings a new secret, or if no member uses an old secret any more.
+        revised_keyring = keyring.revised([member.secret_ids for member in peers.members.values()])
+        if revised_keyring != keyring.value:
+            yield from self._put_and_poll_gen(PutOp(CLUSTER, revised_keyring), polled)
+            return False
+
+        self._has_joined = True
+        return True
+
+    def _put_and_poll_gen(self, put: PutOp, polled: dict[bytes, bytes]) -> EtcdGen[None]:
+        """Perform `put` if the keyring and this member's registration are still as polled, and request another poll."""
+        key = self._registration_key
+        conditions = (Compare(CLUSTER, self._keyring.value), Compare(key, polled.get(key, _ABSENT)))
         self._next_poll_ms = AT_ONCE
-        yield Txn((Compare(CLUSTER, keyring.value), Compare(key, polled.get(key, _ABSENT))), (change,))
-        return False
+        yield Txn(conditions, operations=(put,))
 
     # -- step 4 of a poll: following or campaigning ------------------------------------------------------
 
@@ -847,7 +845,7 @@ class EtcdLog:
         self._become_follower()
         self._next_poll_ms = AT_ONCE
         if member is not None:
-            value = self._keyring.seal(LEADER, cbor.encode(LeaderEntry(name, member.run_id)))
+            value = self._keyring.seal(LEADER, cbor.encode(LeaderEntry(name, member.run_id, term=0)))
             yield Txn((self._leader_guard,), (PutOp(LEADER, value, member.lease),))
 
     # -- confirming reads --------------------------------------------------------------------------------
@@ -939,11 +937,13 @@ class EtcdLog:
 
     def _delete_records_gen(self, end: int) -> EtcdGen[None]:
         """Delete the log records whose numbers are below `end`."""
-        reply = yield Txn((), (GetOp(RECORDS, record_key(end), limit=1),))  # find the oldest record
+        get_oldest_record = GetOp(RECORDS, record_key(end), limit=1)
+        reply = yield Txn(conditions=(), operations=(get_oldest_record,))
         if not reply.items:
             return
+        # A record's key looks like "records/00000000000001f4". Any other key was written by another program, and
+        # everything is then deleted in one step.
         digits = re.fullmatch(rb"[0-9a-f]{16}", reply.items[0].key.removeprefix(RECORDS))
-        # A key without a record number was written by another program. Delete everything in one step then.
         first = int(digits[0], 16) if digits else end - 1
         # Delete in steps, oldest first. For example, if `first` is 1 and `end` is 2500, the steps delete the records
         # below 500, below 1500 and below 2500.

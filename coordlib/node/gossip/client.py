@@ -280,12 +280,12 @@ class ClientGossip(Gossip):
         missing = [id for id in self._queried_maps if id not in self._loaded_maps]
         if not missing:
             return ()
-        new = tuple(id for id in missing if id not in peer.downloads)
-        if new:
-            return new
+        not_started = tuple(id for id in missing if id not in peer.downloads)
+        if not_started:
+            return not_started
         awaited = sorted(self._flushes.awaited_maps().intersection(missing))
         if awaited:
-            turn = self.replica.download_replies % len(awaited)
+            turn = self.replica.download_replies % len(awaited)  # advances with each reply
             return (awaited[turn],)
         # Continue with the map that was opened last, and with any others that have the same download cursor.
         cursor = peer.downloads[missing[-1]]
@@ -294,13 +294,7 @@ class ClientGossip(Gossip):
     def _advance_download(self, peer: GossipPeer, reply: GossipReply, now: int) -> None:
         """Handle a reply that is part of the initial download of newly opened maps."""
         self.replica.download_replies += 1
-        # `reply.elsewhere` is the memory of all maps that the query did not name. Subtract our other open maps, which
-        # this replica counts itself.
-        others = self.replica.usage_without(self._downloading_maps)
-        self.replica.elsewhere = Usage(
-            live_bytes=max(0, reply.elsewhere.live_bytes - others.live_bytes),
-            deleted_bytes=max(0, reply.elsewhere.deleted_bytes - others.deleted_bytes),
-        )
+        self._note_unopened_usage(reply)
         peer.downloads.update(dict.fromkeys(self._downloading_maps, reply.since))
         if not reply.is_complete:
             return
@@ -314,10 +308,20 @@ class ClientGossip(Gossip):
                 return  # ask again instead of finishing, because another member may connect in a moment
         self._finish_download(peer, reply)
 
+    def _note_unopened_usage(self, reply: GossipReply) -> None:
+        """Work out from a download's `reply` how much memory the maps that we have not opened use."""
+        # `reply.elsewhere` covers all maps that the query did not name, which includes our other open maps.
+        other_open = self.replica.usage_without(self._downloading_maps)
+        self.replica.elsewhere = Usage(
+            live_bytes=max(0, reply.elsewhere.live_bytes - other_open.live_bytes),
+            deleted_bytes=max(0, reply.elsewhere.deleted_bytes - other_open.deleted_bytes),
+        )
+
     def _may_be_catching_up(self, reply: GossipReply) -> bool:
         """Return True if the member is out of sync, and the maps are too large for it to receive in one reply."""
         used_bytes, _limit_bytes = self.replica.quotas()["eventual_total_bytes_max"]
-        return reply.time_ms - reply.synced_ms > CUT_OFF_MS and used_bytes >= REPLY_SIZE_BYTES
+        is_out_of_sync = reply.time_ms - reply.synced_ms > CUT_OFF_MS
+        return is_out_of_sync and used_bytes >= REPLY_SIZE_BYTES
 
     def _finish_download(self, peer: GossipPeer, reply: GossipReply) -> None:
         """Mark the downloaded maps as loaded, so that they are polled with `peer.cursor` from now on."""

@@ -79,7 +79,7 @@ class MemberGossip(Gossip):
         self._is_sealed = False  # this member is shutting down, and accepts no more changes; see `seal`
         self._last_from_client = 0  # our last change number, as of the latest reply from a client
         self._clock_errors: dict[str, int] = {}  # by member: how many ms its clock is ahead of ours
-        # Each peer's pending flushes, oldest first, as the `number` and `place` that were passed to `_add_flush`.
+        # Each peer's pending flushes, oldest first, as pairs (`our_number`, `its_place`). See `_add_flush`.
         self._peer_flushes: dict[Source, list[tuple[int, Place]]] = {}
         if saved is not None and saved.notes:
             self._cursors = self._saving.restore(saved)
@@ -89,7 +89,7 @@ class MemberGossip(Gossip):
     def source_gone(self, source: Source, now: int) -> None:
         super().source_gone(source, now)
         self._peer_flushes.pop(source, None)
-        if isinstance(source, str):
+        if isinstance(source, str):  # a member
             self._clock_errors.pop(source, None)
 
     def member_gone(self, name: str, now: int) -> None:
@@ -166,19 +166,19 @@ class MemberGossip(Gossip):
             self._note_member_progress(source, reply)
         self._pass_on_and_ask_again(source, reply, now)
 
-    def _add_flush(self, source: Source, number: int, place: Place) -> None:
+    def _add_flush(self, source: Source, our_number: int, its_place: Place) -> None:
         """
-        Record that the peer `source` is waiting for its changes up to `place` to be safe.
+        Record that the peer `source` is waiting for its changes up to `its_place` to be safe.
 
-        We have merged those changes, so they are safe as soon as our own changes are safe up to `number`.
+        We have merged those changes, so they are safe as soon as our own changes are safe up to `our_number`.
         """
         # Keep at most two flushes for each peer. The oldest one stays, so that it completes even if new ones keep
         # arriving. The newest one covers all those in between.
         flushes = self._peer_flushes.setdefault(source, [])
         del flushes[1:]
-        flushes.append((number, place))
-        if isinstance(source, bytes):
-            self._flush_target = number  # this sets `is_flushing` in our replies to the other members
+        flushes.append((our_number, its_place))
+        if isinstance(source, bytes):  # a client
+            self._flush_target = our_number  # this sets `is_flushing` in our replies to the other members
         self._complete_flushes()
 
     def _note_member_progress(self, member: str, reply: GossipReply) -> None:
@@ -194,7 +194,7 @@ class MemberGossip(Gossip):
     # -- answering -----------------------------------------------------------------------------------------
 
     def _receive_query(self, source: Source, query: GossipQuery, now: int) -> None:
-        if isinstance(source, bytes) and source not in self._peers:
+        if isinstance(source, bytes) and source not in self._peers:  # a new client
             # Poll the other members even if there are no maps yet, so that the new client sees that we are in sync.
             self._get_or_add_peer(source, now)
             self._ask_members(now)
@@ -206,7 +206,7 @@ class MemberGossip(Gossip):
         query = self._answerable_query(peer, is_overdue)
         if query is None:
             return
-        if isinstance(source, str):
+        if isinstance(source, str):  # a member
             self._answer_member(source, peer, query, is_overdue, now)
         elif self._scheduler.admits(WorkKind.ANSWER, source):
             self._answer_client(source, peer, is_overdue, now)
@@ -227,10 +227,12 @@ class MemberGossip(Gossip):
         needs_acknowledgement = self._is_sealed and not self.is_kept_by(member)
         is_urgent = is_overdue or has_flush_news or needs_acknowledgement
 
-        # The peer receives the changes of our own clients only through us. Any other change can wait.
+        # The peer receives the changes of our own clients only through us. Any other change that is newer than its
+        # query is likely to reach it directly, and can wait until the query times out.
         has_changed_since_query = self.replica.log.last > peer.last_change_at_query
-        lacks_our_clients_changes = peer.received_up_to < self._last_from_client
-        if has_changed_since_query and not lacks_our_clients_changes and not is_urgent:
+        has_our_clients_changes = peer.received_up_to >= self._last_from_client
+        can_wait = has_changed_since_query and has_our_clients_changes
+        if can_wait and not is_urgent:
             return
         # End the reply before the first change that another member has sent us since the query arrived.
         cutoffs = {other.run: peer.last_change_at_query for name, other in self._peers.items() if isinstance(name, str)}
@@ -244,7 +246,8 @@ class MemberGossip(Gossip):
 
         peer.is_deferred = True
         answer = partial(self._answer_client, route, peer, is_overdue)
-        self._scheduler.defer(WorkKind.ANSWER, route, 0, answer, try_later)  # 0 bytes: the size is charged afterwards
+        # The size of the reply is not known yet, and is charged when it is sent.
+        self._scheduler.defer(WorkKind.ANSWER, route, size_bytes=0, run=answer, refuse=try_later)
 
     def _answer_client(self, route: bytes, peer: GossipPeer, is_overdue: bool, now: int) -> None:
         peer.is_deferred = False
@@ -290,11 +293,11 @@ class MemberGossip(Gossip):
         safe = self._own_safe_up_to
         for source, flushes in list(self._peer_flushes.items()):
             while flushes:
-                number, place = flushes[0]
-                if number > safe:
+                our_number, its_place = flushes[0]
+                if our_number > safe:
                     break
                 del flushes[0]
-                self._peers[source].its_safe_place = place
+                self._peers[source].its_safe_place = its_place
                 self._peers_to_answer[source] = None
             if not flushes:
                 del self._peer_flushes[source]
@@ -337,6 +340,6 @@ class MemberGossip(Gossip):
 
     def _end_round(self, source: Source, now: int) -> None:
         """Handle the peer's periodic timer, and adapt a client's interval to the number of peers."""
-        if isinstance(source, bytes):
+        if isinstance(source, bytes):  # a client
             self._peers[source].round_ms = ROUND_MS + CLIENT_MS * len(self._peers)
         super()._end_round(source, now)

@@ -42,6 +42,9 @@ __all__ = ["LocalService"]
 _Question: TypeAlias = tuple[int, bytes]
 """The log index that must be applied first, and the encoded query. Queries with the same question are coalesced."""
 
+_CANNOT_ANSWER: Final = b""
+"""The reply of a member that has not applied the required index, or has no leader to receive changes from."""
+
 _ANY_CHANGE: Final = None
 """
 The topic of the queries that must be re-evaluated whenever entries have been applied.
@@ -86,8 +89,8 @@ class LocalService:
         self._machine = machine
         self._waiting: dict[_Question, _WaitingQuery] = {}  # oldest first
         self._by_topic: dict[object, dict[_WaitingQuery, Keys]] = {}
-        # The machine's progress at the last `settle`. The queries that are still waiting were quiet up to that point.
-        self._settled = BEGINNING
+        # The queries that are still waiting were quiet up to this point, which `settle` advances.
+        self._progress_at_settle = BEGINNING
         self._askers_count = 0  # the total over all waiting queries
         # A follower normally learns of commits in delayed batches, which would delay the waiting queries too. Setting
         # `log.wants_commits` turns that delay off. It stays set until the newest query would time out, even if that
@@ -116,7 +119,7 @@ class LocalService:
         question = (index, query.body)
         waiting = self._waiting.get(question)
         if waiting is None:
-            reply = self._answer(question, BEGINNING)  # a new query is not known to have been quiet at all
+            reply = self._evaluate(question, BEGINNING)  # a new query is not known to have been quiet at all
             if reply is None and self._askers_count >= self._waits_max:
                 reply = commands.encode_error(
                     Overloaded("too many local queries are waiting on this member; back off and retry")
@@ -144,9 +147,9 @@ class LocalService:
 
         Changes are tracked by topic, so nothing is known about a query without one, and the result is `BEGINNING`.
         """
-        return BEGINNING if _ANY_CHANGE in waiting.topics else self._settled
+        return BEGINNING if _ANY_CHANGE in waiting.topics else self._progress_at_settle
 
-    def _answer(self, question: _Question, quiet: MachineProgress) -> bytes | None:
+    def _evaluate(self, question: _Question, quiet: MachineProgress) -> bytes | None:
         """Return the reply to a query, or None if the query has to wait."""
         index, body = question
         return self._machine.query_unless_pending(body, quiet) if self._has_applied(index) else None
@@ -157,7 +160,7 @@ class LocalService:
         if self._has_applied(index):
             waiting.topics = self._machine.topics(body)
         else:
-            waiting.topics = {_ANY_CHANGE: None}  # it is waiting for its index
+            waiting.topics = {_ANY_CHANGE: None}  # it is waiting for its index, which any entry may reach
         if self._machine.news is None:
             self._machine.news = {}  # start recording changes, for `settle`
         for topic, keys in waiting.topics.items():
@@ -189,13 +192,13 @@ class LocalService:
         for waiting in affected:
             index, body = waiting.question
             if self._has_applied(index) and not self._machine.is_pending(body, self._quiet_until(waiting)):
-                self._end(waiting)
+                self._answer_and_remove(waiting)
             elif _ANY_CHANGE in waiting.topics:
                 # The query may have been waiting for its log index. If that has now been applied, its real topics are
                 # known, so index it under those.
                 self._remove_from_index(waiting)
                 self._index_by_topic(waiting)
-        self._settled = self._machine.progress
+        self._progress_at_settle = self._machine.progress
 
     def _affected_by(self, changes: dict[object, list[bytes]]) -> Iterator[_WaitingQuery]:
         """
@@ -228,9 +231,9 @@ class LocalService:
         for waiting in timed_out:
             index, _ = waiting.question
             if self._log.leader and self._has_applied(index):
-                self._end(waiting)
+                self._answer_and_remove(waiting)
             else:
-                self._end(waiting, reply=b"")  # the empty reply means "this member cannot answer"
+                self._answer_and_remove(waiting, reply=_CANNOT_ANSWER)
         oldest = next(iter(self._waiting.values()), None)
         if oldest is not None:
             self.timer.set(oldest.until_ms)
@@ -240,7 +243,7 @@ class LocalService:
             self.timer.set(NEVER)
             self._log.wants_commits = False
 
-    def _end(self, waiting: _WaitingQuery, reply: bytes | None = None) -> None:
+    def _answer_and_remove(self, waiting: _WaitingQuery, reply: bytes | None = None) -> None:
         """
         Remove a waiting query, and send `reply` to all its askers. By default, compute the reply once from the state.
 
@@ -259,9 +262,9 @@ class LocalService:
                     reply = self._machine.query(body, quiet=quiet)
                 self._reply(source, number, reply)
             else:
-                self._defer(source, number, body, partial(self._answer_late, source, number, body, quiet))
+                self._defer(source, number, body, partial(self._answer_deferred, source, number, body, quiet))
 
-    def _answer_late(self, source: bytes, number: int, body: bytes, quiet: MachineProgress, now: int) -> None:
+    def _answer_deferred(self, source: bytes, number: int, body: bytes, quiet: MachineProgress, now: int) -> None:
         self._reply(source, number, self._machine.query(body, quiet=quiet))
 
     def _reply(self, source: bytes, number: int, reply: bytes) -> None:

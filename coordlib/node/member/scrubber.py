@@ -46,6 +46,8 @@ RETRY_MS: Final = 10_000  # after a repair has failed
 FREE_BYTES_MIN: Final = 16 << 20  # free space that a repair leaves for the log
 DAMAGE_SHOWN_MAX: Final = 10  # the number of damaged files that `status` describes
 
+_FIRST_POSITION: Final = 1
+
 _REMEDY: Final = (
     "Its repair needs another member that has it, and free space for one file. If no member has it, restore a backup, "
     "or drop it with `keep_events`"
@@ -78,15 +80,15 @@ class Scrubber:
         self._out = out
         self._peers = peers
         # Checking.
-        self._position = 0  # the next event to check, or 0 before the first pass
+        self._position: int | None = None  # the next event to check, or None before the first pass
         self._check_due_ms = 0
         self._is_hurried = False  # an operator is waiting for this pass
-        self._checks = 0  # the number of passes that operators have requested
+        self._requested_passes = 0  # by operators, through `check_all`
         # Repairing.
-        self._repaired = 0  # the number of files repaired
+        self._repaired_files = 0
         self._repair: _Repair | None = None
         self._repair_due_ms = 0
-        self._retry_ms: dict[int, int] = {}  # when to try again, for each file whose repair has failed
+        self._failed_repairs: dict[int, int] = {}  # by file: when to try again
         self._reported: set[tuple[int, str]] = set()  # (file, name of the log message) for `_log_once`
 
     # -- for readers
@@ -110,8 +112,7 @@ class Scrubber:
             if file is None:
                 raise  # the error concerns no particular file, so there is nothing to repair
             self.schedule()
-            has_repair_failed = file in self._retry_ms
-            if not has_repair_failed:
+            if file not in self._failed_repairs:
                 raise EventUnavailable from error
             raise EventDamaged(f"{self._events.damage[file]}. {_REMEDY}") from error
 
@@ -146,21 +147,21 @@ class Scrubber:
 
     def check_all(self) -> None:
         """Start checking all events at full speed, and retry all failed repairs."""
-        self._position = 1
+        self._position = _FIRST_POSITION
         self._check_due_ms = 0
         self._is_hurried = True
-        self._checks += 1
-        self.link_up()  # retries the failed repairs
+        self._requested_passes += 1
+        self._retry_failed_repairs()
 
     def _check(self, first: int, end: int, now: int, wall_ms: int) -> None:
         """Read the next batch of the events from `first` to `end`. The storage records any damage that it finds."""
-        if not self._position and first < end:
+        if self._position is None:
             # Start the first pass at an arbitrary position, for which the wall clock serves as a random number.
             # Otherwise a member that restarts often would never reach its newest events.
-            self._position = first + wall_ms % (end - first)
+            self._position = first + wall_ms % (end - first) if first < end else first
         position = max(self._position, first)
         if position >= end:  # the pass is complete
-            self._position = 1
+            self._position = _FIRST_POSITION
             self._check_due_ms = now + PAUSE_MS
             self._is_hurried = False
             return
@@ -175,14 +176,17 @@ class Scrubber:
 
     def link_up(self) -> None:
         """Retry failed repairs immediately, because a newly connected peer may have the missing events."""
-        self._retry_ms.clear()
+        self._retry_failed_repairs()
+
+    def _retry_failed_repairs(self) -> None:
+        self._failed_repairs.clear()
         if self._repair is None:
             self._repair_due_ms = 0
         self.schedule()
 
     def _begin_repair(self, now: int) -> _Repair | None:
         """Start repairing the damaged file that is due first. Return None if all of them are waiting for a retry."""
-        due_ms, file = min((self._retry_ms.get(file, 0), file) for file in self._events.damage)
+        due_ms, file = min((self._failed_repairs.get(file, 0), file) for file in self._events.damage)
         if due_ms > now:
             self._repair_due_ms = now + STEP_EVERY_MS  # another damaged file may be found in the meantime
             return None
@@ -214,25 +218,29 @@ class Scrubber:
             repair.asked = []
         if file not in storage.damage:  # that was the last batch
             self._end_repair(file)
-            self._repaired += 1
+            self._repaired_files += 1
             self._out.log(logging.INFO, "events.repaired", f"repaired the file that begins with event number {file}")
         elif wanted:
-            peer = next((name for name in self._peers() if name not in repair.asked), None)
-            if peer is None:
-                self._postpone_repair(file, now)
-            else:
-                repair.asked.append(peer)
-                self._repair_due_ms = now + REPLY_MS
-                self._out.send(peer, EventsQuery(wanted))
+            self._ask_next_peer(repair, now)
+
+    def _ask_next_peer(self, repair: _Repair, now: int) -> None:
+        """Request the wanted event from a peer that has not been asked yet, or postpone the repair if none is left."""
+        peer = next((name for name in self._peers() if name not in repair.asked), None)
+        if peer is None:
+            self._postpone_repair(repair.file, now)
+            return
+        repair.asked.append(peer)
+        self._repair_due_ms = now + REPLY_MS
+        self._out.send(peer, EventsQuery(repair.wanted))
 
     def _end_repair(self, file: int) -> None:
         self._repair = None
-        self._retry_ms.pop(file, None)
+        self._failed_repairs.pop(file, None)
         self._reported = {(other_file, name) for other_file, name in self._reported if other_file != file}
 
     def _postpone_repair(self, file: int, now: int) -> None:
         self._repair = None
-        self._retry_ms[file] = now + RETRY_MS
+        self._failed_repairs[file] = now + RETRY_MS
         self._log_once(logging.ERROR, "events.unrepaired", file, _REMEDY)
 
     def receive(self, name: str, message: EventsQuery | EventsReply, now: int) -> None:
@@ -259,15 +267,15 @@ class Scrubber:
 
     def status(self) -> dict[str, Any]:
         damage = self._events.damage
-        is_repairing = any(file not in self._retry_ms for file in damage)
+        is_repairing = any(file not in self._failed_repairs for file in damage)
         descriptions = []
         for file, text in list(damage.items())[:DAMAGE_SHOWN_MAX]:
-            advice = _REMEDY if file in self._retry_ms else "It is being repaired"
+            advice = _REMEDY if file in self._failed_repairs else "It is being repaired"
             descriptions.append(f"{text}. {advice}")
         return {
-            "checks": self._checks,
+            "checks": self._requested_passes,
             "is_checking": self._is_hurried or is_repairing,
-            "repaired_files": self._repaired,
+            "repaired_files": self._repaired_files,
             "damaged_files": len(damage),
             "damage": descriptions,
         }

@@ -107,7 +107,7 @@ class Calls:
 
     def submit(self, call: Request, now: int) -> None:
         """Send a call to its target session. The call appears in `Actions.completed` no later than its deadline."""
-        if isinstance(call, Interruption):
+        if isinstance(call, Interruption):  # a request to cancel the call `call.query`
             if self._queued.pop(call.query.request_id, None) is not None:
                 self._fail_as_cancelled(call.query)
             return
@@ -116,14 +116,15 @@ class Calls:
             return
         if len(call.body) > BODY_SIZE_BYTES_MAX:
             error = too_large("the call", "call_size_bytes_max", BODY_SIZE_BYTES_MAX, len(call.body))
-            self._finish(call, None, error)
+            self._finish(call, error=error)
         elif len(self._sent) >= self._pending_max or self._is_queue_full(call):
             message = f"{self._pending_max} calls from this process are already waiting for answers; back off and retry"
-            self._finish(call, None, Overloaded(message))
+            self._finish(call, error=Overloaded(message))
         elif now >= call.deadline_ms:
             self._fail_as_unreachable(call, "its deadline passed before it could be sent")
         else:
             outgoing = _Outgoing(call, min(call.deadline_ms, now + BUDGET_MS_MAX))
+            # `enter` returns True if the call fits into its window, and otherwise queues it there for `tick`.
             must_wait_for_room = isinstance(call, QueuedCall) and not self._window_of(call).enter(call)
             if must_wait_for_room:
                 wait_ms = (outgoing.deadline_ms - now) * WAIT_PERCENT // 100
@@ -156,11 +157,11 @@ class Calls:
     def _take_over_early_call(self, call: ResumedCall) -> bool:
         """Give `call` the answer to its early call, now or when that arrives. Return False if it has to be sent."""
         if call.early.reply is not None:
-            self._finish(call, call.early.reply, None)
+            self._finish(call, reply=call.early.reply)
             return True
         outgoing = self._sent.get(call.early.request_id)
         if outgoing is None:
-            return False
+            return False  # the early call was never sent, or has failed
         members = self._tracker.usable_members()
         if not members or outgoing.via != members[0]:
             return False  # the early call went to a former leader, which may never answer
@@ -224,10 +225,10 @@ class Calls:
         del self._sent[id]
         call = outgoing.call
         if status == CallStatus.OK:
-            self._finish(call, body, None)
+            self._finish(call, reply=body)
         elif status == CallStatus.ERROR:
             error = commands.error_reply(body)
-            self._finish(call, None, error or RemoteProtocolError("received an error reply that contains no error"))
+            self._finish(call, error=error or RemoteProtocolError("received an error reply that contains no error"))
         elif status == CallStatus.UNREACHABLE:
             # Never retry an early call, because an ordinary call would commit the branch without waiting for the
             # decision. Once the decision is known, `_take_over_early_call` substitutes a call that may be retried.
@@ -341,7 +342,7 @@ class Calls:
                 self._fail_as_timed_out(self._sent.pop(id).call)
             elif id in self._queued:
                 text = "earlier calls to this service have not finished, so this one was not sent; back off and retry"
-                self._finish(self._queued.pop(id).call, None, Overloaded(text))
+                self._finish(self._queued.pop(id).call, error=Overloaded(text))
         for window in list(self._windows.values()):
             while (call := window.admit_next()) is not None:
                 self._try_next_route(self._queued.pop(call.request_id), now)
@@ -355,7 +356,7 @@ class Calls:
     def fail_all(self, error: CoordError) -> None:
         """Fail all calls when the node stops: with `CallLost` if they have been sent, and otherwise with `error`."""
         for outgoing in self._queued.values():
-            self._finish(outgoing.call, None, error)
+            self._finish(outgoing.call, error=error)
         self._queued.clear()
         sent = list(self._sent.values())
         self._sent.clear()
@@ -368,26 +369,27 @@ class Calls:
         self.timer.set(NEVER)
 
     def _fail_as_cancelled(self, call: Request) -> None:
-        self._finish(call, None, ServiceUnreachable("the call was cancelled before it was sent", target=call.target))
+        self._finish(call, error=ServiceUnreachable("the call was cancelled before it was sent", target=call.target))
 
     def _fail_as_unreachable(self, call: Request, why: str) -> None:
         self.counters["calls_unreachable"] += 1
         message = f"the application with session {call.target} cannot be reached: {why}. The call was not delivered"
-        self._finish(call, None, ServiceUnreachable(message, target=call.target))
+        self._finish(call, error=ServiceUnreachable(message, target=call.target))
 
     def _fail_as_lost(
         self, call: Request, why: str = "the connection to the called application broke before its answer came"
     ) -> None:
         self.counters["calls_lost"] += 1
         message = f"{why}. It may have acted on the call"
-        self._finish(call, None, CallLost(message, request_id=call.request_id, target=call.target))
+        self._finish(call, error=CallLost(message, request_id=call.request_id, target=call.target))
 
     def _fail_as_timed_out(self, call: Request) -> None:
         self.counters["calls_timed_out"] += 1
         message = "the called application did not answer in time. It may have acted on the call, or still may"
-        self._finish(call, None, CallTimeout(message, request_id=call.request_id, target=call.target))
+        self._finish(call, error=CallTimeout(message, request_id=call.request_id, target=call.target))
 
-    def _finish(self, call: Request, reply: bytes | None, error: CoordError | None) -> None:
+    def _finish(self, call: Request, *, reply: bytes | None = None, error: CoordError | None = None) -> None:
+        """Complete an outgoing call with either `reply` or `error`, and free its place in its window."""
         call.reply = reply
         call.error = error
         self._out.completed.append(call)

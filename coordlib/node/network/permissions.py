@@ -86,7 +86,8 @@ class _Declarations:
         self._unknown = _Need(KeyRole.MEMBER, f"a {noun} that this member does not know")
         self._by_number: dict[int, _Need] = {}
         # An encoded command is a CBOR array of its number and its arguments, so its first two or three bytes identify
-        # it: one for the length of the array, and the rest for the number.
+        # it: one for the length of the array, and the rest for the number. With two arguments, for example, command 7
+        # starts with 83 07 in hexadecimal, and command 40 with 83 18 28.
         self._by_prefix: dict[bytes, _Need] = {}
         for number, declared in declarations.items():
             need = _Need(max(declared.role, REQUEST_ROLES[kind]), f"the {noun} {declared.name}")
@@ -108,6 +109,7 @@ class _Declarations:
         If the state machine accepts `body`, it finds the same number, so one command cannot pass for another.
         """
         # `cbor.heads` yields the type of each item, with its length, or with its value if it is an integer.
+        # The longer of the two patterns below has five items.
         match list(islice(cbor.heads(body), 5)):
             case [(cbor.ARRAY, _), (cbor.UINT, number), *_]:
                 return self._by_number.get(number, self._unknown)

@@ -370,16 +370,18 @@ class MemberDirectory:
         """
         with self._locking_attachments():
             attached = self._read_attached()
-            if self._is_temporary:  # only a `data_dir` can have a standby mark
-                return not attached
-            own_version = MemberVersion.of(self._settings, made_ms=0)  # `made_ms` does not count for equality
-            if attached != [own_version]:
-                return not attached
-            mark = self._open_directory()
-            try:
-                return not system.try_lock(mark.fileno())  # locking fails if `mark_standby` holds its shared lock
-            finally:
-                mark.release()
+            can_have_mark = not self._is_temporary  # only a `data_dir` can
+            # `made_ms` does not count for equality.
+            if can_have_mark and attached == [MemberVersion.of(self._settings, made_ms=0)]:
+                return self._has_standby_mark()
+            return not attached
+
+    def _has_standby_mark(self) -> bool:
+        mark = self._open_directory()
+        try:
+            return not system.try_lock(mark.fileno())  # locking fails if `mark_standby` holds its shared lock
+        finally:
+            mark.release()
 
 
 def _file_name(version: MemberVersion) -> str:

@@ -91,7 +91,7 @@ class HostSupervisor(Supervisor):
         # This cluster object's place in the directory.
         self._version: MemberVersion  # set by the first `_attach`
         self._attachment: PosixLock | None = None  # the lock that marks this cluster object as a user of the member
-        self._is_version_resolved = False  # see `_resolve_version`
+        self._is_version_resolved = False  # the member has run with our version, or another one takes precedence
         # A *newcomer* has attached while no other supervisor with its version was attached. That means that the
         # application has been restarted, perhaps because the operator has fixed a problem. A newcomer therefore ignores
         # a backoff and even a final failure, and tries once to start the member.
@@ -128,7 +128,9 @@ class HostSupervisor(Supervisor):
             self._reconnect_if_replaced()
             if now < self._no_start_before_ms:
                 return False
-            return self._is_version_resolved or self._resolve_version()
+            if not self._is_version_resolved:
+                self._is_version_resolved = self._try_resolve_version()
+            return self._is_version_resolved
         except (CoordError, OSError) as error:
             if isinstance(error, OSError):
                 error = directory_error(self._directory.path, error)
@@ -193,7 +195,6 @@ class HostSupervisor(Supervisor):
 
     def _check_member_exit(self) -> None:
         """Check whether the member that this supervisor started has exited, and record its error if so."""
-        is_recorded = True  # False if the member has exited without writing its error into the `Run` record
         if self._process is not None and self._process.has_ended():
             self._exit_error = self._process.error
             is_recorded = self._process.is_recorded
@@ -205,8 +206,10 @@ class HostSupervisor(Supervisor):
                 self._no_start_before_ms = NEVER
                 self._report_once(f'{self._exit_error}. With isolation="thread", restart this process', is_final=True)
                 self._fail_start(self._exit_error)
-        if self._exit_error is not None and not is_recorded:  # no other process can know of the error, so log it here
-            self._report_once(str(self._exit_error))
+        else:
+            return
+        if self._exit_error is not None and not is_recorded:
+            self._report_once(str(self._exit_error))  # the `Run` record lacks it, so no other process can log it
 
     def _stop_server(self, server: Server) -> tuple[CoordError | None, bool]:
         """Stop the member on our thread. Return its error, if any, and whether the `Run` record was written."""
@@ -223,16 +226,8 @@ class HostSupervisor(Supervisor):
             run = self._directory.read_run()
             if lock is not None:  # no member is running
                 run = self._record_why_stopped(run, error)
-
-            # Adopt the last run's problem as our own, except in a newcomer, which is about to try again.
-            if run.problem and not self._is_newcomer:
-                self.problem = run.problem
-                self.final_problem = run.problem if run.is_final else ""
-            if run.is_final and not self._is_newcomer and not self.has_run:
-                # This cluster object has never seen the member work. Log the reason again, because the processes that
-                # logged it at the time may have exited.
-                self._report_once(run.problem, is_final=True)
-
+            if not self._is_newcomer:  # a newcomer is about to try again
+                self._adopt_problem(run)
             if self._has_lost_data():
                 self._fail_start(StartError(_DATA_LOST.format(self._directory.path)))
             elif error is not None:  # our own member has just failed; a later check may restart it
@@ -244,6 +239,16 @@ class HostSupervisor(Supervisor):
             # `release` does nothing.
             if lock is not None and self._server is None:
                 lock.release()
+
+    def _adopt_problem(self, run: Run) -> None:
+        """Take the problem that ended `run`, if any, as this supervisor's reason why the member is down."""
+        if run.problem:
+            self.problem = run.problem
+            self.final_problem = run.problem if run.is_final else ""
+        if run.is_final and not self.has_run:
+            # This cluster object has never seen the member work. Log the reason again, because the processes that
+            # logged it at the time may have exited.
+            self._report_once(run.problem, is_final=True)
 
     def _record_why_stopped(self, last: Run, error: CoordError | None) -> Run:
         """
@@ -260,17 +265,21 @@ class HostSupervisor(Supervisor):
         if self._has_lost_data():
             run.problem = _DATA_LOST.format(self._directory.path)
             run.is_final = True
-        # Log a problem that no process has logged yet. A newcomer skips this, because it is about to try again.
-        is_unreported = bool(run.problem) and run.problem != run.reported
-        if is_unreported and not self._is_newcomer:
-            run.reported = run.problem
-            if run.problem != self._logged_problem:
-                self._report(run.problem, is_final=run.is_final)
-                # A final problem is remembered, so that `_report_once` does not repeat it. Any other may occur again.
-                self._logged_problem = run.problem if run.is_final else ""
+        if not self._is_newcomer:  # a newcomer is about to try again
+            self._report_if_first(run)
         if run != last and not self._directory.write_run(run):
             self._logged_problem = run.problem  # the record cannot say that it has been logged, so remember that here
         return run
+
+    def _report_if_first(self, run: Run) -> None:
+        """Log the problem of `run` unless a process has done so already, and note in `run` that it has been logged."""
+        if not run.problem or run.problem == run.reported:
+            return
+        run.reported = run.problem
+        if run.problem != self._logged_problem:
+            self._report(run.problem, is_final=run.is_final)
+            # A final problem is remembered, so that `_report_once` does not repeat it. Any other may occur again.
+            self._logged_problem = run.problem if run.is_final else ""
 
     def _report_once(self, problem: str, *, is_final: bool = False) -> None:
         """
@@ -356,7 +365,7 @@ class HostSupervisor(Supervisor):
             return None
         return status.st_ino, status.st_mtime_ns
 
-    def _resolve_version(self) -> bool:
+    def _try_resolve_version(self) -> bool:
         """
         Return True if the member runs with this cluster object's version, or if another version takes precedence.
 
@@ -370,16 +379,12 @@ class HostSupervisor(Supervisor):
             self._is_newcomer = False
             self._warn_of_differences(chosen)
             self.settled.set()
-            self._is_version_resolved = True
             return True
         # Our version is the chosen one, so wait until a member runs with it.
         if not running.is_running or running.version != self._version:
             return False
-        if self._settings.data_dir is not None and not self._directory.has_identity():
-            # Our member has not opened its directory yet. A member that answers on its port must be a different one.
-            return False
-        self._is_version_resolved = True
-        return True
+        # Until our member has opened its directory, a member that answers on its port must be a different one.
+        return self._settings.data_dir is None or self._directory.has_identity()
 
     def _warn_of_differences(self, chosen: MemberVersion) -> None:
         """Log how the member's version, `chosen`, differs from this cluster object's, and why it takes precedence."""

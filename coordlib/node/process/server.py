@@ -22,7 +22,7 @@ import signal
 import sys
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from coordlib import cbor
 from coordlib.config.model import MemberSettings, Timing, Tuning
@@ -94,6 +94,13 @@ def _driver_with_disk(settings: MemberSettings, lock: PosixLock) -> ServerDriver
     return MemberDriver(settings, storage, EventualFile(settings.data_dir), settings.local_socket)
 
 
+class _Sighting(NamedTuple):
+    """A read of the member's directory that found the member's version attached."""
+
+    at_ms: int
+    modified_ns: int  # the directory's mtime at that read
+
+
 class Server:
     """
     Runs a member once, from start to stop, and decides when it should stop. Not thread-safe.
@@ -105,7 +112,8 @@ class Server:
         lock: The directory lock, which is held until `release` is called.
 
     Attributes:
-        linger_ms: How long to keep running after the last application process is killed.
+        linger_ms: How long to keep running after the last application process is killed. `main` sets it to 0 after
+            SIGTERM.
     """
 
     def __init__(self, settings: MemberSettings, version: MemberVersion, lock: PosixLock, make: DriverMaker) -> None:
@@ -120,9 +128,7 @@ class Server:
         self._version = version
         self._directory = MemberDirectory(settings)
         self._last_needed_ms = monotonic_ms()
-        # The time of the last read of the directory that found this version attached, and its mtime at that read.
-        self._found_attached_ms = 0
-        self._found_modified_ns = -1  # matches no real time, so the first check reads the directory
+        self._last_sighting: _Sighting | None = None
 
     def should_stop(self) -> bool:
         """Return True if the member has stopped or is no longer needed. Call this a few times a second."""
@@ -144,8 +150,7 @@ class Server:
         if own_version is not None:
             self._version = own_version  # refresh `made_ms` and `claim`, which do not count for equality
             self._last_needed_ms = now
-            self._found_attached_ms = now
-            self._found_modified_ns = modified_ns
+            self._last_sighting = _Sighting(now, modified_ns)
         if self._has_successor(attached):
             return True
         # Without cluster objects, stop at once if the last one was closed, and after lingering if it was killed.
@@ -160,8 +165,8 @@ class Server:
         """
         if self.linger_ms == 0:
             return False  # after SIGTERM, the member must notice at once that its last application has gone
-        is_unchanged = modified_ns == self._found_modified_ns
-        return is_unchanged and now - self._found_attached_ms < READ_DIRECTORY_MS
+        last = self._last_sighting
+        return last is not None and modified_ns == last.modified_ns and now - last.at_ms < READ_DIRECTORY_MS
 
     def _has_successor(self, attached: list[MemberVersion]) -> bool:
         """Return True if the member should make way for one with another of the `attached` versions."""
@@ -196,7 +201,7 @@ class Server:
             return error, False
         run = replace(self._directory.read_run(), is_running=False, problem=str(error or ""))
         if error is not None:
-            run.is_final = _is_permanent(error, has_started=driver.has_opened)  # if so, no application restarts it
+            run.is_final = _is_permanent(error, has_opened=driver.has_opened)  # if so, no application restarts it
             if isinstance(error, StartError | ConfigError) and not driver.has_opened:
                 # The version may be to blame, so let the applications prefer another one.
                 with contextlib.suppress(OSError):  # the version's file is gone if its cluster objects have detached
@@ -209,15 +214,15 @@ class Server:
 
         The lock is kept if the member's thread is still running, for example because it is stuck in a write.
         """
-        self._lock.is_pinned = self.driver.is_running  # while this is true, `release` does nothing
+        self._lock.is_pinned = self.driver.is_running  # releasing a pinned lock does nothing
         self._lock.release()
 
 
-def _is_permanent(error: CoordError, *, has_started: bool) -> bool:
+def _is_permanent(error: CoordError, *, has_opened: bool) -> bool:
     """Return True if a member that has stopped with `error` should not be restarted."""
     if isinstance(error, StorageFailed):
         return False  # a failed write may succeed later
-    if has_started:
+    if has_opened:
         return True  # for example corruption, removal from the cluster, or a bug
     return isinstance(error, FatalError)  # other failures to start, such as a port in use, may soon go away
 
@@ -255,9 +260,9 @@ def main() -> None:
     SIGTERM does not stop the member while cluster objects are attached, because a service manager may signal all
     processes at once while the applications still have work to finish.
     """
-    signals: list[int] = []
+    sigterms_received: list[int] = []
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+    signal.signal(signal.SIGTERM, lambda number, _: sigterms_received.append(number))
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # the starting thread may have blocked signals, which we inherit
     given = json.loads(sys.stdin.buffer.readline())
     settings = _decode_settings(given["settings"])
@@ -268,7 +273,7 @@ def main() -> None:
     server.driver.begin()
     while not server.should_stop():
         server.driver.wait_for_end(POLL_SECONDS)
-        if signals:  # after SIGTERM, stop as soon as no cluster object is attached
+        if sigterms_received:  # stop as soon as no cluster object is attached
             server.linger_ms = 0
     error, is_recorded = server.finish()
     with contextlib.suppress(OSError):  # the process that started this one may have exited
