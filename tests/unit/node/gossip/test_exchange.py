@@ -466,10 +466,10 @@ def test_a_busy_member_defers_its_reply_to_a_client_through_the_scheduler(is_ref
     node.run(BATCH_MS)
     node.scheduler.defer.assert_called_once()
     if is_refused:
-        node.scheduler.defer.call_args.args[-1](None)
+        node.scheduler.defer.call_args.kwargs["refuse"](None)
         node.run(1000)
         assert node.scheduler.defer.call_count == 2
-    node.scheduler.defer.call_args.args[-2](node.now)
+    node.scheduler.defer.call_args.kwargs["run"](node.now)
     assert [change.key for change in node.replies[b"client"].changes] == [b"x", b"y", b"z"]
 
 
