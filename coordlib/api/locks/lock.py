@@ -276,12 +276,13 @@ class LockBase:
         task = current_owner()
         wait = True
         is_ended_by_cancel_task = False  # stays False if the task was also cancelled for another reason
-        if task in hold.acquisition.cancelled_tasks and isinstance(task, asyncio.Task):
-            # `cancel_task` has cancelled this task to stop the block. Take the cancellation back, like asyncio.timeout.
-            hold.acquisition.cancelled_tasks.remove(task)
+        if task in hold.acquisition.cancellations and isinstance(task, asyncio.Task):
+            # `cancel_task` has cancelled this task, possibly at both the suspension and the loss of the lock. Take
+            # those cancellations back, like asyncio.timeout.
+            for _ in range(hold.acquisition.cancellations.pop(task)):
+                task.uncancel()
             wait = False  # the lock is lost or suspended, so the cluster may well be unreachable
-            other_cancellations = task.uncancel()
-            is_ended_by_cancel_task = other_cancellations == 0 and isinstance(error, asyncio.CancelledError)
+            is_ended_by_cancel_task = task.cancelling() == 0 and isinstance(error, asyncio.CancelledError)
             if is_ended_by_cancel_task:
                 error = None  # so that the release's LockLost is raised in place of the CancelledError
         try:

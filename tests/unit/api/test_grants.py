@@ -301,6 +301,21 @@ def test_cancel_task_raises_lock_lost_even_if_the_lock_was_only_suspended() -> N
         asyncio.run(hold())
 
 
+def test_cancel_task_raises_lock_lost_if_it_interrupts_the_clean_up_after_a_suspension() -> None:
+    async def hold() -> None:
+        async with AsyncLock(ScriptedLockNode(GRANTED).spec) as grant:
+            cancel_task(grant)
+            try:
+                await asyncio.sleep(0)
+            finally:
+                cast(Acquisition, grant._acquisition).broken()
+                cancel_task(grant)
+                await asyncio.sleep(0)
+
+    with pytest.raises(LockLost):
+        asyncio.run(hold())
+
+
 def test_a_lost_lock_does_not_hide_a_cancellation_that_it_has_not_caused() -> None:
     async def hold() -> None:
         async with AsyncLock(ScriptedLockNode(GRANTED, ("none",)).spec) as grant:
