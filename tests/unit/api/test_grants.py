@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from typing import Any, cast
 
 import pytest
@@ -311,6 +311,24 @@ def test_cancel_task_raises_lock_lost_if_it_interrupts_the_clean_up_after_a_susp
                 cast(Acquisition, grant._acquisition).broken()
                 cancel_task(grant)
                 await asyncio.sleep(0)
+
+    with pytest.raises(LockLost):
+        asyncio.run(hold())
+
+
+def test_cancel_task_ignores_a_cancellation_that_was_handled_before_the_block() -> None:
+    """Before Python 3.13, a `TaskGroup` whose child fails leaves its task in this state."""
+
+    async def hold() -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(0)
+        async with AsyncLock(ScriptedLockNode(GRANTED).spec) as grant:
+            cast(Acquisition, grant._acquisition).broken()
+            cancel_task(grant)
+            await asyncio.sleep(0)
 
     with pytest.raises(LockLost):
         asyncio.run(hold())
