@@ -188,11 +188,11 @@ MUTANTS = (
     ),
     # 6. Our reason for a refusal reaches the caller and the callee's log.
     Mutant(
-        "initiator-forgets-the-callees-reason",
-        "the reason in a callee's vote is not recorded, so the initiator sees only the HTTP client's error",
+        "caller-forgets-the-callees-reason",
+        "the reason in a callee's vote is not passed up a chain of calls, so the initiator never sees it",
         integration_test(
             "web/test_refusals.py",
-            "test_the_reason_reaches_the_initiator_and_is_logged_once[cannot change maps-False-http]",
+            "test_the_reason_reaches_the_initiator_and_is_logged_once[cannot change maps-False-http http]",
         ),
         [
             Edit(

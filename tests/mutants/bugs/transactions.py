@@ -248,7 +248,8 @@ MUTANTS = (
     Mutant(
         "event-arrives-before-its-rows",
         "an event is delivered while the last branch of its transaction is still prepared",
-        "tests/simulation/test_events_and_rows.py::test_handlers_find_the_rows_of_their_events_despite_faults",
+        "tests/simulation/test_events_and_rows.py"
+        "::test_a_later_consumer_reports_the_transaction_of_a_dead_writer_until_it_is_recovered",
         [
             Edit(
                 "coordlib.api.streams.gate:Gate._unfinished_gen",
