@@ -200,7 +200,8 @@ def cancel_task(grant: Grant) -> None:
     Cancel the asyncio task that holds a lock. Pass this function as `on_lost=`.
 
     The task is interrupted at its next `await`, and its `async with` block raises `LockLost` instead of
-    `CancelledError`. A task that has released the lock in the meantime is not cancelled.
+    `CancelledError`, unless the task has another cancellation that it has not withdrawn with `Task.uncancel`. A task
+    that has released the lock in the meantime is not cancelled.
 
     .. versionadded:: 0.1
     """

@@ -136,8 +136,6 @@ class LockBase:
         is_new_hold = hold is None
         if hold is None:
             hold = Hold(self, owner, attempt, is_block=is_block, is_transferable=not self._is_reentrant)
-        if is_awaited and isinstance(owner, asyncio.Task):
-            hold.earlier_cancellations = owner.cancelling()
         self._callers.add(owner)
         if self._holds:
             self._forget_old_holds()
@@ -284,8 +282,7 @@ class LockBase:
             for _ in range(hold.acquisition.cancellations.pop(task)):
                 task.uncancel()
             wait = False  # the lock is lost or suspended, so the cluster may well be unreachable
-            has_other_cancellation = task.cancelling() > hold.earlier_cancellations
-            is_ended_by_cancel_task = isinstance(error, asyncio.CancelledError) and not has_other_cancellation
+            is_ended_by_cancel_task = task.cancelling() == 0 and isinstance(error, asyncio.CancelledError)
             if is_ended_by_cancel_task:
                 error = None  # so that the release's LockLost is raised in place of the CancelledError
         try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from typing import Any, cast
 
 import pytest
@@ -316,21 +316,22 @@ def test_cancel_task_raises_lock_lost_if_it_interrupts_the_clean_up_after_a_susp
         asyncio.run(hold())
 
 
-def test_cancel_task_ignores_a_cancellation_that_was_handled_before_the_block() -> None:
-    """Before Python 3.13, a `TaskGroup` whose child fails leaves its task in this state."""
+def test_cancel_task_keeps_the_cancellation_of_a_task_that_takes_a_lock_to_clean_up() -> None:
+    """A worker that retries on `LockLost` would otherwise survive its shutdown."""
 
     async def hold() -> None:
         task = asyncio.current_task()
         assert task is not None
         task.cancel()
-        with suppress(asyncio.CancelledError):
+        try:
             await asyncio.sleep(0)
-        async with AsyncLock(ScriptedLockNode(GRANTED).spec) as grant:
-            cast(Acquisition, grant._acquisition).broken()
-            cancel_task(grant)
-            await asyncio.sleep(0)
+        finally:
+            async with AsyncLock(ScriptedLockNode(GRANTED).spec) as grant:
+                cast(Acquisition, grant._acquisition).broken()
+                cancel_task(grant)
+                await asyncio.sleep(0)
 
-    with pytest.raises(LockLost):
+    with pytest.raises(asyncio.CancelledError):
         asyncio.run(hold())
 
 
