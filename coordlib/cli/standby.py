@@ -87,7 +87,7 @@ class StandbyMember:
         self._is_cold_start = False  # True once a cold start has found its quorum
         self._boot_deadline = 0.0  # after a cold start, the time at which we stop waiting for absent members
         self._marks = ExitStack()  # removes the marks of `_mark_directory`
-        self._is_kept_by_another_command = False  # if so, that `locks run` does the waiting for others
+        self._is_kept_by_another_command = False  # if so, that `locks run` waits for the other hosts
         if arguments.endpoints or is_client_mode(arguments.config):
             return  # this host is only a client
         if local_member_arguments(arguments):
@@ -265,7 +265,7 @@ class StandbyMember:
         ttl_seconds = max(keeper._member_settings.timing.session_ttl_ms / 1000, QUIET_SECONDS)
         progress = _Progress()
         first_tokens: dict[str, int] = {}  # see `_in_first_turn`
-        # Every poll that finds the lock in use postpones this deadline, so it then passes only if the cluster goes
+        # Every poll that finds the lock in use extends this deadline, so it then expires only if the cluster goes
         # silent. The first poll that finds the lock free sets it to the end of the quiet period.
         deadline = time.monotonic() + ttl_seconds
         was_free = False

@@ -182,7 +182,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         """
         Claim and send the task of `entry` if it is due, and return the number of seconds until its next check.
 
-        If another beat is first to claim the run, this sends nothing, and still returns the normal pause.
+        If another beat claims the run first, this sends nothing, and still returns the normal pause.
         """
         is_due, pause = self._ask_schedule(entry, record.time)
         pause_left = pause - (self._runs.now() - record.time).total_seconds()

@@ -214,7 +214,7 @@ class MonitoringClient:
         statuses = self.driver.ask_status(self._timeout_ms / 1000, checks_events=True)
         finished = {}
         awaited = list(statuses)
-        silences = dict.fromkeys(awaited, 0)  # for each member, its unanswered queries in a row
+        silences = dict.fromkeys(awaited, 0)  # consecutive unanswered queries, by member
         while True:
             for name in awaited.copy():
                 events = statuses.get(name, {}).get("events")

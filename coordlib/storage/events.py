@@ -400,11 +400,11 @@ class EventFiles:
         return _NOTHING_TO_FETCH
 
     def _continue_or_begin_copy(self, file_start: int, first_needed: int, end: int) -> EventFiles:
-        """Return the copy that an earlier step has begun if it is still of use, or else replace it by an empty one."""
+        """Return the partial copy from an earlier step if it is still usable, and otherwise start a new one."""
         copy = self._repair_copy
         if copy is not None:
             is_of_this_file = file_start <= copy.first <= first_needed
-            is_next_event_needed = first_needed <= copy.next < end  # neither dropped since, nor beyond the file
+            is_next_event_needed = first_needed <= copy.next < end  # still retained, and within the file
             if is_of_this_file and is_next_event_needed:
                 return copy
         self.cancel_repair()

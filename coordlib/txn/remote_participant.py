@@ -61,7 +61,7 @@ class RemoteParticipant:
         self._seq = 0  # of the last CALL, PREPARE or COMMIT_1P
         self._early_commit: EarlyCall | None = None
         self._was_asked_to_prepare = False  # by PREPARE or COMMIT_1P
-        self._may_have_committed = False  # an earlier request for a vote has had no conclusive reply
+        self._may_have_committed = False  # an earlier vote request got no conclusive reply
 
     def __repr__(self) -> str:
         return f"<{self.label} at session {self.target}>"

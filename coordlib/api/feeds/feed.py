@@ -97,7 +97,7 @@ class Feed:
         try:
             reply = yield self.request
         except NoQuorum:
-            if until_ms < outage_deadline_ms:  # only the caller's own time has run out
+            if until_ms < outage_deadline_ms:  # only the caller's own timeout has expired
                 return
             raise
         except Overloaded:
@@ -199,7 +199,7 @@ class ShardsFeed(Feed):
             # No poll has completed, not even with an error. After a fork, for example, the polls belong to the parent's
             # node thread and never will. Forget them, so that the next call sends new ones.
             self._polls = {}
-            if until_ms < outage_deadline_ms:  # only the caller's own time has run out
+            if until_ms < outage_deadline_ms:  # only the caller's own timeout has expired
                 return
             raise
         answered = self._answered_shard()

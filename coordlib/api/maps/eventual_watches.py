@@ -93,7 +93,7 @@ class _ReplicaWatchBase(WatchBase[K, V]):
         has_waited_for_any_map = any(other.was_awaited for other in list(replica.maps.values()))
         # The cluster's id is empty until this process has reached a member.
         if has_waited_for_any_map and not self._node.driver.cluster_uuid:
-            return False  # do not wait in vain again, or the waits of several watches would add up
+            return False  # do not wait again, or the timeouts of several watches would add up
         return self._loader.wait_on_first_use(contents)
 
     def _attach(self, replica: Replica, contents: Contents) -> None:

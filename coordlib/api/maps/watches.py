@@ -226,7 +226,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
 
     def _stop_waiting_for_start(self) -> None:
         """If the watch has not begun, mark it as overdue, or close it and raise NoQuorum if a setting seems wrong."""
-        self._begin_by_ms = self._node.clock()  # if it begins from now on, it is late
+        self._begin_by_ms = self._node.clock()  # any later start counts as late
         # Add the watch before checking `_has_start`, because the node thread may receive the answer at any time.
         self._overdue_watches.add(self)
         if self._has_start:
@@ -387,7 +387,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
 
     def _scan_gen(self, revision: int | None) -> OpGen[tuple[int, list[bytes]]]:
         """
-        Read the watched keys as of `revision`, or as of the map's last change if that is None.
+        Read the watched keys at `revision`, or at the map's latest revision if `revision` is None.
 
         Return the revision that was read, and a list that alternates between keys and values.
         """

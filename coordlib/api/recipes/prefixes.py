@@ -56,7 +56,7 @@ T = TypeVar("T")
 Items = dict[str, bytes]
 """The encoded values under a key prefix, keyed by item name and ordered from oldest to newest."""
 
-_NO_STATE_YET: Final = object()  # None would not do, because it is the state of an election without a leader
+_NO_STATE_YET: Final = object()  # None is already the state of an election without a leader
 
 
 def unique_name() -> str:
@@ -114,7 +114,7 @@ class KeyPrefix:
         return log_index, {self.item_of(key): record[VALUE_AT:] for record, key in oldest_first}
 
     def _read_page_gen(self, start: bytes, stop: bytes | None, revision: int | None) -> OpGen[tuple[int, ScanPage]]:
-        """Return the current log index, and a page of the map as of `revision`, or of the present if that is None."""
+        """Return the current log index, and a page of the map at `revision` (None means the latest)."""
         scan = Maps.scan.part(self.map, start, stop, revision=revision, has_revisions=True)
         query = Transactions.read.encode((), scan)  # with no conditions, this only adds the log index to the reply
         _failed_condition, log_index, *fields = yield from ask_gen(self.node, RequestKind.QUERY, query)

@@ -60,7 +60,7 @@ class Selection(Generic[T]):
         self._stored_names = stored_names
         self._is_confined = is_confined
         self._in_any_stream: dict[str, T] = {}  # the decoders or handlers of the normal types, by stored name
-        # Those of inherited methods, by stored name and then by category, such as "Document.cancelled" and "Order".
+        # The same for inherited methods, by stored name and then by category, such as "Document.cancelled" and "Order".
         self._inherited: dict[str, dict[str, _ThroughClass[T]]] = {}
 
     @property
@@ -140,7 +140,7 @@ class Selection(Generic[T]):
             return self._in_any_stream.get(name)
         by_category = self._inherited[name]
         stream_classes = classes_of_stream(stream)  # the aggregate classes with the stream's category, newest first
-        trusts_reader = self._is_confined and not stream_classes  # it has itself chosen a stream of an unknown class
+        trusts_reader = self._is_confined and not stream_classes  # the reader named this stream or category
         if trusts_reader and len(by_category) == 1:
             ((_, only_value),) = by_category.values()
             return self._in_any_stream.get(name, only_value)

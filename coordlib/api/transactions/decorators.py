@@ -320,7 +320,7 @@ class _Call:
     def _explain_timeout(
         self, record: TransactionRecord, conflict: Exception, timeout_fault: TransactionFault | None
     ) -> TransactionFault:
-        """Return a fault that says what has used up the call's time, and how many conflicts it has had."""
+        """Return a fault that says where the call's time went, and how many conflicts it had."""
         if isinstance(conflict, TransactionConflict):
             conflict_fault = fault_of(conflict)
             summary = conflict_fault.summary  # safe to log

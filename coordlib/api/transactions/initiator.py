@@ -211,7 +211,7 @@ class TransactionInitiator:
             yield from self._wait_for_own_writes_gen()
 
     def _suggests_wrong_time(self, error: TransactionAborted) -> bool:
-        """Return True if the abort may be about time although the local clock shows time left."""
+        """Return True if the abort may be a timeout, even though the deadline has not passed on the local clock."""
         # The cluster gives these reasons if the deadline has passed, or if the gtid's timestamp is in the future.
         may_be_about_time = error.reason in ("deadline", ConditionFailed.code)
         return may_be_about_time and self._node.clock() < self.record.expires_ms

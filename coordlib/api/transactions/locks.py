@@ -247,7 +247,7 @@ class TransactionLocks:
             # Reserve each key for this request, unless another task has reserved it.
             is_our_turn = all(self._reserved_keys.setdefault(key, acquisition) is acquisition for key in spec.keys)
             if is_our_turn:
-                self._resolve_name_clashes(spec)  # again, because another task may have added a lock during the wait
+                self._resolve_name_clashes(spec)  # check again: another task may have added a lock during the wait
                 # The transaction's grants of this very lock. Only a semaphore can have several.
                 grants = [
                     other
@@ -264,7 +264,7 @@ class TransactionLocks:
             yield Pause(POLL_SECONDS)
 
     def _check_may_keep_waiting(self, acquisition: Acquisition) -> None:
-        """Raise an error if the wait for another task has been cancelled, could never end, or has timed out."""
+        """Raise an error if the wait for another task was cancelled, has timed out, or could never end."""
         name = acquisition.spec.name
         acquisition.check_cancelled()
         if not acquisition.has_timeout and (why := explain_endless_wait(acquisition, context_holds())):

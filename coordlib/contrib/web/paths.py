@@ -87,7 +87,7 @@ class JoinablePaths:
         return self._describe_refusal(method, path, has_dots=has_dots)
 
     def _describe_refusal(self, method: str, path: str, *, has_dots: bool) -> str:
-        """Return the message for a refused request, with the entry that would allow it if there can be one."""
+        """Return the message for a refused request. If possible, it suggests an entry that would allow the request."""
         problem = f"{method} {path[:100]!r} may not join a transaction, so its handler was not run"
         route = "/".join(_generalize_segment(segment) for segment in path.split("/"))
         entry = f"{method} {route}"

@@ -161,7 +161,7 @@ def _apply_when_connected(wrapper: Any, settings: Settings, undo: ExitStack) -> 
             to_restore.update({name: value for name, value in current.items() if value != settings[name]})
             _write_settings(wrapper, {name: settings[name] for name in to_restore})
 
-    undo.callback(_write_settings, wrapper, to_restore)  # because a request may get the connection next
+    undo.callback(_write_settings, wrapper, to_restore)  # a request may get the connection next
     undo.callback(connection_created.disconnect, apply)
     connection_created.connect(apply)
     if wrapper.connection is not None:

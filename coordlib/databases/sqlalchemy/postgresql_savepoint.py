@@ -63,7 +63,7 @@ _HAS_DEFERRED_TRIGGERS: Final = "(EXISTS (SELECT FROM pg_trigger WHERE tginitdef
 _NEEDS_PLAIN_BEGIN: Final = Impact.UNDOES | Impact.SETS_TRANSACTION | Impact.LOCKS_TABLE
 """The kinds of first statement for which BEGIN is sent without a query. See `PostgreSQLSavepoint.before`."""
 
-# The whole impact of each of these statements when it is sent on its own. Every statement has the flag READS.
+# The impact of each of these statements when it is sent on its own. Every statement has the flag READS.
 _BARE_SET_TRANSACTION: Final = Impact.READS | Impact.SETS_TRANSACTION
 _BARE_LOCK_TABLE: Final = Impact.READS | Impact.LOCKS_TABLE
 

@@ -620,11 +620,11 @@ class SharedConnection:
         if needs_undoing:
             self.refuse("unsupported", RELEASED_EARLY)
         else:
-            holder.impact &= ~Impact.CHANGES  # it has turned out to have written nothing
+            holder.impact &= ~Impact.CHANGES  # it wrote nothing after all
             self._end_turn_keeping_work(holder)
 
     def _may_have_written(self, holder: Borrower) -> bool:
-        """Return True if the holder may have uncommitted writes. Ask the server if its statements leave that open."""
+        """Return True if the holder may have uncommitted writes. When in doubt, ask the server."""
         if holder.impact & Impact.WRITES:
             return True
         if not holder.impact & Impact.CHANGES:
@@ -656,7 +656,7 @@ class SharedConnection:
         """End the turn of a holder that has neither committed nor rolled back. Refuse if that would lose writes."""
         if self._may_have_written(holder):
             raise TransactionRefused(UNCOMMITTED, reason="discarded-work") from self._statement_error
-        holder.impact &= ~Impact.CHANGES  # it has turned out to have written nothing
+        holder.impact &= ~Impact.CHANGES  # it wrote nothing after all
         self.rollback(holder)
 
     # -- the end of the branch

@@ -662,7 +662,7 @@ class EtcdLog:
                 break  # another program wrote this key beyond the end of the log, and the next record will overwrite it
             if not self._read_record(polled[key]):
                 return False
-        # The log in etcd must either end exactly where this member has read up to, or be longer.
+        # The log in etcd must end at this member's read position, or extend beyond it.
         return tail == records.position or tail.number > records.position.number
 
     def _read_record(self, value: bytes) -> bool:
@@ -705,7 +705,7 @@ class EtcdLog:
             yield from self._put_and_poll_gen(PutOp(self._registration_key, value, self._lease_id), polled)
             return False
 
-        # The keyring changes if this member brings a new secret, or if no member uses an old secret any more.
+        # The keyring changes when this member introduces a new secret, or when an old secret is no longer in use.
         revised_keyring = keyring.revised([member.secret_ids for member in peers.members.values()])
         if revised_keyring != keyring.value:
             yield from self._put_and_poll_gen(PutOp(CLUSTER, revised_keyring), polled)

@@ -309,7 +309,7 @@ class ClientGossip(Gossip):
         self._finish_download(peer, reply)
 
     def _note_unopened_usage(self, reply: GossipReply) -> None:
-        """Work out from a download's `reply` how much memory the maps that we have not opened use."""
+        """Use a download's `reply` to work out the memory usage of the maps that we have not opened."""
         # `reply.elsewhere` covers all maps that the query did not name, which includes our other open maps.
         other_open = self.replica.usage_without(self._downloading_maps)
         self.replica.elsewhere = Usage(

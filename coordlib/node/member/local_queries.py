@@ -119,7 +119,7 @@ class LocalService:
         question = (index, query.body)
         waiting = self._waiting.get(question)
         if waiting is None:
-            reply = self._evaluate(question, BEGINNING)  # a new query is not known to have been quiet at all
+            reply = self._evaluate(question, BEGINNING)  # a new query has no known quiet period
             if reply is None and self._askers_count >= self._waits_max:
                 reply = commands.encode_error(
                     Overloaded("too many local queries are waiting on this member; back off and retry")

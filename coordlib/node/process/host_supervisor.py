@@ -241,7 +241,7 @@ class HostSupervisor(Supervisor):
                 lock.release()
 
     def _adopt_problem(self, run: Run) -> None:
-        """Take the problem that ended `run`, if any, as this supervisor's reason why the member is down."""
+        """Use the problem that ended `run`, if any, to explain why the member is down."""
         if run.problem:
             self.problem = run.problem
             self.final_problem = run.problem if run.is_final else ""
@@ -278,7 +278,7 @@ class HostSupervisor(Supervisor):
         run.reported = run.problem
         if run.problem != self._logged_problem:
             self._report(run.problem, is_final=run.is_final)
-            # A final problem is remembered, so that `_report_once` does not repeat it. Any other may occur again.
+            # Remember a final problem, so that `_report_once` does not repeat it. Other problems may recur.
             self._logged_problem = run.problem if run.is_final else ""
 
     def _report_once(self, problem: str, *, is_final: bool = False) -> None:

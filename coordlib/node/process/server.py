@@ -95,7 +95,7 @@ def _driver_with_disk(settings: MemberSettings, lock: PosixLock) -> ServerDriver
 
 
 class _Sighting(NamedTuple):
-    """A read of the member's directory that found the member's version attached."""
+    """A check of the member's directory that found a cluster object attached with the member's version."""
 
     at_ms: int
     modified_ns: int  # the directory's mtime at that read
