@@ -93,9 +93,12 @@ def test_an_unreachable_cluster_is_not_a_skip(cluster: Cluster, monkeypatch: pyt
 @needs_linux("tracking the descendants of a command")
 @pytest.mark.parametrize("send", [os.kill, os.killpg])
 def test_a_signal_is_forwarded_and_the_lock_is_held_until_all_processes_exit(cluster: Cluster, send: Any) -> None:
-    job = "trap 'trap : TERM; echo cleaning up; until read line; do :; done; exit' TERM; sleep 1000 & echo ready; wait"
-    script = f'trap "echo noted" USR1; exec 3<&0; sh -c "{job}" <&3 & wait; wait; echo next'
-    with running("a", "--", "sh", "-c", script, stdin=subprocess.PIPE) as wrapper:
+    # A signal to the group reaches the job twice. The job ignores the second one, because running a trap for it would
+    # interrupt `read` or, in dash, overwrite its exit status.
+    clean_up = 'trap "" TERM; echo cleaning up; read line; exit'
+    job = f"trap '{clean_up}' TERM; (echo ready; exec sleep 1000) & wait"
+    script = 'trap "echo noted" USR1; exec 3<&0; sh -c "$1" <&3 & wait; wait; echo next'
+    with running("a", "--", "sh", "-c", script, "sh", job, stdin=subprocess.PIPE) as wrapper:
         assert read_line(wrapper) == "ready"
         wrapper.send_signal(signal.SIGUSR1)  # once this has been forwarded, the wrapper has seen the job
         assert read_line(wrapper) == "noted"
