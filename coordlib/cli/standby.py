@@ -275,7 +275,7 @@ class StandbyMember:
             is_waiting = now < deadline or (expects_more_members and now < self._boot_deadline)
             if not is_waiting:
                 return
-            if expects_more_members and all(_voters_up(keeper)):
+            if expects_more_members and _are_all_voters_up(keeper):
                 expects_more_members = False
             with suppress(CoordError):
                 others = _in_first_turn(keeper.lock(name).contenders(), first_tokens)
@@ -324,6 +324,12 @@ def _voters_up(cluster: Cluster) -> list[bool]:
         # A peer that has lost its disk is connected, but is not trusted to vote.
         return [voter["is_up"] and voter.get("is_trusted", True) for voter in voters]
     return []
+
+
+def _are_all_voters_up(cluster: Cluster) -> bool:
+    """Return True if this host's member answers, and reports that every voter is up."""
+    voters_up = _voters_up(cluster)
+    return bool(voters_up) and all(voters_up)
 
 
 def _in_first_turn(contenders: list[Contender], first_tokens: dict[str, int]) -> list[Contender]:
