@@ -209,6 +209,8 @@ class _AggregatesBase(Generic[A]):
     def _update_gen(
         self, id: str, change: Callable[[A], T], retries: int, metadata: Mapping[str, Any] | None
     ) -> OpGen[T]:
+        if type(retries) is not int or retries < 0:
+            raise UsageError(f"retries must be a whole number that is not negative; got {retries!r}")
         while True:
             aggregate = yield from self._load_gen(id)
             result = change(aggregate)
@@ -291,6 +293,7 @@ class Aggregates(_AggregatesBase[A]):
         therefore have no other side effects.
 
         Raises:
+            UsageError: `retries` is negative or not an integer. Nothing was changed.
             VersionConflict: Every attempt ended in a conflict. Nothing was changed.
             CommitTimeout, LeadershipLost: The outcome is unknown, as in `edit`. These errors are not retried.
         """

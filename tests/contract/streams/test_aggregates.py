@@ -145,6 +145,13 @@ def test_update_repeats_the_change_after_a_conflict(accounts: Aggregates[Account
     assert accounts.get("alice").balance == 41
 
 
+@pytest.mark.parametrize("retries", [-1, 1.5, None])
+def test_update_refuses_an_invalid_number_of_retries(accounts: Aggregates[Account], retries: Any) -> None:
+    with pytest.raises(UsageError, match="retries must be"):
+        accounts.update("alice", lambda account: account.deposited(10), retries=retries)
+    assert accounts.get("alice").balance == 0
+
+
 def test_events_outside_an_edit_block_are_refused(accounts: Aggregates[Account]) -> None:
     with accounts.edit("alice") as account:
         account.deposited(100)
