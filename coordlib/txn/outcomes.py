@@ -81,7 +81,8 @@ def _merge_outcomes(replies: Replies) -> list[Any]:
     is_report = len(merged) > len(TxVerdict._fields)
     if is_report:
         # The initiator, the process that began the transaction, counts as alive while the session that the gtid names
-        # is open. That session belongs to shard 0, so only the reply of that shard can be trusted.
+        # is open. That session belongs to shard 0, so only the reply of that shard can be trusted. It may be missing
+        # after a commit, which ends the wait for the other shards, but recovery then no longer needs the field.
         merged[_IS_INITIATOR_ALIVE] = replies[0][_IS_INITIATOR_ALIVE]
     return merged
 
