@@ -15,7 +15,7 @@ import time
 from abc import abstractmethod
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Mapping
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, Self, TypeVar
 
 from coordlib.databases.base import AdapterBranch, ResourceBase
 from coordlib.databases.connection_limit import ConnectionLimit, Release
@@ -145,6 +145,10 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
     @abstractmethod
     def enlist(self, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
         """Begin a branch on a connection of the application or its ORM."""
+
+    def finish_via(self, second: Self) -> None:
+        """Finish and recover prepared branches on the connections of `second`. Only PostgreSQL implements this."""
+        raise NotImplementedError
 
     def close(self) -> None:
         """Close the idle connections. Connections that are in use by a branch stay open."""

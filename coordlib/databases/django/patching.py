@@ -59,14 +59,14 @@ def driver_of(alias: str) -> str:
     return getattr(driver_module, "__name__", "")
 
 
-def connect_driver(alias: str, connect: Callable[..., T]) -> T:
+def connect_driver(alias: str, connect: Callable[..., T], changes: dict[str, Any]) -> T:
     """
     Open a raw driver connection to the database `alias`, bypassing Django's pool.
 
-    `connect` is called with the driver's own connect function and the connection parameters.
+    `connect` is called with the driver's own connect function and the connection parameters, updated with `changes`.
     """
     wrapper = db.connections.create_connection(alias)
-    return connect(wrapper.Database.connect, **wrapper.get_connection_params())
+    return connect(wrapper.Database.connect, **(wrapper.get_connection_params() | changes))
 
 
 def guard_durable_blocks(is_allowed: Callable[[Connection], bool]) -> None:

@@ -13,7 +13,7 @@ block.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final
@@ -35,6 +35,7 @@ from coordlib.databases.django.tenants import capture_tenant
 from coordlib.databases.django.thread_locals import THREAD_LOCALS
 from coordlib.databases.orm import Adapter, check_driver, connect_within, make_adapter
 from coordlib.databases.pools import CONNECT_S
+from coordlib.databases.postgresql.finisher import check_finish_via
 from coordlib.errors import ConfigError, UsageError
 from coordlib.frameworks import HookContext, frameworks, independent_aliases
 from coordlib.system import fork
@@ -69,23 +70,37 @@ class Django(AliasResource):
         alias: The database's key in `DATABASES`.
         is_durable: Pass False to accept server settings that could lose prepared branches in a power failure.
         has_markers: Whether to use the marker table on MySQL and MariaDB. See `MariaDB`.
+        finish_via: The connection parameters to change for finishing and recovering prepared branches, such as
+            `{"dbname": "shop_finish"}`. PgBouncer in transaction mode needs this. See `PostgreSQL`. It does not apply
+            to the database that Django's test runner creates.
 
     Raises:
-        ConfigError: There is no such alias.
+        ConfigError: There is no such alias, or `finish_via` is invalid.
+
+    .. versionchanged:: 0.6
+        Added `finish_via`.
     """
 
     def __init__(
-        self, name: str | None = None, *, alias: str = "default", is_durable: bool = True, has_markers: bool = True
+        self,
+        name: str | None = None,
+        *,
+        alias: str = "default",
+        is_durable: bool = True,
+        has_markers: bool = True,
+        finish_via: Mapping[str, Any] | None = None,
     ) -> None:
         if alias not in db.connections.settings:
             raise ConfigError(f"DATABASES has no alias {alias!r}")
         self.alias = alias
         super().__init__(name or _default_name(alias, self._settings))
         self.driver = patching.driver_of(alias)
+        check_finish_via(self.name, finish_via, is_mysql=SERVER_KINDS.get(self.driver) == "mysql")
         self.find_transaction: FindTransaction = lambda: None  # until `attach`
         self._guard: Guard | None = None
         self._is_durable = is_durable
         self._has_markers = has_markers
+        self._finish_via = finish_via
         self._adapter_lock = fork.PerProcess(threading.RLock)
         # The values of `self.cluster`, which identifies the cluster, and of the setting NAME when `_adapter` was made.
         self._adapter_made_for: tuple[bytes, str] | None = None
@@ -231,7 +246,9 @@ class Django(AliasResource):
         # Without the lock, simultaneous first requests would replace each other's adapter, whose connections then leak.
         with self._adapter_lock.get():
             if self._adapter is None or self._adapter_made_for != wanted:
-                adapter = self._make_adapter()
+                adapter = self._make_adapter(self._connect)
+                if self._finish_via is not None and not self.is_test_database:
+                    adapter.finish_via(self._make_adapter(partial(self._connect, **self._finish_via)))
                 adapter.open(self.cluster)
                 previous = self._adapter
                 self._adapter = adapter
@@ -240,27 +257,27 @@ class Django(AliasResource):
                     previous.close()
             return self._adapter
 
-    def _make_adapter(self) -> Adapter:
+    def _make_adapter(self, connect: Callable[[], Any]) -> Adapter:
         options: dict[str, Any] = {"is_durable": self._is_durable}
         if self.is_test_database:
             options["idle_max"] = 0  # Django cannot drop a test database that has connections
         if SERVER_KINDS.get(self.driver) == "mysql":
             options["has_markers"] = self._has_markers
         if self._has_supported_driver:
-            return make_adapter(self.driver, self.name, self._connect, self._isolation_remedy, **options)
+            return make_adapter(self.driver, self.name, connect, self._isolation_remedy, **options)
         raise ConfigError(
             f"the database {self.alias!r} cannot take part in a transaction: that needs PostgreSQL with psycopg 2 or "
             "3, or MySQL or MariaDB with mysqlclient or PyMySQL. To use it outside of transactions, list only the "
             "other aliases in the setting COORDLIB_DATABASES"
         )
 
-    def _connect(self) -> Any:
+    def _connect(self, **changes: Any) -> Any:
         """
-        Open a database connection outside Django's pool.
+        Open a database connection outside Django's pool, with `changes` to its parameters.
 
         The pool cannot be used, because it may be exhausted by requests that are waiting for a branch to finish.
         """
-        connection = patching.connect_driver(self.alias, partial(connect_within, CONNECT_S, self.driver))
+        connection = patching.connect_driver(self.alias, partial(connect_within, CONNECT_S, self.driver), changes)
         # Use the same role as Django's own connections, because only the owner of a prepared transaction may finish it.
         if role := self._settings["OPTIONS"].get("assume_role"):
             with connection.cursor() as cursor:

@@ -23,11 +23,14 @@ a failed process has left behind. `_Branch` runs one branch, and has a blocking 
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
+import threading
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NamedTuple, TypeVar
+from functools import partial
+from typing import Any, Final, NamedTuple, Self, TypeVar
 from weakref import WeakKeyDictionary
 
 from coordlib.databases.base import AdapterBranch, BranchBase, LoopBranch, Phase, error_of, sqlstate_of
@@ -35,11 +38,13 @@ from coordlib.databases.flows import Flow, Rows, arun, stages_of
 from coordlib.databases.pools import ANSWER_S, CONNECTIONS_MAX, PooledResource
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
 from coordlib.databases.postgresql.evidence import Evidence, classify_vanished_gen
+from coordlib.databases.postgresql.finisher import Finisher, locate_gen
 from coordlib.databases.postgresql.identity import (
     FUNCTION_REFUSED,
     NO_WAL_COLUMNS,
     UNKNOWN,
     WAL_COLUMNS,
+    IdentifiedRow,
     parse_lsn,
     parse_timeline,
     select_with_identity_gen,
@@ -47,6 +52,7 @@ from coordlib.databases.postgresql.identity import (
 from coordlib.databases.watchdog import watching
 from coordlib.errors import ConfigError, HeuristicOutcome, UsageError, invariant
 from coordlib.operations.parallel import Stages
+from coordlib.operations.pool import start_thread
 from coordlib.sql.statements import Dialect, releases_advisory_lock
 from coordlib.system import is_readable
 from coordlib.txn.aborts import text_of_error
@@ -56,6 +62,8 @@ from coordlib.txn.gtid import FORMAT_ID, parse_postgresql_gid, postgresql_gid, t
 from coordlib.txn.refusals import RefusedConfigError
 
 __all__ = ["AsyncPostgreSQLBranch", "PostgreSQLBase", "PostgreSQLBranch"]
+
+log = logging.getLogger("coordlib")
 
 T = TypeVar("T")
 
@@ -97,9 +105,12 @@ _SELECT_ROLE_SWITCHES: Final = (
     "SELECT (SELECT 'SET ROLE ' || quote_literal(owner) FROM pg_prepared_xacts WHERE gid = '%s'), "
     "'SET ROLE ' || quote_literal(current_setting('role')), pg_backend_pid()::text"
 )
+# Each row says whether the server is a standby, because a pooler may have moved the connection since it was checked.
+# Without any branch, there is still one row, whose other columns are NULL.
 _LIST_PREPARED: Final = (
-    "SELECT gid, transaction::text, owner::text, prepared::text FROM pg_prepared_xacts "
-    f"WHERE database = current_database() AND starts_with(gid, '{FORMAT_ID}_') ORDER BY gid"
+    "SELECT is_standby::text, gid, transaction::text, owner::text, prepared::text "
+    "FROM pg_is_in_recovery() AS is_standby LEFT JOIN pg_prepared_xacts "
+    f"ON database = current_database() AND starts_with(gid, '{FORMAT_ID}_') ORDER BY gid"
 )
 
 
@@ -122,6 +133,9 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
 
     Args:
         dbapi: The driver's DB-API module.
+
+    Attributes:
+        finisher: The second route to the database, if the option `finish_via` is set.
     """
 
     def __init__(
@@ -139,6 +153,16 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         # The keys are the driver's connections, and not their wrappers.
         self._settings_by_connection: WeakKeyDictionary[object, _ServerSettings] = WeakKeyDictionary()
         self._wal_positions: deque[tuple[bytes, int]] = deque(maxlen=_WAL_POSITIONS_MAX)  # (bqual, LSN)
+        self._pooler_warning = threading.Lock()  # acquired for good by the thread that logs the warning
+        self.finisher: Finisher | None = None
+
+    def finish_via(self, second: Self) -> None:
+        self.finisher = Finisher(self, second)
+
+    def close(self) -> None:
+        super().close()
+        if self.finisher is not None:
+            self.finisher.close()
 
     @abstractmethod
     def _dial(self) -> DriverConnection:
@@ -231,8 +255,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         version, fsync, is_standby, backend_pid, statement_timeout_ms = identified.row
         if int(version) < _VERSION_MIN:
             raise ConfigError(f"{self.name!r} is PostgreSQL {int(version) // 10000}: 13 or later is needed")
-        if is_standby == "true":
-            raise ConfigError(f"{self.name!r} is a standby: connect to the primary (target_session_attrs=read-write)")
+        self._refuse_standby(is_standby)
         # This check protects prepared branches. A resource without a cluster, as in a projection, never has any.
         if self._cluster is not None and fsync != "on" and self._is_durable:
             raise ConfigError(
@@ -243,6 +266,8 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         # pooler such as PgBouncer, each transaction may use a different server connection, which would lack the
         # statements that psycopg prepares automatically.
         is_behind_pooler = connection.backend_pid != int(backend_pid)
+        if is_behind_pooler and self._cluster is not None and self.finisher is None:
+            self._warn_of_pooler()
         server = _ServerSettings(
             version=int(version),
             statement_timeout_ms=int(statement_timeout_ms),
@@ -253,6 +278,21 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         self._settings_by_connection[connection.driver] = server
         return server
 
+    def _refuse_standby(self, is_standby: str) -> None:
+        if is_standby == "true":
+            raise ConfigError(f"{self.name!r} is a standby: connect to the primary (target_session_attrs=read-write)")
+
+    def _warn_of_pooler(self) -> None:
+        if self._pooler_warning.acquire(blocking=False):
+            log.warning(
+                "%r is behind a connection pooler. If that is PgBouncer or a similar pooler in transaction mode, "
+                "requests that wait for a prepared branch's rows can take all of its connections, and block the "
+                "database indefinitely. Give the resource a second pool with finish_via. See "
+                "docs/operate/database-servers.md#pgbouncer",
+                self.name,
+                extra={"event": "transaction.pooler"},
+            )
+
     def forget_server_settings(self, connection: DriverConnection) -> None:
         """Make the next branch on `connection` check again whether the server allows the functions in `WAL_COLUMNS`."""
         self._settings_by_connection.pop(connection.driver, None)
@@ -261,10 +301,15 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
 
     def prepared(self) -> list[PreparedBranch]:
         """Return the prepared branches in this database that belong to this resource and cluster."""
-        cluster = self.cluster
-        rows = self._run_outside_branch(lambda connection: connection.execute(_LIST_PREPARED))
+        flow = partial(self._list_prepared_gen, self.cluster)
+        branches = self.finisher.search(flow) if self.finisher else None
+        return branches or self.run_outside_branch(flow)
+
+    def _list_prepared_gen(self, cluster: bytes, connection: DriverConnection) -> Flow[list[PreparedBranch]]:
+        rows = yield from connection.execute(_LIST_PREPARED)
         branches = []
-        for gid, xid, owner, since in rows:
+        for is_standby, gid, xid, owner, since in rows:
+            self._refuse_standby(is_standby)
             ids = parse_postgresql_gid(cluster, gid)
             if ids is None:
                 continue
@@ -282,7 +327,9 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
             Exception: The driver's error if the database cannot be reached, or if this role may not finish the branch.
         """
         gid = postgresql_gid(self.cluster, branch.gtid, branch.bqual)
-        return self._run_outside_branch(lambda connection: self.finish_on_gen(connection, gid, branch.bqual, commit))
+        flow = partial(self.finish_on_gen, gid=gid, bqual=branch.bqual, commit=commit)
+        finish = self.finisher.finish(flow, commit) if self.finisher else None
+        return self.run_outside_branch(flow) if finish is None else finish
 
     def finish_on_gen(self, connection: DriverConnection, gid: str, bqual: bytes, commit: bool) -> Flow[Finish]:
         """Commit or roll back the prepared transaction `gid` on an idle connection."""
@@ -307,12 +354,21 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
     def predates_failover(self, bqual: bytes) -> bool:
         """Return True if the server has left the timeline on which a branch was prepared."""
         evidence = Evidence.of(bqual)
-        server = self._run_outside_branch(lambda connection: select_with_identity_gen(connection, "SELECT NULL"))
+        server = self.finisher.search(partial(self._identify_holder_gen, bqual)) if self.finisher else None
+        if server is None:
+            server = self.run_outside_branch(lambda connection: select_with_identity_gen(connection, "SELECT NULL"))
         return evidence is not None and evidence.predates(server.timeline)
+
+    def _identify_holder_gen(self, bqual: bytes, connection: DriverConnection) -> Flow[IdentifiedRow | None]:
+        """Return the server's identity if the branch `bqual` is prepared there, and None otherwise."""
+        branches = yield from self._list_prepared_gen(self.cluster, connection)
+        if all(branch.bqual != bqual for branch in branches):
+            return None
+        return (yield from select_with_identity_gen(connection, "SELECT NULL"))
 
     # -- connections
 
-    def _run_outside_branch(self, flow: Callable[[DriverConnection], Flow[T]]) -> T:
+    def run_outside_branch(self, flow: Callable[[DriverConnection], Flow[T]]) -> T:
         """Run `flow` on one of the resource's own connections, outside any branch, and return its result."""
 
         def work(connection: DriverConnection) -> T:
@@ -472,8 +528,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             self._connection.close()
 
     @abstractmethod
-    def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Finish | Awaitable[Finish]:
-        """Commit or roll back the prepared branch on a pooled connection, instead of the one that prepared it."""
+    def _call_blocking(self, function: Callable[[], T]) -> T | Awaitable[T]:
+        """Call a function that uses the resource's own blocking connections, and return what the flow must yield."""
 
     # -- the beginning
 
@@ -502,6 +558,10 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         self._watch_socket(connection.fileno())  # in case the server stops answering
         try:
             server = yield from self.resource.server_settings_gen(connection)
+            finisher = self.resource.finisher
+            if finisher is not None and not finisher.is_verified:
+                location = yield from locate_gen(connection)
+                yield self._call_blocking(partial(finisher.verify, location))
             self._system_hash = server.system
             if server.reveals_timeline:
                 self._wal_columns = WAL_COLUMNS
@@ -727,6 +787,10 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
     @property
     def _can_finish_here(self) -> bool:
         """Whether the connection that prepared the branch can also commit it or roll it back."""
+        return self.resource.finisher is None and self._is_idle_after_vote
+
+    @property
+    def _is_idle_after_vote(self) -> bool:
         is_prepared_here = self.phase is Phase.PREPARED and not self._is_detached
         return is_prepared_here and self._connection.status == TransactionStatus.IDLE
 
@@ -735,9 +799,10 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         if self._can_finish_here:
             finish = yield from self.resource.finish_on_gen(self._connection, self._gid, self.bqual, commit)
         else:
-            if not self._is_detached:
+            if not self._is_detached and not self._is_idle_after_vote:
                 self._connection.close()  # it may have an unread answer
-            finish = yield self._finish_elsewhere(PreparedBranch(self.gtid, self.bqual, self._gid), commit)
+            branch = PreparedBranch(self.gtid, self.bqual, self._gid)
+            finish = yield self._call_blocking(partial(self.resource.finish, branch, commit))
         if self.phase is Phase.PREPARING and finish in (Finish.HEURISTIC_COMMIT, Finish.UNVERIFIED):
             # The answer to PREPARE was lost, so the transaction number may never have reached the disk. After a crash
             # it may belong to another transaction, whose status says nothing about this branch.
@@ -873,8 +938,8 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
             return stages_of(self._commit_gen())
         return None
 
-    def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Finish:
-        return self.resource.finish(branch, commit)
+    def _call_blocking(self, function: Callable[[], T]) -> T:
+        return function()
 
 
 class AsyncPostgreSQLBranch(_Branch, LoopBranch):
@@ -899,5 +964,6 @@ class AsyncPostgreSQLBranch(_Branch, LoopBranch):
     async def arollback(self) -> None:
         await arun(self._rollback_gen())
 
-    def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Awaitable[Finish]:
-        return asyncio.to_thread(self.resource.finish, branch, commit)
+    def _call_blocking(self, function: Callable[[], T]) -> Awaitable[T]:
+        # The loop's own threads may all be waiting for the rows of this branch.
+        return asyncio.wrap_future(start_thread(function, "coordlib-io"))

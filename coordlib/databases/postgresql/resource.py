@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -21,6 +21,7 @@ from coordlib.databases.base import check_configure, missing_driver
 from coordlib.databases.flows import arun
 from coordlib.databases.pools import CONNECT_S, CONNECTIONS_MAX, IdleConnections
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
+from coordlib.databases.postgresql.finisher import check_finish_via
 from coordlib.databases.postgresql.protocol import AsyncPostgreSQLBranch, PostgreSQLBase, PostgreSQLBranch
 from coordlib.errors import ConfigError, FlavourError, UsageError
 from coordlib.txn.branches import AsyncResource
@@ -57,8 +58,15 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
         idle_max: The maximum number of idle connections to keep.
         is_durable: Pass False to accept a server with `fsync` off, which could lose prepared branches in a power
             failure.
+        finish_via: The connection parameters to change for finishing and recovering prepared branches, such as
+            `{"dbname": "shop_finish"}`. PgBouncer in transaction mode needs this. They must lead to the same database
+            with the same role, or else `enlist` raises `ConfigError`. `connect` is not called for these connections, so
+            with it, give all of their parameters. See docs/operate/database-servers.md#pgbouncer.
         parameters: Further arguments for `psycopg.connect`. `connect_timeout` is 5 s by default, and also applies to
             `connect`.
+
+    .. versionchanged:: 0.6
+        Added `finish_via`.
     """
 
     def __init__(
@@ -71,6 +79,7 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
         connections_max: int = CONNECTIONS_MAX,
         idle_max: int = 8,
         is_durable: bool = True,
+        finish_via: Mapping[str, Any] | None = None,
         **parameters: Any,
     ) -> None:
         super().__init__(name, psycopg, connections_max=connections_max, idle_max=idle_max, is_durable=is_durable)
@@ -82,7 +91,11 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
         all_parameters = {**parameters, "conninfo": conninfo} if conninfo else parameters
         self._check_parameters(connect, all_parameters)
         check_configure(name, configure)
+        check_finish_via(name, finish_via)
         check_patches()
+        if finish_via is not None:
+            changed = {**parameters, **finish_via}
+            self.finish_via(PostgreSQL(name, conninfo, configure=configure, idle_max=idle_max, **changed))
         # A parameter would override a timeout in the conninfo or the environment, so add the default only without one.
         if not has_timeout and not os.environ.get("PGCONNECT_TIMEOUT"):
             parameters.setdefault("connect_timeout", CONNECT_S)

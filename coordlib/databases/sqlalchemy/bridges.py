@@ -90,9 +90,9 @@ class BridgedPostgreSQL(PostgreSQLBase):
         # another loop. The caller's thread may be doing that, so use a new one.
         start_thread(super().close, "coordlib-io").result()
 
-    def _run_outside_branch(self, flow: Callable[[DriverConnection], Flow[T]]) -> T:
+    def run_outside_branch(self, flow: Callable[[DriverConnection], Flow[T]]) -> T:
         """Run `flow` on one of the adapter's own connections, on a new thread if this one is running an event loop."""
-        work = partial(super()._run_outside_branch, flow)
+        work = partial(super().run_outside_branch, flow)
         if asyncio._get_running_loop() is None:
             return work()
         return await_only(asyncio.wrap_future(start_thread(work, "coordlib-io")))

@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
 
 from coordlib.databases.orm import Adapter, OrmResource, check_driver, connect_within, watching_if_open
+from coordlib.databases.postgresql.finisher import check_finish_via
 from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.mariadb_savepoint import MariaDBSavepoint
@@ -54,7 +55,13 @@ class EngineResource(OrmResource[C]):
     _OPTIONS: ClassVar[set[str]]  # the names of the options that are passed on to the adapter
 
     def __init__(
-        self, name: str, engine: Engine, connect_timeout: int, early_listeners: bool, options: Mapping[str, Any]
+        self,
+        name: str,
+        engine: Engine,
+        connect_timeout: int,
+        early_listeners: bool,
+        finish_via: Mapping[str, Any] | None,
+        options: Mapping[str, Any],
     ) -> None:
         super().__init__(name)
         if unknown := sorted(options.keys() - self._OPTIONS):
@@ -68,14 +75,18 @@ class EngineResource(OrmResource[C]):
         self.early_listeners = early_listeners
         self._connect_timeout = connect_timeout
         self._driver = f"{engine.dialect.name}+{engine.dialect.driver}".replace("mariadb+", "mysql+")
+        check_finish_via(name, finish_via, is_mysql=self._driver.startswith("mysql+"))
         # An unsupported engine, such as SQLite in the application's tests, gets no adapter. It still works outside
         # transactions, and `require_adapter` raises inside one.
-        self._adapter = self._make_adapter(options) if self._driver in self._DRIVERS else None
+        if self._driver in self._DRIVERS:
+            self._adapter = self._make_adapter(self._connect_outside_pool, options)
+            if finish_via is not None:
+                self._adapter.finish_via(self._make_adapter(lambda: _Redirection(self, finish_via).connect(), options))
 
     # -- implemented by the sync and async subclasses
 
     @abstractmethod
-    def _make_adapter(self, options: Mapping[str, Any]) -> Adapter: ...
+    def _make_adapter(self, connect: Callable[[], Any], options: Mapping[str, Any]) -> Adapter: ...
 
     @abstractmethod
     def _call_creator(self, creator: Callable[[], Any]) -> Any:
@@ -187,3 +198,37 @@ class EngineResource(OrmResource[C]):
     def watching(self, connection: object) -> AbstractContextManager[None]:
         """Return a context manager that shuts down the socket of `connection` if the block exceeds the timeout."""
         return watching_if_open(partial(self.require_adapter().fileno, connection), self._connect_timeout)
+
+
+class _Redirection:
+    """An `internals.Connector` that opens one connection with the engine's settings and the changes in `finish_via`."""
+
+    def __init__(self, resource: EngineResource[Any], finish_via: Mapping[str, Any]) -> None:
+        self._resource = resource
+        self._engine = resource.sync_engine
+        self._changes = dict(finish_via)
+        if self._engine.dialect.driver == "asyncpg" and "dbname" in finish_via:
+            self._changes["database"] = self._changes.pop("dbname")
+        self._has_dialled = False
+
+    def connect(self) -> Any:
+        with internals.connecting_through(self):
+            connection = internals.connect_outside_pool(self._engine)
+        if not self._has_dialled:
+            connection.close()
+            raise ConfigError(
+                f"finish_via of {self._resource.name!r} has no effect, because a do_connect listener calls the driver "
+                "itself. Let the listener change the parameters instead, or call dialect.connect()"
+            )
+        return connection
+
+    def dial(self, connect: Callable[..., Any], /, **parameters: Any) -> Any:
+        self._has_dialled = True
+        return self._resource.dial(connect, **(parameters | self._changes))
+
+    def create(self, creator: Callable[[], Any]) -> Any:
+        """Bypass the application's `creator`, which takes no parameters. The dialect then calls `dial`."""
+        return self._engine.dialect.connect()
+
+    def watching(self, connection: object) -> AbstractContextManager[None]:
+        return self._resource.watching(connection)

@@ -93,6 +93,9 @@ class SQLAlchemy(EngineResource[Session]):
         connect_timeout: The number of seconds that the engine may take to connect inside a transaction, unless its URL
             or `connect_args` set a timeout. It also limits a `creator`, which then runs on another thread, and the
             statements with which the pool sets up, pings and resets a connection.
+        finish_via: The connection parameters to change for finishing and recovering prepared branches, such as
+            `{"dbname": "shop_finish"}`. PgBouncer in transaction mode needs this. See `PostgreSQL`. The engine's
+            `creator` is not called for these connections, so if it has one, give all of their parameters.
         options: `is_durable`, `has_markers` and `idle_max`, as for `PostgreSQL` or `MariaDB`.
 
     Raises:
@@ -100,6 +103,9 @@ class SQLAlchemy(EngineResource[Session]):
 
     .. versionchanged:: 0.4
         Added `locked_tables`.
+
+    .. versionchanged:: 0.6
+        Added `finish_via`.
     """
 
     _DRIVERS = ("postgresql+psycopg", "postgresql+psycopg2", "mysql+pymysql", "mysql+mysqldb")
@@ -113,6 +119,7 @@ class SQLAlchemy(EngineResource[Session]):
         locked_tables: Iterable[object] = (),
         early_listeners: bool = False,
         connect_timeout: int = CONNECT_S,
+        finish_via: Mapping[str, Any] | None = None,
         **options: Unpack[_Options],
     ) -> None:
         if not isinstance(engine, Engine):
@@ -121,12 +128,12 @@ class SQLAlchemy(EngineResource[Session]):
                 "for an AsyncEngine use AsyncSQLAlchemy"
             )
         self.engine = engine
-        super().__init__(name, engine, connect_timeout, early_listeners, options)
+        super().__init__(name, engine, connect_timeout, early_listeners, finish_via, options)
         lock_tables(engine, locked_tables)
 
-    def _make_adapter(self, options: Mapping[str, Any]) -> Adapter:
+    def _make_adapter(self, connect: Callable[[], Any], options: Mapping[str, Any]) -> Adapter:
         remedy = 'Create the engine with create_engine(url, isolation_level="READ COMMITTED")'
-        return make_adapter(self.engine.dialect.driver, self.name, self._connect_outside_pool, remedy, **options)
+        return make_adapter(self.engine.dialect.driver, self.name, connect, remedy, **options)
 
     def _call_creator(self, creator: Callable[[], Any]) -> Any:
         # The second argument disposes of a connection that arrives after the timeout.
@@ -161,6 +168,7 @@ class AsyncSQLAlchemy(EngineResource[NoReturn], AsyncResource[NoReturn, "AsyncSe
     Args:
         engine: An engine for PostgreSQL with psycopg or asyncpg.
         locked_tables: As for `SQLAlchemy`, and also provisional.
+        finish_via: As for `SQLAlchemy`. The key `dbname` also works with asyncpg.
         options: `is_durable` and `idle_max`, as for `PostgreSQL`.
     """
 
@@ -175,6 +183,7 @@ class AsyncSQLAlchemy(EngineResource[NoReturn], AsyncResource[NoReturn, "AsyncSe
         locked_tables: Iterable[object] = (),
         early_listeners: bool = False,
         connect_timeout: int = CONNECT_S,
+        finish_via: Mapping[str, Any] | None = None,
         **options: Unpack[_AsyncOptions],
     ) -> None:
         if not hasattr(engine, "sync_engine"):
@@ -182,14 +191,14 @@ class AsyncSQLAlchemy(EngineResource[NoReturn], AsyncResource[NoReturn, "AsyncSe
                 f"resource {name!r} takes an AsyncEngine, got {type(engine).__name__}; for an Engine use SQLAlchemy"
             )
         self.engine = engine
-        super().__init__(name, engine.sync_engine, connect_timeout, early_listeners, options)
+        super().__init__(name, engine.sync_engine, connect_timeout, early_listeners, finish_via, options)
         lock_tables(engine.sync_engine, locked_tables)
 
-    def _make_adapter(self, options: Mapping[str, Any]) -> Adapter:
+    def _make_adapter(self, connect: Callable[[], Any], options: Mapping[str, Any]) -> Adapter:
         with fork.importing:
             from coordlib.databases.sqlalchemy.bridges import BridgedPostgreSQL
 
-        return BridgedPostgreSQL(self.name, self.sync_engine, self._connect_outside_pool, **options)
+        return BridgedPostgreSQL(self.name, self.sync_engine, connect, **options)
 
     def _call_creator(self, creator: Callable[[], Any]) -> Any:
         return await_only(asyncio.wait_for(greenlet_spawn(creator), self._connect_timeout))

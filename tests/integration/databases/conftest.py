@@ -67,10 +67,10 @@ def register(cluster: coordlib.Cluster, database: dict[str, Any]) -> Iterator[Ca
         with contextlib.suppress(AttributeError):
             del connections[alias]
 
-    def register(alias: str = "default", **changes: Any) -> Django:
+    def register(alias: str = "default", finish_via: dict[str, Any] | None = None, **changes: Any) -> Django:
         connections.settings[alias] = connections.configure_settings({"default": database | changes})["default"]
         forget(alias)
-        resources.append(cluster.resource(Django(alias=alias, is_durable=False)))
+        resources.append(cluster.resource(Django(alias=alias, is_durable=False, finish_via=finish_via)))
         with connections[alias].cursor() as cursor:
             cursor.execute("CREATE TABLE IF NOT EXISTS django_row (name VARCHAR(99) PRIMARY KEY)")
             cursor.execute("DELETE FROM django_row")

@@ -993,7 +993,7 @@ def test_the_connections_for_recovery_assume_the_configured_role(register: Regis
     run("DROP ROLE IF EXISTS django_owner; CREATE ROLE django_owner SUPERUSER")
     resource = register("assuming", OPTIONS={"assume_role": "django_owner"})
     assert isinstance(resource.adapter, PostgreSQLBase)
-    assert resource.adapter._run_outside_branch(lambda own: own.execute("SELECT current_user")) == [["django_owner"]]
+    assert resource.adapter.run_outside_branch(lambda own: own.execute("SELECT current_user")) == [["django_owner"]]
 
 
 @only_postgresql

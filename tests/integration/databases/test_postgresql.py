@@ -527,54 +527,6 @@ def test_an_unprivileged_user_cannot_finish_another_users_branch(postgres: Postg
     postgres.observer.execute("DROP ROLE clerk")
 
 
-def test_recovery_does_not_switch_to_the_role_of_a_branch_behind_a_pooler(
-    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The role could stay set on a server connection that the pooler then lends to another client."""
-    sql(postgres.observer, "CREATE ROLE branch_owner; CREATE ROLE pooled LOGIN IN ROLE branch_owner")
-    branch = postgres.written()
-    sql(branch.connection, "SET LOCAL ROLE branch_owner")
-    branch.prepare()
-    resource = postgres.open(user="pooled")
-    (found,) = resource.prepared()
-    with monkeypatch.context() as patch:
-        patch.setattr(PsycopgConnection, "backend_pid", 0)  # a pooler reports a process id of its own
-        with pytest.raises(psycopg.errors.InsufficientPrivilege, match="finish prepared transaction"):
-            resource.finish(found, True)
-    assert resource.finish(found, True) is Finish.DONE
-    branch.commit()
-    assert postgres.rows() == ["a"]
-    sql(postgres.observer, "DROP ROLE pooled, branch_owner")
-
-
-def test_prepared_statements_are_disabled_behind_a_pooler(postgres: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:
-    """PgBouncer may run each transaction on a different server connection, which lacks the prepared statements."""
-
-    def prepared(**parameters: Any) -> list[int]:
-        """
-        Repeat a query on two connections, and return the number of prepared statements on each.
-
-        The first connection comes from the resource's pool. The second is supplied by the application.
-        """
-        resource = postgres.open(**parameters)
-        postgres.begin(resource).rollback()  # so that the next branch gets a connection from the pool
-        with postgres.connect() as own:
-            enlisted = resource.enlist(own, *branch_arguments(resource))
-            counts = []
-            for branch in (postgres.begin(resource), enlisted):
-                for _ in range(8):
-                    branch.connection.execute("SELECT 1 FROM item WHERE name = %s", ("a",))
-                counts.append(_one(branch.connection, "SELECT COUNT(*) FROM pg_prepared_statements"))
-                branch.rollback()
-            return counts
-
-    assert prepared() == [1, 1]
-    # A pooler reports a process id that differs from the server's.
-    monkeypatch.setattr(PsycopgConnection, "backend_pid", property(lambda self: 1))
-    assert prepared() == [0, 0]
-    assert prepared(prepare_threshold=3) == [1, 1]
-
-
 # -- asynchronous branches
 
 
