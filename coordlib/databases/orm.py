@@ -23,7 +23,7 @@ from enum import Enum, auto
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from coordlib.databases.base import AdapterBranch, Phase, ResourceBase, cleaning_up, sqlstate_of
-from coordlib.databases.pools import PooledResource
+from coordlib.databases.pools import CONNECT_S, PooledResource, default_connect_s
 from coordlib.databases.watchdog import watching
 from coordlib.operations.parallel import Stages
 from coordlib.sql.statements import Impact
@@ -316,16 +316,22 @@ def make_adapter(driver: str, name: str, connect: Callable[[], Any], isolation_r
         return OrmMariaDB(name, isolation_remedy, connect=connect, connect_timeout=None, **options)
 
 
-def connect_within(seconds: int, driver: str, connect: Callable[..., Any], /, **parameters: Any) -> Any:
-    """Call the `connect` function of the package named `driver`, adding a timeout unless the application set one."""
+def connect_within(seconds: int | None, driver: str, connect: Callable[..., Any], /, **parameters: Any) -> Any:
+    """
+    Call the `connect` function of the package named `driver`, adding a timeout unless the application set one.
+
+    If `seconds` is None, the timeout is the default for these parameters.
+    """
     if driver.lower() in ("pymysql", "mysqldb"):
         from coordlib.databases.mariadb import drivers
 
-        return drivers.connect(_mysql_module(driver), connect, **{"connect_timeout": seconds, **parameters})
+        return drivers.connect(
+            _mysql_module(driver), connect, **{"connect_timeout": seconds or CONNECT_S, **parameters}
+        )
     if driver == "asyncpg":
-        parameters.setdefault("timeout", seconds)
+        parameters.setdefault("timeout", seconds or CONNECT_S)
     elif not os.environ.get("PGCONNECT_TIMEOUT"):
-        parameters.setdefault("connect_timeout", seconds)
+        parameters.setdefault("connect_timeout", seconds or default_connect_s(parameters))
     return connect(**parameters)
 
 

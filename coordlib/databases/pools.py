@@ -10,6 +10,7 @@ name, `bqual`. Once it is *prepared*, it keeps its rows locked until it is *fini
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from abc import abstractmethod
@@ -22,9 +23,9 @@ from coordlib.databases.connection_limit import ConnectionLimit, Release
 from coordlib.databases.watchdog import connect_in_time, watching
 from coordlib.errors import ConfigError, UsageError
 from coordlib.system import fork
-from coordlib.txn.branches import ResourceBusy
+from coordlib.txn.branches import ConnectedTooLate, ResourceBusy
 
-__all__ = ["ANSWER_S", "CONNECTIONS_MAX", "CONNECT_S", "IdleConnections", "PooledResource"]
+__all__ = ["ANSWER_S", "CONNECTIONS_MAX", "CONNECT_S", "IdleConnections", "PooledResource", "default_connect_s"]
 
 CONNECTIONS_MAX: Final = 16
 """The default limit on the connections that a resource lends to transactions at the same time."""
@@ -39,6 +40,9 @@ It is separate from `CONNECTIONS_MAX`, so that this work never waits for a trans
 CONNECT_S: Final = 5
 """The timeout for connecting, unless the application has set its own."""
 
+_CONNECT_EACH_HOST_S: Final = 2
+"""The same for each of several PostgreSQL hosts, so that a silent one does not use up a transaction's time."""
+
 ANSWER_S: Final = 5.0
 """The timeout for work outside a transaction, such as listing or finishing prepared branches."""
 
@@ -48,6 +52,12 @@ B = TypeVar("B", bound="AdapterBranch[Any, Any]", covariant=True)
 
 _IdleList = list[tuple[AbstractEventLoop | None, C]]
 """Idle connections, oldest first. Each comes with its event loop, or with None if it is a blocking connection."""
+
+
+def default_connect_s(parameters: Mapping[str, Any]) -> int:
+    """Return the default `connect_timeout` for these parameters of psycopg or psycopg2, which apply it to each host."""
+    hosts = parameters.get("hostaddr") or parameters.get("host") or os.environ.get("PGHOST")
+    return _CONNECT_EACH_HOST_S if "," in str(hosts) else CONNECT_S
 
 
 class IdleConnections(Generic[C]):
@@ -172,14 +182,19 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         Raises:
             ConfigError: A setting of the server is wrong. The message names it.
             WaitTimeout: All connections were in use until the transaction's timeout.
+            ConnectedTooLate: The transaction had timed out by the time that it got a connection.
             Exception: The driver's error if the server cannot be reached.
         """
+
+        def begin_on(connection: C) -> B:
+            if remaining_s() <= 0:
+                raise ConnectedTooLate
+            return self._begin_on(connection, gtid, bqual, remaining_s)
+
         self.check_bqual(bqual)
         release = self._branch_limit.get().acquire(remaining_s())
         try:
-            branch = self._use_idle_or_new(
-                lambda connection: self._begin_on(connection, gtid, bqual, remaining_s), remaining_s
-            )
+            branch = self._use_idle_or_new(begin_on, remaining_s)
         except BaseException:
             release()
             raise
@@ -233,9 +248,8 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         """Call `use`, which takes over the connection. If it raises, close the connection or return it to the pool."""
         try:
             return use(connection)
-        except ResourceBusy:
-            # The branch cannot be finished yet, but the connection is healthy. Keep it, because recovery may find many
-            # such branches, and reconnecting for each would be slow.
+        except (ResourceBusy, ConnectedTooLate):
+            # The connection is healthy. Keep it, because opening another one may be slow.
             self._idle.give(connection)
             raise
         except BaseException:

@@ -31,6 +31,7 @@ __all__ = [
     "BranchFailed",
     "BranchHeuristic",
     "BranchUnknown",
+    "ConnectedTooLate",
     "Finish",
     "PreparedBranch",
     "Recoverable",
@@ -116,6 +117,10 @@ class BranchHeuristic(Exception):
 
 class ResourceBusy(Exception):
     """Raised if a branch cannot be finished yet, because another process is finishing it or its connection is open."""
+
+
+class ConnectedTooLate(Exception):
+    """Raised instead of beginning a branch if the deadline has passed. The connection is back in its pool."""
 
 
 class PreparedBranch(NamedTuple):

@@ -194,6 +194,13 @@ class CurrentTransaction(Protocol):
     def refuse(self, reason: RefusalReason, why: str) -> Exception:
         """Prevent the transaction from committing, and return the error to raise."""
 
+    def note_connected(self, awaited: str, waited_s: float) -> None:
+        """
+        Record a finished wait for a connection, and raise `TransactionAborted` if the deadline has passed.
+
+        The caller must then begin no branch, because its timeouts would make the server close the connection at once.
+        """
+
     def find_branch(self, resource: Resource[Any]) -> Branch[Any] | None:
         """Return the branch of a resource, or None if it is not enlisted."""
 

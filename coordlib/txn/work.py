@@ -220,7 +220,7 @@ class Work(ABC):
             self.fault = fault
 
     def note_wait(self, awaited: str, duration_ms: int) -> None:
-        """Record a finished wait for a lock or a callee, in case the transaction later runs out of time."""
+        """Record a finished wait, such as for a lock or a callee, in case the transaction later runs out of time."""
         if duration_ms:
             self._waits_ms[awaited] = self._waits_ms.get(awaited, 0) + duration_ms
 

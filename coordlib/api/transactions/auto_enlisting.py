@@ -19,7 +19,7 @@ from coordlib.api.base import Node
 from coordlib.api.context.hooks import Hook
 from coordlib.api.context.lookup import current_scope, innermost_scope
 from coordlib.api.context.scope import Scope, ScopeRole, current_context
-from coordlib.api.transactions.opening import aopen_branch, branch_of, open_branch
+from coordlib.api.transactions.opening import aopen_branch, branch_of, late_connection_error, open_branch
 from coordlib.errors import RefusalReason, UsageError
 from coordlib.operations.aio import running_loop
 from coordlib.sql.statements import Statement
@@ -118,6 +118,12 @@ class AutoEnlister:
 
     def refuse(self, reason: RefusalReason, why: str) -> Exception:
         return self.scope.refuse(reason, why)
+
+    def note_connected(self, awaited: str, waited_s: float) -> None:
+        waited_ms = round(waited_s * 1000)
+        if self.scope.node.clock() >= self.scope.work.expires_ms:
+            raise late_connection_error(self.scope, awaited, waited_ms)
+        self.scope.work.note_wait(awaited, waited_ms)
 
     def find_branch(self, resource: Resource[Any]) -> Branch[Any] | None:
         return branch_of(self.scope, resource)

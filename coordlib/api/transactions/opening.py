@@ -7,22 +7,23 @@ so at once. Both then open a branch, but only the first one is added to the tran
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import Context
 from functools import partial
 from typing import Any
 
 from coordlib.api.context.scope import Scope, ScopeRole
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.errors import UsageError
+from coordlib.errors import TransactionAborted, UsageError
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.pool import start_thread
 from coordlib.operations.request import Do, OpGen, Together
-from coordlib.txn.branches import AsyncBranch, AsyncResource, Branch, Recoverable, Resource
+from coordlib.txn.branches import AsyncBranch, AsyncResource, Branch, ConnectedTooLate, Recoverable, Resource
 from coordlib.txn.frameworks import FrameworkBranch
 from coordlib.txn.participants import LocalParticipant, check_can_prepare
 
-__all__ = ["aopen_branch", "branch_of", "open_branch"]
+__all__ = ["aopen_branch", "branch_of", "late_connection_error", "open_branch"]
 
 
 def branch_of(scope: Scope, resource: Recoverable | Branch[Any]) -> Branch[Any] | None:
@@ -52,7 +53,8 @@ def open_branch(scope: Scope, resource: Resource[Any], using: object) -> Branch[
     # `admit_late_gen` checks `applies_to` itself. Checking it here only saves running the generator.
     if uses_pool and coordinator.admission.applies_to(scope):
         scope.node.run(coordinator.admission.admit_late_gen(scope, resource))
-    branch = resource.begin(*arguments) if uses_pool else resource.enlist(using, *arguments)
+    with _aborting_if_late(scope, resource):
+        branch = resource.begin(*arguments) if uses_pool else resource.enlist(using, *arguments)
     _check_is_branch(resource, branch)
     added = None
     try:
@@ -73,15 +75,16 @@ async def aopen_branch(scope: Scope, resource: Resource[Any], using: object) -> 
     if uses_pool:
         await scope.node.arun(coordinator.admission.admit_late_gen(scope, resource))
     branch: Branch[Any]
-    if isinstance(resource, AsyncResource):
-        if uses_pool:
-            branch = await resource.abegin(*arguments)
+    with _aborting_if_late(scope, resource):
+        if isinstance(resource, AsyncResource):
+            if uses_pool:
+                branch = await resource.abegin(*arguments)
+            else:
+                branch = await resource.aenlist(using, *arguments)
+        elif uses_pool:
+            branch = await _open_in_thread(scope, partial(resource.begin, *arguments))
         else:
-            branch = await resource.aenlist(using, *arguments)
-    elif uses_pool:
-        branch = await _open_in_thread(scope, partial(resource.begin, *arguments))
-    else:
-        branch = await scope.node.arun(_open_on_own_connection_gen(partial(resource.enlist, using, *arguments)))
+            branch = await scope.node.arun(_open_on_own_connection_gen(partial(resource.enlist, using, *arguments)))
     _check_is_branch(resource, branch)
     added = None
     try:
@@ -93,6 +96,26 @@ async def aopen_branch(scope: Scope, resource: Resource[Any], using: object) -> 
                 await branch.arollback()
             else:
                 await asyncio.to_thread(branch.rollback)
+
+
+def late_connection_error(scope: Scope, awaited: str, waited_ms: int) -> TransactionAborted:
+    """Record that the connection `awaited` has arrived after the deadline, and return the error to raise."""
+    now_ms = scope.node.clock()
+    began_ms = now_ms - waited_ms
+    if began_ms >= scope.work.expires_ms:  # the wait is not the cause
+        return scope.work.error_for(scope.work.note_expiry(), now_ms)
+    why = f"the time ran out during a wait of {waited_ms / 1000:.2f} s for {awaited}"
+    return scope.work.abort_later("deadline", why, now_ms, since_ms=began_ms)
+
+
+@contextmanager
+def _aborting_if_late(scope: Scope, resource: Resource[Any]) -> Iterator[None]:
+    began_ms = scope.node.clock()
+    try:
+        yield
+    except ConnectedTooLate:
+        waited_ms = scope.node.clock() - began_ms
+        raise late_connection_error(scope, f"a connection to {resource.name!r}", waited_ms) from None
 
 
 def _begin_arguments(

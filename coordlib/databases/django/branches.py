@@ -8,6 +8,7 @@ takes part in two-phase commit. `SavepointBranch` takes its place in Django's `T
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -16,8 +17,7 @@ from coordlib.databases.django.internals import Connection
 from coordlib.databases.django.registered import AliasResource, watching_driver
 from coordlib.databases.django.tenants import SettingsRecorder
 from coordlib.databases.orm import Ending, OrmBranch, connect_within
-from coordlib.databases.pools import CONNECT_S
-from coordlib.errors import UsageError
+from coordlib.errors import TransactionAborted, UsageError
 from coordlib.operations.request import Do
 from coordlib.sql.statements import PLAIN_READ, Impact, Statement
 from coordlib.txn.aborts import text_of_error
@@ -136,12 +136,16 @@ class DjangoBranch(OrmBranch[AliasResource]):
         """Connect if necessary, and begin the database transaction. Discard the connection if either fails."""
         connection = self._connection
         adapter = self.resource.adapter
+        began = time.monotonic()
         with connection.internal_use():
             try:
                 connection.open_without_autocommit(
-                    partial(connect_within, CONNECT_S, self.resource.driver), partial(watching_driver, adapter)
+                    partial(connect_within, None, self.resource.driver), partial(watching_driver, adapter)
                 )
+                self._transaction.note_connected(f"a connection to {self.resource.name!r}", time.monotonic() - began)
                 self._branch = adapter.enlist(connection.driver_connection, self.gtid, self.bqual, self._remaining_s)
+            except TransactionAborted:
+                raise  # the connection is healthy, and `_give_back` restores it
             except BaseException:
                 connection.discard()
                 raise
@@ -202,7 +206,7 @@ class DjangoBranch(OrmBranch[AliasResource]):
         try:
             if not (is_usable and will_be_reused):
                 connection.discard()
-            elif self._branch is not None:
+            elif connection.driver_connection is not None:
                 with connection.internal_use(), watching_driver(self.resource.adapter, connection.driver_connection):
                     if ending is Ending.ROLLED_BACK:
                         # A backend such as that of django-tenants must learn that its SET statements are undone.

@@ -34,7 +34,6 @@ from coordlib.databases.django.registered import SERVER_KINDS, AliasResource, Fi
 from coordlib.databases.django.tenants import capture_tenant
 from coordlib.databases.django.thread_locals import THREAD_LOCALS
 from coordlib.databases.orm import Adapter, check_driver, connect_within, make_adapter
-from coordlib.databases.pools import CONNECT_S
 from coordlib.databases.postgresql.finisher import check_finish_via
 from coordlib.errors import ConfigError, UsageError
 from coordlib.frameworks import HookContext, frameworks, independent_aliases
@@ -277,7 +276,7 @@ class Django(AliasResource):
 
         The pool cannot be used, because it may be exhausted by requests that are waiting for a branch to finish.
         """
-        connection = patching.connect_driver(self.alias, partial(connect_within, CONNECT_S, self.driver), changes)
+        connection = patching.connect_driver(self.alias, partial(connect_within, None, self.driver), changes)
         # Use the same role as Django's own connections, because only the owner of a prepared transaction may finish it.
         if role := self._settings["OPTIONS"].get("assume_role"):
             with connection.cursor() as cursor:

@@ -19,12 +19,12 @@ from typing import Any
 
 from coordlib.databases.base import check_configure, missing_driver
 from coordlib.databases.flows import arun
-from coordlib.databases.pools import CONNECT_S, CONNECTIONS_MAX, IdleConnections
+from coordlib.databases.pools import CONNECT_S, CONNECTIONS_MAX, IdleConnections, default_connect_s
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
 from coordlib.databases.postgresql.finisher import check_finish_via
 from coordlib.databases.postgresql.protocol import AsyncPostgreSQLBranch, PostgreSQLBase, PostgreSQLBranch
 from coordlib.errors import ConfigError, FlavourError, UsageError
-from coordlib.txn.branches import AsyncResource
+from coordlib.txn.branches import AsyncResource, ConnectedTooLate
 
 try:
     import psycopg
@@ -62,8 +62,8 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
             `{"dbname": "shop_finish"}`. PgBouncer in transaction mode needs this. They must lead to the same database
             with the same role, or else `enlist` raises `ConfigError`. `connect` is not called for these connections, so
             with it, give all of their parameters. See docs/operate/database-servers.md#pgbouncer.
-        parameters: Further arguments for `psycopg.connect`. `connect_timeout` is 5 s by default, and also applies to
-            `connect`.
+        parameters: Further arguments for `psycopg.connect`. `connect_timeout` is 5 s by default, or 2 s for each of
+            several hosts. It also applies to `connect`.
 
     .. versionchanged:: 0.6
         Added `finish_via`.
@@ -84,7 +84,7 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
     ) -> None:
         super().__init__(name, psycopg, connections_max=connections_max, idle_max=idle_max, is_durable=is_durable)
         try:
-            has_timeout = "connect_timeout" in psycopg.conninfo.conninfo_to_dict(conninfo)
+            from_conninfo = psycopg.conninfo.conninfo_to_dict(conninfo)
         except psycopg.ProgrammingError:
             # The driver's error quotes the conninfo, which may contain a password.
             raise ConfigError(f"the conninfo of {name!r} is malformed") from None
@@ -97,8 +97,9 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
             changed = {**parameters, **finish_via}
             self.finish_via(PostgreSQL(name, conninfo, configure=configure, idle_max=idle_max, **changed))
         # A parameter would override a timeout in the conninfo or the environment, so add the default only without one.
-        if not has_timeout and not os.environ.get("PGCONNECT_TIMEOUT"):
-            parameters.setdefault("connect_timeout", CONNECT_S)
+        if "connect_timeout" not in from_conninfo and not os.environ.get("PGCONNECT_TIMEOUT"):
+            seconds = default_connect_s(from_conninfo | parameters) if connect is None else CONNECT_S
+            parameters.setdefault("connect_timeout", seconds)
         self._conninfo = conninfo
         self._parameters = parameters
         self._custom_connect = connect
@@ -138,6 +139,9 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
 
         async def begin_on(connection: DriverConnection) -> AsyncPostgreSQLBranch:
             give_back = partial(self._give_back, connection, loop)
+            if remaining_s() <= 0:
+                give_back()
+                raise ConnectedTooLate
             branch = AsyncPostgreSQLBranch(self, connection, gtid, bqual, remaining_s, give_back)
             try:
                 await arun(branch.begin_gen())

@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
 
 from coordlib.databases.orm import Adapter, OrmResource, check_driver, connect_within, watching_if_open
+from coordlib.databases.pools import CONNECT_S
 from coordlib.databases.postgresql.finisher import check_finish_via
 from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.databases.sqlalchemy import internals
@@ -58,7 +59,7 @@ class EngineResource(OrmResource[C]):
         self,
         name: str,
         engine: Engine,
-        connect_timeout: int,
+        connect_timeout: int | None,
         early_listeners: bool,
         finish_via: Mapping[str, Any] | None,
         options: Mapping[str, Any],
@@ -69,11 +70,12 @@ class EngineResource(OrmResource[C]):
                 f"{name!r} does not take {', '.join(unknown)}: it uses the engine's connections, "
                 "so configure the engine"
             )
-        if type(connect_timeout) is not int or connect_timeout < 1:
+        if connect_timeout is not None and (type(connect_timeout) is not int or connect_timeout < 1):
             raise ConfigError(f"connect_timeout must be a whole number of seconds, at least 1; got {connect_timeout!r}")
         self.sync_engine = engine
         self.early_listeners = early_listeners
-        self._connect_timeout = connect_timeout
+        self._dial_timeout = connect_timeout  # the default depends on the number of hosts
+        self._connect_timeout = connect_timeout or CONNECT_S
         self._driver = f"{engine.dialect.name}+{engine.dialect.driver}".replace("mariadb+", "mysql+")
         check_finish_via(name, finish_via, is_mysql=self._driver.startswith("mysql+"))
         # An unsupported engine, such as SQLite in the application's tests, gets no adapter. It still works outside
@@ -185,7 +187,7 @@ class EngineResource(OrmResource[C]):
 
     def dial(self, connect: Callable[..., Any], /, **parameters: Any) -> Any:
         """Call the driver's `connect` function, adding the timeout unless the application has set its own."""
-        return connect_within(self._connect_timeout, self.sync_engine.dialect.driver, connect, **parameters)
+        return connect_within(self._dial_timeout, self.sync_engine.dialect.driver, connect, **parameters)
 
     def create(self, creator: Callable[[], Any]) -> Any:
         """Call the application's own `creator`, and report a timeout as the driver's `OperationalError`."""

@@ -16,6 +16,7 @@ its commit or rollback. Both are *provisional*: a commit only moves a savepoint 
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from enum import Enum, auto
@@ -57,6 +58,7 @@ _WORK_LOST: Final = (
 class JoiningResource(internals.Connector, Protocol):
     """What the pool and the sessions need from a `SQLAlchemy` or `AsyncSQLAlchemy` resource."""
 
+    name: str
     early_listeners: bool
 
     def connection_in(self, transaction: CurrentTransaction) -> SharedConnection: ...
@@ -275,7 +277,8 @@ class Checkout:
         shared = resource.connection_in(transaction)
         with shared.lock(), internals.connecting_through(resource):
             transaction.check_open()
-            needs_listeners = shared.admit(self._borrower, self._check_out, transaction.refuse)
+            check_out = partial(self._check_out_in_time, transaction, resource)
+            needs_listeners = shared.admit(self._borrower, check_out, transaction.refuse)
             membership = _Membership(transaction, shared)
             self._state = _State.SHARED
             self._membership = membership
@@ -287,6 +290,18 @@ class Checkout:
             except BaseException:
                 self.close()
                 raise
+
+    def _check_out_in_time(self, transaction: CurrentTransaction, resource: JoiningResource) -> PoolProxiedConnection:
+        """Take a connection from the pool. If it comes after the deadline, return it and raise `TransactionAborted`."""
+        awaited = f"a free or new connection from SQLAlchemy's pool for {resource.name!r}"
+        began = time.monotonic()
+        pooled = self._check_out()
+        try:
+            transaction.note_connected(awaited, time.monotonic() - began)
+        except BaseException:
+            pooled.close()
+            raise
+        return pooled
 
     def _check_not_closed(self) -> None:
         if self._is_closed:

@@ -26,7 +26,6 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn, TypedDict, Unpack
 
 from coordlib.databases.orm import Adapter, make_adapter
-from coordlib.databases.pools import CONNECT_S
 from coordlib.databases.sqlalchemy.branch import AsyncSQLAlchemyBranch, SQLAlchemyBranch
 from coordlib.databases.sqlalchemy.engine_resource import EngineResource
 from coordlib.databases.sqlalchemy.enlisted import EnlistedSession
@@ -92,7 +91,8 @@ class SQLAlchemy(EngineResource[Session]):
             `UsageError`.
         connect_timeout: The number of seconds that the engine may take to connect inside a transaction, unless its URL
             or `connect_args` set a timeout. It also limits a `creator`, which then runs on another thread, and the
-            statements with which the pool sets up, pings and resets a connection.
+            statements with which the pool sets up, pings and resets a connection. The default is 5, except that psycopg
+            and psycopg2 get 2 for each of several hosts.
         finish_via: The connection parameters to change for finishing and recovering prepared branches, such as
             `{"dbname": "shop_finish"}`. PgBouncer in transaction mode needs this. See `PostgreSQL`. The engine's
             `creator` is not called for these connections, so if it has one, give all of their parameters.
@@ -118,7 +118,7 @@ class SQLAlchemy(EngineResource[Session]):
         *,
         locked_tables: Iterable[object] = (),
         early_listeners: bool = False,
-        connect_timeout: int = CONNECT_S,
+        connect_timeout: int | None = None,
         finish_via: Mapping[str, Any] | None = None,
         **options: Unpack[_Options],
     ) -> None:
@@ -182,7 +182,7 @@ class AsyncSQLAlchemy(EngineResource[NoReturn], AsyncResource[NoReturn, "AsyncSe
         *,
         locked_tables: Iterable[object] = (),
         early_listeners: bool = False,
-        connect_timeout: int = CONNECT_S,
+        connect_timeout: int | None = None,
         finish_via: Mapping[str, Any] | None = None,
         **options: Unpack[_AsyncOptions],
     ) -> None:
