@@ -34,7 +34,7 @@ from coordlib.databases.django.registered import SERVER_KINDS, AliasResource, Fi
 from coordlib.databases.django.tenants import capture_tenant
 from coordlib.databases.django.thread_locals import THREAD_LOCALS
 from coordlib.databases.orm import Adapter, check_driver, connect_within, make_adapter
-from coordlib.databases.postgresql.finisher import check_finish_via
+from coordlib.databases.postgresql.second_route import check_finish_via
 from coordlib.errors import ConfigError, UsageError
 from coordlib.frameworks import HookContext, frameworks, independent_aliases
 from coordlib.system import fork

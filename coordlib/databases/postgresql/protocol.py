@@ -38,7 +38,6 @@ from coordlib.databases.flows import Flow, Rows, arun, stages_of
 from coordlib.databases.pools import ANSWER_S, CONNECTIONS_MAX, PooledResource
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
 from coordlib.databases.postgresql.evidence import Evidence, classify_vanished_gen
-from coordlib.databases.postgresql.finisher import Finisher, locate_gen
 from coordlib.databases.postgresql.identity import (
     FUNCTION_REFUSED,
     NO_WAL_COLUMNS,
@@ -49,6 +48,7 @@ from coordlib.databases.postgresql.identity import (
     parse_timeline,
     select_with_identity_gen,
 )
+from coordlib.databases.postgresql.second_route import SecondRoute, locate_gen
 from coordlib.databases.watchdog import watching
 from coordlib.errors import ConfigError, HeuristicOutcome, UsageError, invariant
 from coordlib.operations.parallel import Stages
@@ -135,7 +135,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         dbapi: The driver's DB-API module.
 
     Attributes:
-        finisher: The second route to the database, if the option `finish_via` is set.
+        second_route: The second route to the database, if the option `finish_via` is set.
     """
 
     def __init__(
@@ -154,15 +154,15 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         self._settings_by_connection: WeakKeyDictionary[object, _ServerSettings] = WeakKeyDictionary()
         self._wal_positions: deque[tuple[bytes, int]] = deque(maxlen=_WAL_POSITIONS_MAX)  # (bqual, LSN)
         self._pooler_warning = threading.Lock()  # acquired for good by the thread that logs the warning
-        self.finisher: Finisher | None = None
+        self.second_route: SecondRoute | None = None
 
     def finish_via(self, second: Self) -> None:
-        self.finisher = Finisher(self, second)
+        self.second_route = SecondRoute(self, second)
 
     def close(self) -> None:
         super().close()
-        if self.finisher is not None:
-            self.finisher.close()
+        if self.second_route is not None:
+            self.second_route.close()
 
     @abstractmethod
     def _dial(self) -> DriverConnection:
@@ -266,7 +266,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         # pooler such as PgBouncer, each transaction may use a different server connection, which would lack the
         # statements that psycopg prepares automatically.
         is_behind_pooler = connection.backend_pid != int(backend_pid)
-        if is_behind_pooler and self._cluster is not None and self.finisher is None:
+        if is_behind_pooler and self._cluster is not None and self.second_route is None:
             self._warn_of_pooler()
         server = _ServerSettings(
             version=int(version),
@@ -302,7 +302,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
     def prepared(self) -> list[PreparedBranch]:
         """Return the prepared branches in this database that belong to this resource and cluster."""
         flow = partial(self._list_prepared_gen, self.cluster)
-        branches = self.finisher.search(flow) if self.finisher else None
+        branches = self.second_route.search(flow) if self.second_route else None
         return branches or self.run_outside_branch(flow)
 
     def _list_prepared_gen(self, cluster: bytes, connection: DriverConnection) -> Flow[list[PreparedBranch]]:
@@ -328,7 +328,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         """
         gid = postgresql_gid(self.cluster, branch.gtid, branch.bqual)
         flow = partial(self.finish_on_gen, gid=gid, bqual=branch.bqual, commit=commit)
-        finish = self.finisher.finish(flow, commit) if self.finisher else None
+        finish = self.second_route.finish(flow, commit) if self.second_route else None
         return self.run_outside_branch(flow) if finish is None else finish
 
     def finish_on_gen(self, connection: DriverConnection, gid: str, bqual: bytes, commit: bool) -> Flow[Finish]:
@@ -354,7 +354,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
     def predates_failover(self, bqual: bytes) -> bool:
         """Return True if the server has left the timeline on which a branch was prepared."""
         evidence = Evidence.of(bqual)
-        server = self.finisher.search(partial(self._identify_holder_gen, bqual)) if self.finisher else None
+        server = self.second_route.search(partial(self._identify_holder_gen, bqual)) if self.second_route else None
         if server is None:
             server = self.run_outside_branch(lambda connection: select_with_identity_gen(connection, "SELECT NULL"))
         return evidence is not None and evidence.predates(server.timeline)
@@ -558,10 +558,10 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         self._watch_socket(connection.fileno())  # in case the server stops answering
         try:
             server = yield from self.resource.server_settings_gen(connection)
-            finisher = self.resource.finisher
-            if finisher is not None and not finisher.is_verified:
+            second_route = self.resource.second_route
+            if second_route is not None and not second_route.is_verified:
                 location = yield from locate_gen(connection)
-                yield self._call_blocking(partial(finisher.verify, location))
+                yield self._call_blocking(partial(second_route.verify, location))
             self._system_hash = server.system
             if server.reveals_timeline:
                 self._wal_columns = WAL_COLUMNS
@@ -787,7 +787,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
     @property
     def _can_finish_here(self) -> bool:
         """Whether the connection that prepared the branch can also commit it or roll it back."""
-        return self.resource.finisher is None and self._is_idle_after_vote
+        return self.resource.second_route is None and self._is_idle_after_vote
 
     @property
     def _is_idle_after_vote(self) -> bool:

@@ -21,8 +21,8 @@ from coordlib.databases.base import check_configure, missing_driver
 from coordlib.databases.flows import arun
 from coordlib.databases.pools import CONNECT_S, CONNECTIONS_MAX, IdleConnections, default_connect_s
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
-from coordlib.databases.postgresql.finisher import check_finish_via
 from coordlib.databases.postgresql.protocol import AsyncPostgreSQLBranch, PostgreSQLBase, PostgreSQLBranch
+from coordlib.databases.postgresql.second_route import check_finish_via
 from coordlib.errors import ConfigError, FlavourError, UsageError
 from coordlib.txn.branches import AsyncResource, ConnectedTooLate
 

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
 
 from coordlib.databases.orm import Adapter, OrmResource, check_driver, connect_within, watching_if_open
 from coordlib.databases.pools import CONNECT_S
-from coordlib.databases.postgresql.finisher import check_finish_via
 from coordlib.databases.postgresql.protocol import PostgreSQLBase
+from coordlib.databases.postgresql.second_route import check_finish_via
 from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.mariadb_savepoint import MariaDBSavepoint
 from coordlib.databases.sqlalchemy.postgresql_savepoint import PostgreSQLSavepoint

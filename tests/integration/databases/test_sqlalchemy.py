@@ -777,7 +777,7 @@ def test_a_sqlite_engine_works_outside_transactions_only(cluster: coordlib.Clust
         SQLAlchemy("orders", object())  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("value", [0, 1.5, None])
+@pytest.mark.parametrize("value", [0, 1.5, "5"])
 def test_the_connect_timeout_must_be_a_positive_integer(value: Any) -> None:
     with pytest.raises(ConfigError, match="connect_timeout must be a whole number"):
         SQLAlchemy("orders", create_engine("postgresql+psycopg://"), connect_timeout=value)

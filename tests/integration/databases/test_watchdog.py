@@ -155,8 +155,14 @@ def test_after_the_timeout_no_further_idle_connection_is_tried(postgres: Postgre
     newest = postgres.session_of(branches[-1].connection)
     for branch in branches:
         branch.rollback()
+    gtid, bqual, _ = branch_arguments(postgres.resource)
+
+    def remaining_s() -> float:
+        """Let the time run out when the connection to the hung server is lost."""
+        return 0 if branches[-1].connection.closed else 1
+
     with stopped(newest, clock), ThreadPoolExecutor(1) as pool:
-        beginning = pool.submit(postgres.resource.begin, *branch_arguments(postgres.resource, 0))
+        beginning = pool.submit(postgres.resource.begin, gtid, bqual, remaining_s)
         while not wait([beginning], 0.05).done:
             clock.now += 1
     assert isinstance(beginning.exception(), psycopg.OperationalError)

@@ -27,7 +27,7 @@ from coordlib.errors import ConfigError
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import Finish, ResourceBusy
 
-__all__ = ["Finisher", "check_finish_via", "locate_gen"]
+__all__ = ["SecondRoute", "check_finish_via", "locate_gen"]
 
 log = logging.getLogger("coordlib")
 
@@ -83,7 +83,7 @@ class _Comparison(Enum):
     UNANSWERED = auto()  # the ordinary route has failed to answer, so recovery does not wait for it again
 
 
-class Finisher:
+class SecondRoute:
     """
     The second route of one resource. It is thread-safe.
 
