@@ -71,7 +71,7 @@ from coordlib.txn.service import (
     Status,
     Verb,
 )
-from coordlib.txn.service_endings import ENDED_MAX, ENDED_REPLY, EndedBranch, EndedBranches, finish_reply
+from coordlib.txn.service_endings import ENDED_MAX, ENDED_REPLY, KEEP_MS, EndedBranch, EndedBranches, finish_reply
 from coordlib.txn.service_record import ASK_AFTER_MS, ASK_EVERY_MS_MAX, BranchState, Key, ServiceBranch
 from coordlib.wire.messages import RequestKind
 
@@ -106,7 +106,7 @@ class ServiceBranches:
     * The host of a service (`api.transactions.hosting`) passes each message to `handle_gen`.
     * A callee calls `add` when its request begins, and `vote_gen` or `give_up` when the request ends.
     * A background agent polls `due` and `callers_to_check`, and passes their results to `inquire_gen` and
-      `check_callers_gen`. This ends the branches whose initiator has fallen silent.
+      `check_callers_gen`. This ends the branches whose initiator has fallen silent. It also polls `forget_old`.
 
     Args:
         node, node_tag: The name under which the log lists this process, and its short hash for use in bquals.
@@ -129,6 +129,7 @@ class ServiceBranches:
         on_begin: Callable[[ServiceBranch], None] = lambda branch: None,
         on_end: Callable[[ServiceBranch], None] = lambda branch: None,
         ended_max: int = ENDED_MAX,
+        keep_ms: int = KEEP_MS,
     ) -> None:
         self._node = node
         self._node_tag = node_tag
@@ -139,7 +140,7 @@ class ServiceBranches:
         self._on_begin = on_begin
         self._on_end = on_end
         self.live: dict[Key, ServiceBranch] = {}
-        self._ended = EndedBranches(ended_max)
+        self._ended = EndedBranches(ended_max, keep_ms)
 
     def is_live(self, gtid: bytes) -> bool:
         """Return True if a branch here still awaits this transaction's outcome, so that recovery can skip it."""
@@ -153,6 +154,11 @@ class ServiceBranches:
         """Return the gtids of the prepared branches, which are waiting for an outcome."""
         with self._lock:
             return {branch.gtid for branch in self.live.values() if branch.state is BranchState.PREPARED}
+
+    def forget_old(self) -> int:
+        """Forget the ended branches that are no longer needed, and return their number. Call this every second."""
+        with self._lock:
+            return self._ended.forget_old(self._recovery.clock())
 
     # -- messages to a service
 

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import gc
 import time
+from contextvars import Context
 
 import pytest
 
 import coordlib
 import coordlib.testing
 from coordlib.testing import Simulation
+from coordlib.txn.service_endings import KEEP_MS, EndedBranch
 from tests.support.programs import service_of
 from tests.support.resources import Store, StoreBranch
 
@@ -46,6 +49,30 @@ def test_a_service_takes_part_in_a_simulated_cluster() -> None:
     for _ in range(2):
         coordlib.testing.simulate(scenario, seeds=range(1), faults="none")
     assert results == [[3, 3], [3, 3]]
+
+
+@pytest.mark.slow
+def test_an_idle_callee_frees_the_records_of_its_requests() -> None:
+    def serve(cluster: coordlib.Cluster, header: str) -> str:
+        with cluster.join_transaction(header, "look up") as tx:
+            pass
+        return tx.vote
+
+    def order(cluster: coordlib.Cluster) -> None:
+        with cluster.transaction(), cluster.export_transaction("look up") as call:
+            call.receive(Context().run(serve, cluster, call.header))
+        time.sleep(2 * KEEP_MS / 1000)
+
+    def records() -> dict[int, EndedBranch]:
+        return {id(each): each for each in gc.get_objects() if type(each) is EndedBranch}
+
+    of_other_tests = records()
+    with Simulation(seed=1, members=1, session_ttl=120, heartbeat=1, election_timeout=(10, 20)) as sim:
+        sim.start("n1", order)
+        sim.run(60)
+        assert len(records()) == len(of_other_tests) + 1
+        sim.run(KEEP_MS / 1000)
+        assert len(records()) == len(of_other_tests)
 
 
 def start_services(sim: Simulation, rows: Store) -> None:

@@ -305,6 +305,7 @@ class RecoveryAgent:
             self._flush_forget_queue()
             if self.service_branches is not None:
                 self._start_due_inquiries(self.service_branches)
+                self.service_branches.forget_old()
             self._start_due_searches()
             self._start_sweep_if_due()
             with suppress(queue.Empty):

@@ -120,6 +120,7 @@ class Host:
         self._session = 0  # the id of the latest session that `_session_changed` has seen
         self._is_closed = False
         self._agent.service_branches = self.service_branches
+        self._agent.start()  # the branches need its polls even if this process has no resources
         self._driver.add_listener(self._session_changed)
         self._driver.set_call_handler(self._dispatch)
 
@@ -152,7 +153,6 @@ class Host:
         if hosted.resource is not None:  # the service has a journal, which recovery must search for prepared branches
             self._agent.register(hosted.resource)
         triggers.MAY_BE_CALLEE.fire()  # install the integrations with web servers that such a process needs
-        self._agent.start()
         self._node.run(self._register_gen(name))
         hosted.is_registered = True
 

@@ -239,8 +239,8 @@ MUTANTS = (
         unit_test("txn/test_service_branches.py", "test_a_forgotten_branch_never_begins_again"),
         [
             Edit(
-                "coordlib.txn.service_endings:EndedBranches.remember",
-                "max(self._forgotten_max, gtid)",
+                "coordlib.txn.service_endings:EndedBranches._forget_oldest",
+                "max(highest, gtid)",
                 "_mutant_hit(gtid)",
             )
         ],

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from coordlib.config.model import TRANSACTION_TIMEOUT_MS_MAX
 from coordlib.errors import (
     CallLost,
     CallTimeout,
@@ -38,6 +39,7 @@ from coordlib.txn.service import (
     decode_service_reply,
 )
 from coordlib.txn.service_branches import ServiceBranches
+from coordlib.txn.service_endings import KEEP_MS
 from coordlib.txn.service_record import ServiceBranch
 from coordlib.txn.transaction import CommitResult
 from coordlib.txn.work import BRANCHES_MAX
@@ -526,6 +528,53 @@ def test_a_forgotten_branch_never_begins_again() -> None:
     for gtid in gtids[:5]:
         assert ask(world, call(Verb.CALL, 1, gtid)).status == Status.REFUSED
     assert ask(world, call(Verb.CALL, 1, gtids[5])).status == Status.RETURNED
+
+
+DAY_MS = 86_400_000
+
+
+def commit_one_call(world: ServiceWorld, gtid: bytes) -> None:
+    assert ask(world, call(Verb.CALL, 1, gtid)).status == Status.RETURNED
+    assert ask(world, call(Verb.COMMIT_1P, 2, gtid)).status == Status.ENDED
+
+
+def poll_for(world: ServiceWorld, duration_ms: int) -> int:
+    """Let time pass while polling as the agent does, and return the number of branches that were forgotten."""
+    count = 0
+    for _ in range(duration_ms // 1000):
+        world.driver.now_ms += 1000
+        count += world.hosts["shelf"].service_branches.forget_old()
+    return count
+
+
+@pytest.mark.parametrize("jump_ms", [0, DAY_MS, -DAY_MS])
+def test_a_branch_is_remembered_for_the_longest_timeout_even_if_clocks_jump(world: ServiceWorld, jump_ms: int) -> None:
+    slow, quick, after_a_jump = (join_gtid(mint_ms, 1, 0) for mint_ms in (1000, 1001, DAY_MS))
+    poll_for(world, KEEP_MS)
+    commit_one_call(world, quick)
+    commit_one_call(world, after_a_jump)
+    world.driver.now_ms += jump_ms
+    assert poll_for(world, TRANSACTION_TIMEOUT_MS_MAX) == 0
+    assert ask(world, call(Verb.COMMIT_1P, 2, quick)).status == Status.ENDED
+    commit_one_call(world, slow)
+    assert poll_for(world, KEEP_MS // 2) == 2
+    assert ask(world, call(Verb.CALL, 1, quick)).status == Status.REFUSED
+
+
+def test_forgetting_refuses_no_caller_whose_clock_is_behind_that_of_another(world: ServiceWorld) -> None:
+    for counter in range(2):
+        commit_one_call(world, join_gtid(DAY_MS, 1, counter))
+        commit_one_call(world, join_gtid(1000, 2, counter))
+        assert poll_for(world, 2 * KEEP_MS) == 2
+
+
+def test_a_branch_never_begins_again_after_its_session_is_forgotten_too(world: ServiceWorld) -> None:
+    world.hosts["shelf"].service_branches = ServiceBranches("shelf", b"nt", world.agent, nullcontext(), ended_max=2)
+    gtids = [join_gtid(1000 - session, session, 0) for session in range(1, 5)]
+    for gtid in gtids:
+        commit_one_call(world, gtid)
+    poll_for(world, 2 * KEEP_MS)
+    assert {ask(world, call(Verb.CALL, 1, gtid)).status for gtid in gtids} == {Status.REFUSED}
 
 
 def test_the_number_of_live_branches_is_limited(world: ServiceWorld, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -134,6 +134,7 @@ SOMETIMES: Final[dict[str, str]] = {
     "tx_expired": "a service rolled back a branch that was not prepared in time",
     "tx_heuristic_recorded": "a prepared branch was finished manually",
     "tx_initiator_died_undecided": "an initiator died before the decision, with prepared branches",
+    "tx_old_branch_forgotten": "a service forgot an ended branch because of its age",
     "tx_one_phase": "a single branch committed in one phase",
     "tx_participant_died_promised": "a service died with a prepared branch",
     "tx_promise_restored": "a service restored prepared branches at its start",

@@ -154,8 +154,9 @@ class BankProcess:
         share, ledger.journal.share = ledger.journal.share, 0.0
         self.journal.start()  # no write failures are injected yet, because they would prevent startup
         ledger.journal.share = share
+        keep_ms = max(settings.timeouts_ms)  # short enough for services to forget branches during a run
         self.service_branches = ServiceBranches(
-            self.node, self._node_tag, self, nullcontext(), ended_max=settings.ended_max
+            self.node, self._node_tag, self, nullcontext(), ended_max=settings.ended_max, keep_ms=keep_ms
         )
         self.process.set_call_handler(self._handle_call)
         self._later(stream.randint(1, settings.agent_ms), self._run_agent)
@@ -308,6 +309,7 @@ class BankProcess:
             self._start(self.service_branches.check_callers_gen(sessions))
         for work in self.service_branches.due():
             self._start(self.service_branches.inquire_gen(work))
+        self.count("old_branch_forgotten", self.service_branches.forget_old())
 
     def _register(self) -> None:
         """Register the service if it is not registered under the current session. Occasionally unregister it."""
