@@ -34,8 +34,8 @@ __all__ = ["REMEDIES", "CallHistory", "written_by"]
 REMEDIES: Final = (
     "Call one endpoint that does both steps, or one cluster.service, whose calls share a database transaction "
     "(coordlib's examples/hosted_views turns existing views into one). If the first is only an HTTP lookup, send it in "
-    "`with coordlib.independent():`. If neither call depends on the other, make both in one "
-    "`with independent_calls():` block, from coordlib.contrib.web"
+    "`with coordlib.independent():`. If neither call depends on the other, and no other request waits for their rows, "
+    "as with inserts, make both in one `with independent_calls():` block, from coordlib.contrib.web"
 )
 
 # The advice for a clash between a call and the caller's own branch. `REMEDIES` is for a clash between two calls.

@@ -59,11 +59,12 @@ async def place(new: NewOrder) -> dict[str, str]:
     order_id = await cluster.ids().mint()
     async with AsyncSession(engine) as session, session.begin():
         session.add(Order(id=order_id, **new.model_dump()))
-        wanted = {"order": order_id, "sku": new.sku, "quantity": new.quantity}
-        response = await inventory.post("/reservations", json=wanted)
-        if response.status_code == 409:
-            raise HTTPException(409, "sold out")
-        response.raise_for_status()
+    # Call last, because the product's row stays locked from here until the commit.
+    wanted = {"order": order_id, "sku": new.sku, "quantity": new.quantity}
+    response = await inventory.post("/reservations", json=wanted)
+    if response.status_code == 409:
+        raise HTTPException(409, "sold out")  # this also rolls back the order
+    response.raise_for_status()
     return {"id": str(order_id)}  # JavaScript would round a number of 64 bits
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 from wsgiref.simple_server import make_server
 
+import httpx
 import psycopg
 import pytest
 from django.core.wsgi import get_wsgi_application
@@ -57,8 +58,14 @@ def test_an_order_that_is_sold_out_leaves_nothing(shop: TestClient) -> None:
     assert (response.status_code, books("pear")) == (409, (0, 10))
 
 
-def test_a_failure_after_the_reservation_takes_it_back(shop: TestClient) -> None:
-    """The driver rejects this customer name when the order is flushed, which is after the inventory has responded."""
-    response = shop.post("/orders", json={"customer": "\0", "sku": "plum", "quantity": 3})
+def test_a_failure_after_the_reservation_takes_it_back(shop: TestClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    from .orders import inventory
+
+    async def fail(response: httpx.Response) -> None:
+        response.raise_for_status()
+        raise RuntimeError("the plums are reserved, but the order fails")
+
+    monkeypatch.setitem(inventory.event_hooks, "response", [fail])
+    response = shop.post("/orders", json={"customer": "ada", "sku": "plum", "quantity": 3})
     assert (response.status_code, books("plum")) == (500, (0, 10))
     assert query("inventory", "SELECT * FROM pg_prepared_xacts") == []

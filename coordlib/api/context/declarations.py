@@ -24,11 +24,15 @@ def independent_calls() -> Iterator[None]:
     The calls may then go to the same service or database, one after another or in parallel::
 
         with cluster.transaction(), independent_calls():
-            client.post("/stock/apple/reservations")
-            client.post("/stock/pear/reservations")
+            client.post("/invitations", json={"guest": "ada"})
+            client.post("/invitations", json={"guest": "bob"})
 
     They still commit or abort with the transaction. coordlib cannot verify the declaration: if each call picks the next
     free seat, both get the same one, and if both write the same row, the second waits until the transaction times out.
+
+    Several calls to one service are only safe if other requests do not wait for their rows or locks, as with inserts.
+    Otherwise the requests that wait for the first call's row can occupy all of the service's workers, so that the
+    second call is not served until the transaction times out. Change shared rows, such as stock, in a single call.
 
     The declaration covers HTTP calls and `cluster.service`, but not calls before or after the block. It also means
     that the calls are independent of the caller's own database work, and that two SQLAlchemy engines for one database
