@@ -11,7 +11,7 @@ They compare a coordlib client, with default settings, to a peer that does the s
     locks         the locks of Redis, PostgreSQL and ZooKeeper
     transfers     a transaction across two databases, with coordlib and by hand
     shop          an order across two web services, with coordlib and by hand
-    popular       concurrent orders for the same rows, with coordlib and with plain commits
+    popular       concurrent orders for the same rows, with coordlib, by hand and with plain commits
     bulk          many keys at once, in coordlib and in etcd
     events        events and aggregates, in coordlib and in the eventsourcing package
     eventual      an eventual map, and a hash in Redis

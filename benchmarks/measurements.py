@@ -37,6 +37,7 @@ JAVA_WARM_UP_SECONDS: Final = 15
 OPERATION_SECONDS: Final = 0.75
 QUICK_SECONDS: Final = 0.1
 
+_WITH_ETCD: Final = "by hand with etcd"
 _CONTENTION_TITLES: Final = (f"{CONTENDERS} processes on one lock", f"{CONTENDERS} processes on one lock, longest wait")
 _COORDLIB_SCRIPT: Final = """
 import coordlib
@@ -85,6 +86,10 @@ class Measurement:
         """Return this measurement's first row as it is measured over a network."""
         title = f"{self.titles[0]}, {ROUND_TRIP_SECONDS * 1000:g} ms network"
         return replace(self, titles=[title], unit=self.units[0], has_latency=True)
+
+    def with_peer_in_titles(self) -> Measurement:
+        """Return this measurement with titles that differ from those of the same rows against another peer."""
+        return replace(self, titles=[f"{title}, against {self.peer}" for title in self.titles])
 
     def run(self, rounds: int, *, is_quick: bool) -> dict[str, Rounds]:
         """Run the measurement, and return the results of each row, keyed by its title."""
@@ -192,8 +197,7 @@ def _lock_peer(peer: str, start: Callable[[Stage], Callable[[], object]], warm_u
             theirs(warm_up_seconds)
         return [ours, theirs]
 
-    titles = [f"{title}, against {peer}" for title in ("Lock and unlock", *_CONTENTION_TITLES)]
-    return Measurement(titles, sides, 1, ("s", "/s", "s"), peer)
+    return Measurement(["Lock and unlock", *_CONTENTION_TITLES], sides, 1, ("s", "/s", "s"), peer).with_peer_in_titles()
 
 
 def _idle_clients(stage: Stage) -> list[Side]:
@@ -282,24 +286,33 @@ def _orders(other_way: str, stage: Stage) -> list[Side]:
     return [partial(loads.time_calls, partial(order, way)) for way in ("orders", other_way)]
 
 
-def _popular(title: str, operation: str) -> Measurement:
-    def sides(stage: Stage) -> list[Side]:
-        # Imported here, because only these workers should load SQLAlchemy.
-        from benchmarks.popular import THREADS, Callee, Caller
-        from benchmarks.transfers import create_accounts
+def _orders_with_etcd(stage: Stage) -> list[Side]:
+    return _orders(f"by-hand?etcd={EtcdServers(stage).address}", stage)
 
-        def side(is_atomic: bool) -> Side:
-            (callee,) = stage.workers(partial(Callee, address, stock, is_atomic))
-            port = stage.public_port(callee.call(Callee.port))
+
+def _popular_sides(operation: str, peers: Sequence[str], stage: Stage) -> list[Side]:
+    # Imported here, because only these workers should load SQLAlchemy.
+    from benchmarks.popular import THREADS, Callee, Caller, CallerByHand
+    from benchmarks.transfers import create_accounts
+
+    def side(way: str) -> Side:
+        is_atomic = way == "coordlib"
+        (callee,) = stage.workers(partial(Callee, address, stock, is_atomic))
+        port = stage.public_port(callee.call(Callee.port))
+        if way == _WITH_ETCD:
+            (caller,) = stage.workers(partial(CallerByHand, address, orders, EtcdServers(stage).address, port))
+        else:
             (caller,) = stage.workers(partial(Caller, address, orders, is_atomic, port))
-            return partial(caller.call, loads.in_threads, operation, THREADS)
+        return partial(caller.call, loads.in_threads, operation, THREADS)
 
-        create_accounts(orders := stage.start_postgresql())
-        create_accounts(stock := stage.start_postgresql())
-        address = CoordlibServers(stage).address
-        return [side(is_atomic=True), side(is_atomic=False)]
+    create_accounts(orders := stage.start_postgresql())
+    create_accounts(stock := stage.start_postgresql())
+    address = CoordlibServers(stage).address
+    return [side(way) for way in ("coordlib", *peers)]
 
-    return Measurement([title], sides, unit="/s", peer="plain commits").with_latency()
+
+def _popular(title: str, operation: str, peer: str = "plain commits") -> Measurement:
+    return Measurement([title], partial(_popular_sides, operation, [peer]), unit="/s", peer=peer).with_latency()
 
 
 def _operations(module: str, peer: str, titles: Mapping[str, str]) -> Measurement:
@@ -361,6 +374,7 @@ _ON_LOOPBACK: Final = {
         ["Order, against two-phase commit by hand"], partial(_orders, "by-hand"), peer="by hand"
     ),
     "shop": Measurement(["Order over two web services"], partial(_orders, "plain"), peer="plain commits"),
+    "shop-etcd": Measurement(["Order over two web services"], _orders_with_etcd, peer=_WITH_ETCD).with_peer_in_titles(),
     "plain-query": Measurement(["A plain query on a registered engine"], _queries, peer="no coordlib"),
     "bulk": _operations(
         "benchmarks.bulk",
@@ -396,6 +410,7 @@ LOCK_PEERS: Final = {
 
 POPULAR_ROWS: Final = {
     "one-row": _popular("Orders for one row", "one_row"),
+    "one-row-etcd": _popular("Orders for one row", "one_row", _WITH_ETCD).with_peer_in_titles(),
     "eight-rows": _popular("Orders for eight rows", "eight_rows"),
     "locked-row": _popular("Orders for one row under a lock", "one_row_and_a_lock"),
     "row-first": _popular("Orders, caller's row first", "own_row_first"),

@@ -1,5 +1,8 @@
 """
-Concurrent orders that all change the same rows, in a transaction of coordlib and with a plain commit in each service.
+Concurrent orders that all change the same rows, in a transaction of coordlib and in two other ways.
+
+Those are a plain commit in each service, and two-phase commit by hand with its decision in etcd. All three run their
+statements and their call in the same order.
 
 Both services use SQLAlchemy, and commit their session once. There is no web framework between them, so that the rate
 depends on how long the rows are locked rather than on the processor.
@@ -20,10 +23,11 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 import coordlib
+from benchmarks.clients import Etcd
 from benchmarks.network import HOST
 from coordlib.databases import SQLAlchemy
 
-__all__ = ["THREADS", "Callee", "Caller"]
+__all__ = ["THREADS", "Callee", "Caller", "CallerByHand"]
 
 THREADS: Final = 8
 _POPULAR_ROW: Final = THREADS  # each of the rows before it belongs to one thread
@@ -62,6 +66,13 @@ class Callee(_Service):
             session.commit()
         return "" if tx is None else tx.vote
 
+    def prepare(self, row: int) -> Session:
+        """Change the row, and return the prepared session."""
+        session = Session(self._engine, twophase=True)
+        session.execute(_UPDATE, {"row": row})
+        session.prepare()
+        return session
+
 
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
@@ -72,6 +83,19 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         vote = self._callee.reserve(self.headers["Transaction"], int(self.path[1:]))
+        self._respond(vote)
+
+    def do_PREPARE(self) -> None:
+        self._prepared = self._callee.prepare(int(self.path[1:]))
+        self._respond("yes")
+
+    def do_COMMIT(self) -> None:
+        """Commit what the previous request on this connection has prepared."""
+        with self._prepared as session:
+            session.commit()
+        self._respond("")
+
+    def _respond(self, vote: str) -> None:
         self.send_response_only(204)
         self.send_header("Vote", vote)
         self.end_headers()
@@ -125,3 +149,23 @@ class Caller(_Service):
                 call.receive(post(call.header))
         else:
             post("")
+
+
+class CallerByHand(Caller):
+    """A `Caller` that prepares both sides, stores its decision in etcd, and then commits both at the same time."""
+
+    def __init__(self, address: dict[str, Any], dsn: str, etcd: str, port: int) -> None:
+        super().__init__(address, dsn, is_atomic=False, port=port)
+        self._etcd = Etcd(etcd)
+
+    def one_row(self, number: int) -> None:
+        connection = self._connections[number % THREADS]
+        with Session(self._engine, twophase=True) as session:
+            session.execute(_UPDATE, {"row": number % THREADS})
+            connection.request("PREPARE", f"/{_POPULAR_ROW}")
+            connection.getresponse().close()
+            session.prepare()
+            self._etcd.put(number)
+            connection.request("COMMIT", "/")
+            session.commit()
+            connection.getresponse().close()

@@ -34,7 +34,9 @@ SUMMARY: Final = (
     ("lock-redis", 2),
     ("failover", 0),
     ("shop", 0),
+    ("shop-etcd", 0),
     ("one-row", 0),
+    ("one-row-etcd", 0),
 )
 """The rows that appear in the README, each as the name of a measurement and the index of one of its rows."""
 

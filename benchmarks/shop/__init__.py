@@ -5,8 +5,8 @@ The two modules in this package add the alternatives to the shop's services, so 
 processes:
 
     orders     the shop's own implementation
-    by-hand    both services prepare, and then the caller commits and notifies the callee in a second request,
-               without a log
+    by-hand    both services prepare, and then the caller commits and notifies the callee in a second request;
+               with ?etcd=ADDRESS, it first stores its decision there
     plain      each service commits independently
 """
 

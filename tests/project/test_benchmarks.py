@@ -10,13 +10,16 @@ from functools import partial
 from pathlib import Path
 from xml.etree import ElementTree
 
+import psycopg
 import pytest
 
 from benchmarks import loads, locks
 from benchmarks.clients import AsyncEtcd, Etcd
 from benchmarks.measurements import LOCK_PEERS, MEASUREMENTS, Measurement
+from benchmarks.popular import Callee, CallerByHand
 from benchmarks.report import PAGES, RECORD, ROOT, Report, Row
 from benchmarks.stage import CoordlibServers, Stage
+from benchmarks.transfers import create_accounts
 from coordlib.testing.databases import ServerMissing
 from tests.support.database_servers import IS_REQUIRED
 from tests.support.etcd import servers
@@ -119,6 +122,22 @@ def test_a_cluster_forms_and_grants_a_lock_behind_the_relay() -> None:
 def test_both_sides_place_orders_for_a_popular_row() -> None:
     ([figures],) = MEASUREMENTS["locked-row"].run(1, is_quick=True).values()
     assert min(figures) > 0
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("postgresql_server")
+def test_an_order_by_hand_commits_both_of_its_rows() -> None:
+    with servers(count=1) as etcd, Stage() as stage:
+        dsn = stage.start_postgresql()
+        create_accounts(dsn)
+        address = CoordlibServers(stage).address
+        (callee,) = stage.workers(partial(Callee, address, dsn, is_atomic=False))
+        port = callee.call(Callee.port)
+        (caller,) = stage.workers(partial(CallerByHand, address, dsn, etcd.servers[0].address, port))
+        for _ in range(2):
+            caller.call(CallerByHand.one_row, 0)
+        with psycopg.connect(dsn) as connection:
+            assert connection.execute("SELECT balance FROM accounts WHERE balance > 0").fetchall() == [(2,), (2,)]
 
 
 @pytest.mark.slow
