@@ -51,28 +51,48 @@ class Origins:
         Register an outgoing HTTP request with the current transaction, and return the call that provides its header.
 
         Return None if there is no current transaction, or if `url` belongs to none of the services.
+
+        Raises:
+            TransactionRefused: The service depends on whether "." and ".." in the path are resolved.
         """
-        service = self._service_of(url)
-        if service is None:
+        route = self._route(url)
+        if route is None:
             return None
-        scope = _current_transaction(service)
-        if scope is None:
-            return None
+        scope, service = route
         return scope.node.run(export_gen(scope, method, service, _path_of(url)))
 
     async def aexport(self, method: str, url: str) -> ExportedCall | None:
         """Register an outgoing HTTP request with the current transaction. This is the asyncio version of `export`."""
-        service = self._service_of(url)
+        route = self._route(url)
+        if route is None:
+            return None
+        scope, service = route
+        return await scope.node.arun(export_gen(scope, method, service, _path_of(url)))
+
+    def _route(self, url: str) -> tuple[Scope, str] | None:
+        """Return the transaction and the service of a request, or None if it takes part in no transaction."""
+        # A gateway may resolve "." and "..", whereas most frameworks route them like any other segment. We cannot know
+        # which will happen, so both readings have to select the same service.
+        origin, path = _split(url)
+        unresolved = self._service_of(origin + path)
+        resolved = self._service_of(origin + _resolve(path))
+        service = unresolved or resolved
         if service is None:
             return None
         scope = _current_transaction(service)
         if scope is None:
             return None
-        return await scope.node.arun(export_gen(scope, method, service, _path_of(url)))
+        if resolved != unresolved:
+            raise scope.refuse(
+                "unsupported",
+                f"a request was not sent, because its path belongs to {unresolved or 'no listed service'} as it is "
+                f"written, but to {resolved or 'no listed service'} once '.' and '..' are resolved. Keep such segments "
+                "out of the path, even if they are percent-encoded",
+            )
+        return scope, service
 
-    def _service_of(self, url: str) -> str | None:
-        """Return the listed service to which `url` belongs, if any."""
-        target = _normalize(url)
+    def _service_of(self, target: str) -> str | None:
+        """Return the longest listed service with which `target` begins, if any."""
         return next((service for service in self._services if target.startswith(service)), None)
 
 
@@ -92,9 +112,19 @@ def _current_transaction(service: str) -> Scope | None:
 
 def _normalize(url: str) -> str:
     """Return the origin of `url` and its path as a gateway would match it, with a trailing slash."""
+    origin, path = _split(url)
+    return origin + _resolve(path)
+
+
+def _split(url: str) -> tuple[str, str]:
+    """Return the origin of `url`, and its decoded path with a single slash before and after each segment."""
     parts = urlsplit(url)
-    path = posixpath.normpath("/" + unquote(parts.path).lstrip("/")).rstrip("/")
-    return f"{parts.scheme}://{parts.hostname}:{parts.port or _DEFAULT_PORTS.get(parts.scheme)}{path}/"
+    origin = f"{parts.scheme}://{parts.hostname}:{parts.port or _DEFAULT_PORTS.get(parts.scheme)}"
+    return origin, re.sub("//+", "/", f"/{unquote(parts.path)}/")
+
+
+def _resolve(path: str) -> str:
+    return posixpath.normpath(path).rstrip("/") + "/"
 
 
 def _is_valid_service(url: str) -> bool:

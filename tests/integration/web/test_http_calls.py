@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
 
+import aiohttp
 import httpx
 import httpx2
 import pytest
@@ -21,9 +22,11 @@ import requests
 
 import coordlib
 from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.contrib.aiohttp import ClientMiddleware
 from coordlib.contrib.httpx import AsyncTransport, Transport
 from coordlib.contrib.requests import Adapter
 from coordlib.contrib.web import HEADER, VOTE_HEADER, WSGIMiddleware, independent_calls
+from coordlib.contrib.web.caller import Origins
 from coordlib.errors import TransactionAborted, UsageError, VoteMissing
 from coordlib.testing.ports import free_port
 from coordlib.txn.gtid import cluster_tag
@@ -119,6 +122,53 @@ def test_each_listed_prefix_of_a_gateway_is_a_separate_service(cluster: coordlib
     with pytest.raises(UsageError, match="/stock/,"), cluster.transaction(timeout=LONG):
         client.get(f"{ORIGIN}/stock/a")
         client.get(f"{ORIGIN}//st%6Fck")
+
+
+@pytest.mark.parametrize(
+    ("library", "path"),
+    [
+        ("httpx", "/billing/%2e%2e/vouchers"),
+        ("httpx", "/billing/.%2E/stock"),
+        ("httpx", "/vouchers/%2e%2e/billing"),
+        ("requests", "/billing/%2e%2e/vouchers"),
+        ("aiohttp", "/billing/files/..%2F..%2Fvouchers"),
+    ],
+)
+def test_a_request_is_refused_if_resolving_its_dots_changes_its_service(
+    cluster: coordlib.Cluster, library: str, path: str
+) -> None:
+    origin = f"http://127.0.0.1:{free_port()}"
+    services = [f"{origin}/billing", f"{origin}/stock"]
+
+    async def post() -> None:
+        if library == "aiohttp":
+            async with aiohttp.ClientSession(middlewares=[ClientMiddleware(services)]) as client:
+                await client.post(origin + path)
+        elif library == "requests":
+            with requests.Session() as session:
+                session.mount(origin, Adapter(services))
+                session.post(origin + path)
+        else:
+            with httpx.Client(transport=Transport(services)) as blocking:
+                blocking.post(origin + path)
+
+    with (
+        pytest.raises(TransactionAborted, match="are resolved"),
+        cluster.transaction(timeout=LONG),
+        pytest.raises(coordlib.TransactionRefused, match="was not sent"),
+    ):
+        asyncio.run(post())
+
+
+def test_dots_are_accepted_outside_a_transaction_or_if_they_do_not_change_the_service(
+    cluster: coordlib.Cluster,
+) -> None:
+    origins = Origins(f"{ORIGIN}/billing")
+    assert origins.export("GET", f"{ORIGIN}/billing/%2e%2e/vouchers") is None
+    with pytest.raises(Undo), cluster.transaction(timeout=LONG):
+        assert origins.export("GET", f"{ORIGIN}/files/%2e%2e/vouchers") is None
+        assert origins.export("GET", f"{ORIGIN}//billing/files/%2e%2e/a?next=/../../..") is not None
+        raise Undo
 
 
 def test_a_transaction_with_more_than_64_branches_in_all_is_rolled_back(cluster: coordlib.Cluster) -> None:
