@@ -7,6 +7,7 @@ its locks even if its process dies, so a migration of the same tables would wait
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
@@ -25,8 +26,9 @@ def finish_abandoned_branches(cluster: Cluster | AsyncCluster, connection: Conne
     """
     Commit or roll back the branches that dead processes have left prepared, so that they cannot block a migration.
 
-    Call it in Alembic's `env.py`, before `context.configure()`. It blocks, and starts `cluster` only if a branch stays
-    prepared. The details are under "Migrations" in docs/reference/databases.md.
+    Call it in Alembic's `env.py`, after `context.configure()`. It does nothing if the command has no revision to apply
+    or revert. Otherwise it blocks, and starts `cluster` only if a branch stays prepared. The details are under
+    "Migrations" in docs/reference/databases.md.
 
     Args:
         cluster: A cluster object with which the database is registered, under the same name as in the application.
@@ -52,8 +54,37 @@ def finish_abandoned_branches(cluster: Cluster | AsyncCluster, connection: Conne
     list_prepared = partial(list_branches, connection.dialect.name, fetch_all)
     was_in_transaction = connection.in_transaction()
     try:
-        # Every database is already registered with `cluster`, so its node recovers all of them.
-        finish_abandoned(names, list_prepared, lambda _name: cluster._node)
+        if _may_migrate(connection):
+            # Every database is already registered with `cluster`, so its node recovers all of them.
+            finish_abandoned(names, list_prepared, lambda _name: cluster._node)
     finally:
         if not was_in_transaction:
             connection.rollback()  # Alembic does not commit a transaction that it has not begun itself
+
+
+def _may_migrate(connection: Connection) -> bool:
+    """Return False if one of Alembic's commands is running, and has no revision to apply or revert."""
+    environment: Any = sys.modules.get("alembic.context")
+    if not hasattr(environment, "script"):  # this attribute only exists while `env.py` runs
+        return True
+    try:
+        is_configured = environment.get_context().connection is connection
+    except Exception:  # Alembic has no specific class for this
+        is_configured = False
+    if not is_configured:
+        environment.configure(connection=connection)  # `env.py` is about to replace this with its own options
+    context = environment.get_context()
+
+    # This is the "work function" that `MigrationContext.run_migrations` describes. It returns the steps to run.
+    plan = context.opts.get("fn")
+    if getattr(plan, "__module__", "") != "alembic.command":
+        return True  # the application's own function may have side effects
+    if "destination_rev" not in context.opts:
+        return False  # a command such as `current` or `check`
+    revisions = context.get_current_heads()
+    if not revisions:  # either nothing has been applied, or `env.py` has yet to name its version table
+        return bool(environment.get_head_revisions())
+    try:
+        return bool(plan(revisions, context))
+    except sys.modules["alembic.util"].CommandError:
+        return True  # the version table may be another project's; if it is not, Alembic reports the error itself

@@ -42,8 +42,10 @@ class CoordlibConfig(AppConfig):  # type: ignore[misc]  # Django has no type hin
         pre_migrate.connect(_before_migrate, sender=self)
 
 
-def _before_migrate(using: str, **_: object) -> None:
+def _before_migrate(using: str, plan: Sequence[object] | None = None, **_: object) -> None:
     """Finish the abandoned branches that could block a migration of the database `using`."""
+    if plan == []:
+        return  # a failure here would keep down the server that is about to recover the branches
     from_settings = [Django(alias=alias, **options) for alias, options in _databases().items()]
     # A resource that the application has already registered comes later, and so replaces the one from the settings.
     by_alias = {resource.alias: resource for resource in (*from_settings, *attached_resources())}

@@ -241,7 +241,16 @@ def test_migrate_needs_no_cluster_although_some_live_branch_is_always_prepared(p
     assert project.is_migrated
 
 
-def test_the_recipe_for_alembic_commits_the_branch_of_a_crashed_callee(project: Project) -> None:
+def test_migrate_ignores_prepared_branches_unless_it_has_something_to_apply_or_revert(project: Project) -> None:
+    project.run("django", "migrate")
+    project.configure(IMPATIENT)
+    with project.prepared(gid_of("orders")) as gid:
+        assert project.run("django", "migrate").stderr == ""
+        assert gid in project.run("django", "migrate", "shop", "zero", status=1).stderr
+
+
+def set_up_alembic(project: Project) -> Path:
+    """Add the documented recipe and one revision to `project`, and return the path of `env.py`."""
     page = (ROOT / "docs/reference/databases.md").read_text("utf-8")
     (recipe,) = re.findall(r"^# migrations/env.py.*?(?=^```)", page, re.M | re.S)
     recipe = recipe.replace('"orders", engine', '"orders", engine, is_durable=False')
@@ -251,11 +260,40 @@ def test_the_recipe_for_alembic_commits_the_branch_of_a_crashed_callee(project: 
     env = project.directory / "migrations/env.py"
     env.write_text(env.read_text().replace("if context.is_offline_mode", f"{recipe}if context.is_offline_mode"))
     (project.directory / "migrations/versions/note.py").write_text(
-        f"from alembic import op\nrevision = 'note'\ndown_revision = None\ndef upgrade(): op.execute('{ALTER}')"
+        f"from alembic import op\nrevision = 'note'\ndown_revision = None\ndef upgrade(): op.execute('{ALTER}')\n"
+        "def downgrade(): pass"
     )
+    return env
+
+
+def test_the_recipe_for_alembic_commits_the_branch_of_a_crashed_callee(project: Project) -> None:
+    set_up_alembic(project)
     project.crash()
     project.run("alembic", "upgrade", "head")
     assert project.query("SELECT * FROM charge") == [(1, None)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("order", "table"), [("after", "versions"), ("before", "alembic_version"), ("before", "versions")]
+)
+def test_alembic_ignores_prepared_branches_unless_it_has_something_to_apply_or_revert(
+    project: Project, order: str, table: str
+) -> None:
+    env = set_up_alembic(project)
+    source = env.read_text().replace("(connection=connection,", f"(connection=connection, version_table={table!r},")
+    if order == "before":
+        source = re.sub(r"(.*context.configure.*\n)(.*finish_abandoned.*\n)", r"\2\1", source)
+    env.write_text(f"import settings\n{source}")
+    project.configure(IMPATIENT)
+    settings = {"CLUSTER": "shop", "MODE": "client", "MEMBERS": f"a=tcp://127.0.0.1:{free_port()}", "SECRET": SECRET}
+    project.environment |= {f"COORDLIB_{name}": value for name, value in settings.items()}
+    project.run("alembic", "upgrade", "head")
+    with project.prepared(gid_of("orders")) as gid:
+        assert "note" in project.run("alembic", "current").stdout
+        knows_the_table = order == "after" or table == "alembic_version"
+        project.run("alembic", "upgrade", "head", status=0 if knows_the_table else 1)
+        assert gid in project.run("alembic", "downgrade", "base", status=1).stderr
 
 
 def test_alembic_needs_a_registered_database_but_no_running_cluster(project: Project) -> None:
